@@ -48,8 +48,10 @@ class Evaluator:
     ) -> None:
         self._strategy, self._session = strategy, strategy.session
         self._data = EvaluationReader(dataset, local_batch=local_batch, collate=collate)
-        self._model = strategy.model_for_eval(which)
-        self._is_local = self._session.is_detached or strategy.evaluates_locally(which)
+        self._model = strategy.output_model(which, exchange=True)
+        session = self._session
+        is_own = which == "own" and session.steps_alone
+        self._is_local = is_own or session.is_detached or session.is_between_sync_points
 
     def evaluate(self, metric_fn: Any, metrics: Any) -> dict[str, Any]:
         if is_torchmetric(metric_fn):
@@ -126,8 +128,8 @@ class Evaluator:
 def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
     """Return the ``value`` of each worker that makes this call, in rank order."""
     session, payload = strategy.session, _to_bytes(value)
-    strategy.complete_leave()
-    if strategy.evaluates_locally(None):
+    session.complete_leave()
+    if session.is_between_sync_points:
         raise UsageError(
             "fleet.gather() and fleet.all_reduce() cannot run inside an epoch under this sync rule, whose "
             "workers do not step together. Call them after the loop over fleet.batches()."
@@ -227,9 +229,9 @@ def run_rounds(
         if session.is_alone:
             session.exit_collective()
         else:
-            strategy.fail(call, error)
+            session.fail(call, error)
         raise
-    session.evaluations += not session.in_step
+    session.count_evaluation()
     session.recorder.phase("user")
     return state.finished if state.calls == calls + 1 and state.finished else None
 

@@ -66,7 +66,7 @@ class Fleet:
         self._strategy, self._session, self._policy = strategy, strategy.session, policy
         self._loop, self._trackers = TrainingLoop(strategy), trackers
         self._replica, self._progress = self._session.replica, self._session.progress
-        self._model, self._rounds = self._session.executor.model, strategy.rule_driver
+        self._model, self._rounds = self._session.executor.model, strategy.session.rounds
         self._world = self._session.world
         self._reader: EpochReader | None = None
         is_private = isinstance(self._world, SingleWorld) and self._session.checkpoints is None
@@ -111,6 +111,12 @@ class Fleet:
     def is_primary(self) -> bool:
         """Whether this worker is rank 0 (of the first group). Exactly one worker is."""
         return self._strategy.is_primary
+
+    @property
+    def _is_writer(self) -> bool:
+        if self._session.membership is None:
+            self._strategy.begin("open")
+        return self._session.is_writer
 
     @property
     def lr(self) -> float:
@@ -350,7 +356,7 @@ class Fleet:
         The loops end by themselves after the current step, so no ``break`` is needed. Where replicas
         differ, the other workers stop at their next sync point. A resume continues the run.
         """
-        self._session.stop_requested = True
+        self._session.request_stop()
 
     @contextmanager
     def long_operation(self) -> Iterator[None]:
@@ -500,7 +506,7 @@ class Fleet:
         if self._rounds is not None and self._rounds.score.probe is not None and self.is_primary:
             self._rounds.score.probe.warn_if_tested_on(dataset)
         scores = self._evaluator(dataset, local_batch, collate, which).evaluate(metric_fn, metrics)
-        if self._strategy.is_writer:
+        if self._is_writer:
             numbers = {
                 key: value for key, value in scores.items() if isinstance(value, int | float)
             }
@@ -666,11 +672,11 @@ class Fleet:
         if self.is_primary:
             check_which(which, self._rounds.rule if self._rounds else None)
             with self.long_operation():
-                write_weights(self._strategy.model_for_save(which), Path(path))
+                write_weights(self._strategy.output_model(which, exchange=False), Path(path))
 
     def checkpoint(self) -> None:
         """Write a checkpoint of the last committed step and wait for it. Only the primary writes."""
-        if self._session.checkpoints is not None and self._strategy.is_writer:
+        if self._session.checkpoints is not None and self._is_writer:
             self._session.write_checkpoint(wait=True)
 
     def close(self) -> None:

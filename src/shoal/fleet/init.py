@@ -236,9 +236,9 @@ def init(
     elif overrides.max_steps is None and not overrides.is_trial:
         strategy.session.on_step.append(ScheduleLengthCheck(strategy.session, handles))
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
-    executor.measures_noise = bool(noise_scale and directory) and strategy.rule_driver is None
-    if strategy.rule_driver is not None:
-        executor.on_unfrozen = strategy.rule_driver.add_parameters
+    executor.measures_noise = bool(noise_scale and directory) and strategy.session.rounds is None
+    if strategy.session.rounds is not None:
+        executor.on_unfrozen = strategy.session.rounds.add_parameters
     if isinstance(scaling, Measured):
         strategy.session.on_step.append(AdviceRecorder(strategy.session, scaling.advice, policy))
     if overrides.stop_step is not None:

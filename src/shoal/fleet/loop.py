@@ -15,7 +15,7 @@ from shoal.fleet.generators import GlobalGenerators
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.source import BatchSource
-from shoal.fleet.strategies.base import SyncStrategy
+from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.fleet.weights import write_final_weights
 from shoal.transfer.serialization import copy_to_host
@@ -33,7 +33,8 @@ class TrainingLoop:
     """
 
     def __init__(self, strategy: SyncStrategy) -> None:
-        self.strategy, self.session = strategy, strategy.session
+        self.strategy = strategy
+        self.session = strategy.session
         self.step: TrainingStep | None = None
         self._rates = self.session.executor.rates
         self._in_epoch = False
@@ -60,13 +61,15 @@ class TrainingLoop:
         Args:
             has_body: whether the script has code around each epoch's batches.
         """
-        session, progress = self.session, self.session.progress
+        session = self.session
+        progress = session.progress
         if session.lifecycle is Lifecycle.FINISHED:
             session.start_loop()
         if not self._is_member(total):
             self._warn_about_break()
             return
-        restarts, earlier_limits = self.restarts, progress.limits
+        restarts = self.restarts
+        earlier_limits = progress.limits
         self._has_body = has_body
         self._generators.start_loop()
         if not self._join_loop(total):
@@ -78,7 +81,7 @@ class TrainingLoop:
                 "takes the total of the whole run: pass a larger number to continue.",
                 progress.completed_epochs,
             )
-        session.pending_error = ""
+        session.clear_error()
         self._forget_epoch()
         epoch = progress.completed_epochs
         # A loop with other limits is another part of the script, whose code has not run yet.
@@ -98,7 +101,7 @@ class TrainingLoop:
             if session.pending_error:
                 session.raise_pending_error()
             self.break_epoch()
-            self.strategy.complete_leave()
+            session.complete_leave()
             if not session.has_left:
                 session.epochs.complete()
                 self._stop_between_epochs(total)
@@ -110,7 +113,9 @@ class TrainingLoop:
 
     def _prepare_to_undo(self, epoch: int) -> None:
         """Copy the state if it already includes what the top of this epoch's body is about to do."""
-        session, progress, replica = self.session, self.session.progress, self.session.replica
+        session = self.session
+        progress = session.progress
+        replica = session.replica
         has_trained = progress.offset or progress.epoch > epoch
         if has_trained or replica.begun_epoch == epoch or replica.expected_kind == "train":
             with session.recorder.busy():
@@ -121,7 +126,8 @@ class TrainingLoop:
 
     def _prepare_to_undo_if_behind(self) -> None:
         """A healed worker still has to run the rest of its body, and the top of the peers' epoch."""
-        session, epoch = self.session, self.session.progress.completed_epochs
+        session = self.session
+        epoch = session.progress.completed_epochs
         is_behind = session.epochs.is_behind and session.replica.begun_epoch == epoch
         if is_behind and self._has_body and not self._in_epoch:
             self._prepare_to_undo(epoch)
@@ -141,13 +147,10 @@ class TrainingLoop:
         self.restarts += 1
         self._forget_epoch()
         self._results_pending = False
-        self._state_at_leave = self._before_repeat = None
-        session.epochs.current = None
-        session.stop_requested = False
-        session.pending_error = ""
+        self._state_at_leave = None
+        self._before_repeat = None
         session.world.rejoin()
-        session.exit_collective()
-        session.start_loop()
+        session.restart()
         return True
 
     def _check_storable(self, _: object) -> None:
@@ -165,7 +168,8 @@ class TrainingLoop:
 
     def _join_loop(self, total: float) -> bool:
         """Join the fleet. Return False if the peers are already in a later loop of the script."""
-        session, progress = self.session, self.session.progress
+        session = self.session
+        progress = session.progress
         limits = [session.max_epochs, session.max_steps, session.max_samples]
         if not session.replica.expected_kind:
             progress.limits = limits
@@ -178,16 +182,18 @@ class TrainingLoop:
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         """End the last step and open the next one in which this worker has samples."""
-        session, strategy = self.session, self.strategy
+        session = self.session
+        strategy = self.strategy
         if session.pending_error:
             self._forget_epoch()
             if not session.is_alone or session.epochs.current is not None:
                 session.raise_pending_error()
-            session.pending_error = ""  # alone, the same samples are drawn again
+            session.clear_error()  # alone, the same samples are drawn again
         if self.step is not None:
             if self.step.state is not StepState.ENDED:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
-            self.step, session.in_step = None, False
+            self.step = None
+            session.exit_step()
             self._rates.place = "between_steps"
             strategy.end_step(checkpoint=True)
         if not self._in_epoch and not self._start_epoch(source):
@@ -198,11 +204,12 @@ class TrainingLoop:
             self._update_rates(plan.global_batch)
             session.report("compute", plan)
             if plan.micro_batches:
-                self.step, session.in_step = TrainingStep(strategy, plan, self._generators), True
+                self.step = TrainingStep(strategy, plan, self._generators)
+                session.enter_step()
                 self._rates.place = "in_step"
                 return self.step
             self._generators.start_update()
-            strategy.run_idle_step()
+            strategy.commit_step()
             strategy.end_step(checkpoint=True)
         self._end_epoch()
         return None
@@ -216,27 +223,24 @@ class TrainingLoop:
         if session.epochs.current is not None:
             session.replica.begun_epoch = session.epochs.current
         self._generators.start_batches(session.epochs.current)
-        self.strategy.set_source(source)
-        if not session.epochs.start_batches() or session.progress.stopped:
-            # The epoch was trained before a resume. All workers know that without communicating.
-            session.bind_source()
+        evaluations = session.evaluations if session.last_step else self._evaluations_per_epoch
+        if not self.strategy.start_epoch(source):
             self._end_epoch()
             return False
-        if session.last_step is not None:
-            self._evaluations_per_epoch = session.evaluations
-        self._rates.place = "between_steps"
-        self.strategy.start_epoch()
+        self._evaluations_per_epoch = evaluations
         self._in_epoch = True
         return True
 
     def _undo_repeat(self) -> None:
-        held, self._before_repeat = self._before_repeat, None
+        held = self._before_repeat
+        self._before_repeat = None
         if held is not None and held[0] == self.session.progress.step:
             with self.session.recorder.busy():
                 self.session.replica.restore_script_state(held[1])
 
     def _end_epoch(self) -> None:
-        session, progress = self.session, self.session.progress
+        session = self.session
+        progress = session.progress
         self._in_epoch = False
         session.epochs.follow_cursor()
         self._update_rates()
@@ -258,10 +262,10 @@ class TrainingLoop:
         A sync rule's final checkpoint has to follow its final exchange. It gets the registered
         objects as they are now.
         """
-        session, strategy = self.session, self.strategy
-        if not self._has_body or session.checkpoints is None or not strategy.is_writer:
+        session = self.session
+        if not self._has_body or session.checkpoints is None or not session.is_writer:
             return
-        if strategy.rule_driver is None:
+        if session.rounds is None:
             session.write_checkpoint(wait=True)
             self._is_checkpointed = session.checkpoints.newest_step() == session.progress.step
         else:
@@ -275,12 +279,15 @@ class TrainingLoop:
             clock.seek(self.session.executor.progress.cursor, progress.epoch, global_batch)
 
     def _forget_epoch(self) -> None:
-        self.step, self._in_epoch, self.session.in_step = None, False, False
+        self.step = None
+        self._in_epoch = False
+        self.session.exit_step()
 
     # Stopping and leaving
 
     def _stop_between_epochs(self, total: float) -> None:
-        session, progress = self.session, self.session.progress
+        session = self.session
+        progress = session.progress
         if (
             session.wants_stop
             and session.source
@@ -292,20 +299,20 @@ class TrainingLoop:
     def _is_member(self, total: float) -> bool:
         """Carry out a leave that was postponed, and return whether this worker still trains."""
         session = self.session
-        self.strategy.complete_leave()
+        session.complete_leave()
         if session.lifecycle is Lifecycle.LEAVE_AT_NEXT_EPOCH and session.progress.epoch < total:
             self._leave()
         return not session.has_left
 
-    def _leave(self, *, mid_step: bool = False) -> None:
-        self.strategy.leave(mid_step=mid_step)
+    def _leave(self, point: LeavePoint = LeavePoint.BETWEEN_STEPS) -> None:
+        self.strategy.leave(point)
         self._hold_results()
 
     def _hold_results(self) -> None:
         """Keep the final state for :meth:`close`: the script may change the model before then."""
         session = self.session
         self._results_pending = True
-        if session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL and self.strategy.is_writer:
+        if session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL and session.is_writer:
             self._state_at_leave = session.checkpoints and session.replica.snapshot()
         session.report("user")
 
@@ -316,36 +323,38 @@ class TrainingLoop:
             yield
         except ShoalError as error:
             self.session.mark_left()
-            self.strategy.disconnect()
+            self.session.disconnect()
             _log.warning("%s", error)
 
     def break_epoch(self) -> None:
         """Handle a ``break`` or an exception that left the loop over the steps."""
-        session, strategy, step = self.session, self.strategy, self.step
+        session = self.session
+        strategy = self.strategy
+        step = self.step
         if step is not None and step.state is StepState.FAILED:
             # Some gradient buckets may be in flight, and the peers must not wait for the rest.
             session.mark_left()
             if session.is_alone:
                 session.executor.abort_locally()
             else:
-                strategy.disconnect()
+                session.disconnect()
         self._forget_epoch()
         if step is None or session.in_collective or session.has_left or session.pending_error:
             return
         with self._logging_errors():
-            if step.state is StepState.REDUCED and not strategy.can_abort:
+            if step.state is StepState.REDUCED and not session.can_abort_step:
                 step.commit()
             if session.stop_requested:
                 step.abort()
             if step.state is not StepState.ENDED:
-                self._leave(mid_step=True)
+                self._leave(LeavePoint.IN_STEP)
                 return
             strategy.end_step(checkpoint=False)
             if session.stop_requested or session.progress.stopped:
-                if not (strategy.is_epoch_over or session.progress.stopped):
+                if not (session.is_epoch_over or session.progress.stopped):
                     strategy.stop(StopPoint.IN_EPOCH)
                 self._end_epoch()
-            elif strategy.is_epoch_over:
+            elif session.is_epoch_over:
                 session.defer_leave(mid_step=False)
             else:
                 self._leave()
@@ -364,8 +373,7 @@ class TrainingLoop:
                 self._stop_between_epochs(total)
                 self._finish()
             elif session.evaluations < self._evaluations_per_epoch and not session.is_alone:
-                self.strategy.leave_before_evaluation()
-                self._hold_results()
+                self._leave(LeavePoint.BEFORE_EVALUATION)
             elif session.progress.epoch < total:
                 self._leave()
                 if session.world.survivors:
@@ -386,7 +394,7 @@ class TrainingLoop:
 
     def _finish(self) -> None:
         session = self.session
-        session.epochs.current, session.stop_requested = None, False
+        session.end_loop()
         if not session.has_left:
             session.mark_finished()
             self.strategy.finalize()
@@ -394,11 +402,16 @@ class TrainingLoop:
 
     def _write_results(self) -> None:
         """Write the finish event, the final checkpoint and the final model."""
-        session, strategy, progress = self.session, self.strategy, self.session.progress
-        state, self._state_at_leave, self._results_pending = self._state_at_leave, None, False
-        is_primary, recorder = strategy.is_primary, session.recorder
-        if strategy.is_writer:
-            if strategy.is_run_over:
+        session = self.session
+        strategy = self.strategy
+        progress = session.progress
+        state = self._state_at_leave
+        self._state_at_leave = None
+        self._results_pending = False
+        is_primary = strategy.is_primary
+        recorder = session.recorder
+        if session.is_writer:
+            if session.is_run_over:
                 recorder.event(
                     {"kind": "finish", "step": progress.step, "samples": progress.cursor}
                 )
@@ -412,13 +425,15 @@ class TrainingLoop:
         self._objects_at_stop = {}
         is_launched = "SHOAL_CONTROL" in os.environ
         outcome: dict[str, object] = {"kind": "loop_end"}
-        if is_primary and strategy.is_run_over and recorder.run_dir is not None:
+        if is_primary and session.is_run_over and recorder.run_dir is not None:
             path = recorder.run_dir / "model.safetensors"
             try:
-                write_final_weights(strategy.model_for_save(None), path)
-                outcome["model_error"] = self.write_error = ""
+                write_final_weights(strategy.output_model(None, exchange=False), path)
+                outcome["model_error"] = ""
+                self.write_error = ""
             except Exception as error:  # the script may still save the model somewhere else
-                text = outcome["model_error"] = f"Could not write the final model {path}: {error}"
+                text = f"Could not write the final model {path}: {error}"
+                outcome["model_error"] = text
                 _log.warning("%s", text)
                 if isinstance(error, OSError) and not is_launched:
                     self.write_error = text
@@ -444,7 +459,8 @@ class TrainingLoop:
                 if self._results_pending:
                     self._write_results()
         session.stop_communicating()  # generators that are discarded later must not communicate
-        self.step = self._state_at_leave = None
+        self.step = None
+        self._state_at_leave = None
 
     def _end_own_loop(self) -> None:
         """Tell the launcher that no final model is due: only ``epochs``, ``steps`` and ``stop`` write one."""

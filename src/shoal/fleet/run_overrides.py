@@ -48,4 +48,4 @@ class EndAtStep:
 
     def __call__(self, _: CommittedStep) -> None:
         if self.session.executor.progress.step >= self.step:
-            self.session.stop_requested = True
+            self.session.request_stop()

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, Literal, NoReturn
 
 import torch
 
 from shoal.control.failover import check_supervisor
+from shoal.data.allocator import Span
 from shoal.data.order import MAX_SAMPLES
 from shoal.distributed.base import Membership, World
 from shoal.errors import ResumableStop, UsageError
@@ -18,8 +20,10 @@ from shoal.fleet.describe import describe, learning_rate
 from shoal.fleet.progress import StopPoint, TrainingProgress
 from shoal.fleet.recorder import RunRecorder, resize_on_resume
 from shoal.fleet.replica import Replica
+from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.schedules import Schedule
 
@@ -54,18 +58,21 @@ class EpochTracker:
 
     Attributes:
         current: the body's epoch, or None outside ``fleet.epochs``.
+        drawing: the epoch that the loop over the batches draws from.
     """
 
     def __init__(self, progress: TrainingProgress) -> None:
         self._progress = progress
         self.current: int | None = None
+        self.drawing = 0
         self._has_batches = False
         self._exhausted = False
 
     def enter(self) -> int:
         """Start the first incomplete epoch and return its number."""
         self.current = self._progress.completed_epochs
-        self._has_batches = self._exhausted = False
+        self._has_batches = False
+        self._exhausted = False
         return self.current
 
     @property
@@ -93,7 +100,16 @@ class EpochTracker:
 
     def end(self) -> None:
         """End the loop over the epochs."""
-        self.current, self._exhausted = None, True
+        self.current = None
+        self._exhausted = True
+
+    def leave_body(self) -> None:
+        """Leave the loop body without completing its epoch."""
+        self.current = None
+
+    def draw_from(self, epoch: int) -> None:
+        """Let the loop over the batches run until the cursor has left ``epoch``."""
+        self.drawing = epoch
 
     def start_batches(self) -> bool:
         """Start the epoch's batches and return whether any are left."""
@@ -122,10 +138,14 @@ class WorkerSession:
     """The state that the training loop, the sync strategy and evaluation share.
 
     Every collective starts with :meth:`begin`, which names its kind. A worker that is healed there
-    learns its peers' kind (``replica.expected_kind``) and follows them. Only this class assigns
-    ``lifecycle`` and ``in_collective``.
+    learns its peers' kind (``replica.expected_kind``) and follows them. Other classes read this
+    state, and change it only through the methods.
 
     Attributes:
+        rounds: the sync rule's driver, or None if replicas are always equal.
+        is_run_over: False while other groups may train on after this worker's has ended.
+        plan: the step that was opened last.
+        upcoming: predicts the positions that this worker reads after a micro-batch of that step.
         in_collective: a collective has started and not ended. If an exception unwinds the user's
             loop at that point, the worker cannot leave gracefully.
         in_step: the user's loop holds a step, from its first batch until it asks for the next step.
@@ -136,22 +156,32 @@ class WorkerSession:
     def __init__(
         self,
         replica: Replica,
-        world: World,
+        rounds: SyncDriver | None,
         *,
+        world: World,
         recorder: RunRecorder,
         checkpoints: Checkpointer | None,
         device: torch.device,
         schedule: Schedule,
         settings: dict[str, Any],
     ) -> None:
-        self.replica, self.world, self.device = replica, world, device
-        self.recorder, self.checkpoints, self.settings = recorder, checkpoints, settings
-        self.progress, self.executor = replica.progress, replica.executor
+        self.replica = replica
+        self.world = world
+        self.rounds = rounds
+        self.device = device
+        self.recorder = recorder
+        self.checkpoints = checkpoints
+        self.settings = settings
+        self.progress = replica.progress
+        self.executor = replica.executor
         self.lifecycle = Lifecycle.ACTIVE
         self.membership: Membership | None = None
         self.epochs = EpochTracker(self.progress)
         self.source: BatchSource | None = None
+        self.plan: StepPlan | None = None
+        self.upcoming: Callable[[int], Iterable[Span]] = lambda _: ()
         self.last_step: CommittedStep | None = None
+        self.is_run_over = True
         self.in_collective = False
         self.in_step = False
         self.stop_requested = False
@@ -163,12 +193,17 @@ class WorkerSession:
         self.on_state_loaded: list[Callable[[], object]] = []
         self.on_membership_change: list[Callable[[], object]] = []
         self.on_step: list[Callable[[CommittedStep], object]] = []
+        self.on_disconnect: list[Callable[[], object]] = []
         self.on_exit: Callable[[], None] = lambda: None
+        self._departed: frozenset[str] = frozenset()
+        self._rest_of_leave: Callable[[], None] | None = None
+        self._before_quorum = self.progress.commits, self.progress.lineage
         self._schedule = schedule
         self._total_samples: int | None = None
         self.executor.on_wait = lambda waiting: recorder.phase("exchange" if waiting else "compute")
         if checkpoints is not None:
-            checkpoints.on_event, checkpoints.long_operation = recorder.event, recorder.busy
+            checkpoints.on_event = recorder.event
+            checkpoints.long_operation = recorder.busy
 
     @property
     def has_left(self) -> bool:
@@ -180,6 +215,22 @@ class WorkerSession:
         self.progress.stopped = StopPoint.NONE
         self.replica.overlay.remove()
 
+    def restart(self) -> None:
+        """Forget an interrupted loop. Only a worker without peers can."""
+        self.end_loop()
+        self.clear_error()
+        self.exit_collective()
+        self.start_loop()
+
+    def request_stop(self) -> None:
+        """Ask the loop to stop all workers after the current step."""
+        self.stop_requested = True
+
+    def end_loop(self) -> None:
+        """Leave the last loop body, which fulfills a request to stop."""
+        self.epochs.leave_body()
+        self.stop_requested = False
+
     def defer_leave(self, *, mid_step: bool) -> None:
         """Postpone the leave that a ``break`` asks for."""
         self.lifecycle = Lifecycle.LEAVE_AT_NEXT_CALL if mid_step else Lifecycle.LEAVE_AT_NEXT_EPOCH
@@ -188,6 +239,23 @@ class WorkerSession:
         """Announce a graceful leave in the next collective."""
         self.lifecycle = Lifecycle.LEAVING
         self.world.request_leave()
+
+    def on_next_call(self, rest_of_leave: Callable[[], None]) -> None:
+        """Keep a part of a leave that waits for peers, so that a failing process can exit at once."""
+        self._rest_of_leave = rest_of_leave
+
+    def complete_leave(self) -> None:
+        """Run that part, now that the script has called the fleet again."""
+        if (rest_of_leave := self._rest_of_leave) is not None:
+            self._rest_of_leave = None
+            rest_of_leave()
+
+    def mark_departed(self, names: frozenset[str]) -> None:
+        """Name the workers that have left, and that the membership lists until the next collective."""
+        self._departed = names
+
+    def mark_run_over(self, is_over: bool) -> None:
+        self.is_run_over = is_over
 
     def mark_left(self) -> None:
         self.lifecycle = Lifecycle.LEFT
@@ -201,6 +269,40 @@ class WorkerSession:
         return self.membership is None or self.membership.workers == len(self.membership.ranks)
 
     @property
+    def is_writer(self) -> bool:
+        """Whether this worker writes its world's checkpoints and events. Each group has one."""
+        if self.membership is None:
+            return False
+        names = self.membership.names
+        rank = self.membership.ranks[0]
+        if self.has_left:
+            return rank == 0 and self.world.survivors == 0
+        return rank == next((i for i, name in enumerate(names) if name not in self._departed), 0)
+
+    @property
+    def is_epoch_over(self) -> bool:
+        """Whether the last step finished the epoch."""
+        return self.progress.epoch != self.epochs.drawing
+
+    @property
+    def steps_alone(self) -> bool:
+        """Whether this worker trains a replica of its own between sync points."""
+        return isinstance(self.executor, LocalStepExecutor)
+
+    @property
+    def is_between_sync_points(self) -> bool:
+        """Whether the script is at a place that its peers may not reach, since step counts can differ."""
+        return self.steps_alone and self.in_step
+
+    @property
+    def can_abort_step(self) -> bool:
+        """Whether the open step's gradients have not been sent to any peer."""
+        executor = self.executor
+        if isinstance(executor, LocalStepExecutor):
+            return executor.reduce is None or not executor.launched
+        return self.is_alone or not executor.launched
+
+    @property
     def is_detached(self) -> bool:
         """Whether some peers will not make the calls that this worker's script makes next."""
         # A worker that stops the run between two epochs does not enter the next loop body.
@@ -212,7 +314,9 @@ class WorkerSession:
     ) -> None:
         """Set the length of the training loop that begins now."""
         self.replica.begin_training()
-        self.max_epochs, self.max_steps, self.max_samples = epochs, steps, samples
+        self.max_epochs = epochs
+        self.max_steps = steps
+        self.max_samples = samples
 
     @property
     def wants_stop(self) -> bool:
@@ -224,37 +328,43 @@ class WorkerSession:
             or (self.max_samples is not None and progress.cursor >= self.max_samples)
         )
 
-    def begin(
-        self, kind: Collective, rendezvous: Callable[[], Membership] | None = None
-    ) -> Membership:
-        """Return the membership of the next collective, healing this worker if it lags.
+    def begin(self, kind: Collective) -> Membership:
+        """Return the membership of the next collective, healing this worker if it lags."""
+        with self.waiting_for_quorum(kind):
+            membership = self.world.start_step(shrink_only=kind in ("evaluate", "catch_up"))
+        self.set_membership(membership)
+        return membership
 
-        Args:
-            rendezvous: replaces ``world.start_step``.
-        """
+    @contextmanager
+    def waiting_for_quorum(self, kind: Collective) -> Iterator[None]:
+        """Enclose the world's call that starts a collective. :meth:`set_membership` must follow."""
         if self.pending_error and not self.is_alone:
             self.raise_pending_error()
         if self.world.left and not self.has_left:
             self.exit()
-        progress, previous = self.progress, self.membership
-        commits, lineage = progress.commits, progress.lineage
+        commits = self.progress.commits
+        self._before_quorum = commits, self.progress.lineage
         self.in_collective = True
         self.recorder.phase("quorum")
         try:
             check_supervisor()
             with self.replica.announcing(kind):
-                if rendezvous is None:
-                    membership = self.world.start_step(shrink_only=kind in ("evaluate", "catch_up"))
-                else:
-                    membership = rendezvous()
+                yield
         except ResumableStop:
             if commits >= 0:
                 self.checkpoint_before_stop()
             raise
+
+    def set_membership(self, membership: Membership) -> None:
+        """Take a quorum's result, and report changed members and a loaded state."""
+        progress = self.progress
+        previous = self.membership
+        workers_before = progress.workers
+        commits, lineage = self._before_quorum
         self.membership = membership
         self.in_collective = False
         self.recorder.add_changes(self.world.take_changes())
-        workers_before, progress.workers = progress.workers, membership.workers
+        progress.workers = membership.workers
         if commits < 0 <= self.replica.resumed_from:
             self.recorder.event({"kind": "resume", "step": progress.step})
             self.recorder.add_changes(resize_on_resume(workers_before, membership.workers))
@@ -263,7 +373,6 @@ class WorkerSession:
                 callback()
         if progress.lineage != lineage:
             self.notify_state_loaded()
-        return membership
 
     def checkpoint_before_stop(self) -> None:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
@@ -298,6 +407,23 @@ class WorkerSession:
             self.progress.commit(token=self.membership.token)
         self.in_collective = False
 
+    def disconnect(self) -> None:
+        """Close the connections, so that peers continue without this worker. Idempotent."""
+        for callback in self.on_disconnect:
+            callback()
+        self.world.close()
+
+    def fail(self, call: str, error: Exception) -> None:
+        """Record an error that keeps this worker from a collective, and unblock its peers."""
+        # Keep only text: the exception would keep every frame of its traceback alive.
+        self.pending_error = self.pending_error or f"fleet.{call}() raised {error!r}"
+        if not self.is_alone:
+            self.stop_communicating()
+            self.disconnect()
+
+    def clear_error(self) -> None:
+        self.pending_error = ""
+
     def raise_pending_error(self) -> NoReturn:
         raise UsageError(
             f"Cannot continue training: {self.pending_error} and your loop caught it. Continuing would "
@@ -330,6 +456,11 @@ class WorkerSession:
             self.write_checkpoint(wait=True)
         self.on_exit()
         raise SystemExit(ResumableStop.exit_code if is_last else 0)
+
+    def set_source(self, source: BatchSource) -> None:
+        """Select the next epoch's data."""
+        self.source = source
+        source.start_epoch()
 
     def bind_source(self) -> None:
         """Check the data against the run's state and resolve the schedule's length."""
@@ -374,7 +505,9 @@ class WorkerSession:
             self._total_samples = total
             self.executor.rate = learning_rate(self.executor.rule, self._schedule, total)
 
-    def open_step(self, plan: StepPlan) -> None:
+    def open_step(self, plan: StepPlan, upcoming: Callable[[int], Iterable[Span]]) -> None:
+        self.plan = plan
+        self.upcoming = upcoming
         if self.max_steps is not None:
             # Schedules count samples, so the total follows the global batch.
             remaining = max(1, self.max_steps - self.progress.step)
@@ -382,10 +515,27 @@ class WorkerSession:
             self._set_total_samples(min(total, self.max_samples or total))
         self.executor.begin(plan)
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether this worker has no samples in the open step."""
+        return self.plan is not None and not self.plan.micro_batches
+
+    def enter_step(self) -> None:
+        """Hand the open step to the user's loop."""
+        self.in_step = True
+
+    def exit_step(self) -> None:
+        self.in_step = False
+
+    def count_evaluation(self) -> None:
+        """Count an evaluation, unless it is inside a step."""
+        self.evaluations += not self.in_step
+
     def record_step(self, step: CommittedStep, *, samples: int | None = None) -> None:
         """Write a committed step's metrics, and the run's configuration when it is new."""
         assert self.source is not None
-        is_first, self.last_step = self.last_step is None, step
+        is_first = self.last_step is None
+        self.last_step = step
         self.replica.evaluation.finished = []
         self.evaluations = 0
         changed = self.recorder.record_step(step, self.progress, samples=samples)

@@ -43,7 +43,9 @@ class TrainingStep:
     ) -> None:
         session = strategy.session
         self._generators = generators or GlobalGenerators(session.progress, session.device)
-        self._strategy, self._session, self._plan = strategy, strategy.session, plan
+        self._strategy = strategy
+        self._session = strategy.session
+        self._plan = plan
         self._fetched = 0
         self.backward_calls = 0
         self.state = StepState.ACCUMULATING
@@ -74,10 +76,11 @@ class TrainingStep:
         They may be fetched ahead of their forward passes. The generators of torch, NumPy and ``random``
         are seeded from a micro-batch's position when its turn comes, so draws do not depend on the rank.
         """
-        session, plan = self._session, self._plan
+        session = self._session
+        plan = self._plan
         assert session.source is not None
         while (index := self._fetched) < len(self) and self.state is StepState.ACCUMULATING:
-            upcoming = partial(self._strategy.upcoming, plan, index)
+            upcoming = partial(session.upcoming, index)
             # Reading reseeds the generators, which an earlier micro-batch may still be using.
             in_use = GlobalRandomState() if index > self.backward_calls else None
             try:
@@ -88,7 +91,7 @@ class TrainingStep:
                 if session.is_alone:
                     self._strategy.abort_step()
                 self.state = StepState.ENDED
-                self._strategy.fail("batches", error)
+                self._session.fail("batches", error)
                 if isinstance(error, UsageError):
                     error.args = (f"Cannot read the data at step {session.progress.step}. {error}",)
                 raise
@@ -179,7 +182,7 @@ class TrainingStep:
         """
         if self.state is StepState.ENDED:
             return
-        if not self._strategy.can_abort:
+        if not self._session.can_abort_step:
             raise UsageError(
                 "Cannot abort a step whose gradients were already reduced. To skip the update, call "
                 "optimizer.zero_grad() and commit() on every worker."

@@ -54,15 +54,13 @@ class Workers:
     @property
     def step_together(self) -> bool:
         """Whether all workers take every step together, so that their replicas are equal."""
-        return self._strategy.rule_driver is None
+        return self._strategy.session.rounds is None
 
     @property
     def can_gather(self) -> bool:
         """Whether there are other workers at the same place. Inside an epoch of a sync rule, none is."""
         session = self._strategy.session
-        return not (
-            session.is_alone or session.is_detached or self._strategy.evaluates_locally(None)
-        )
+        return not (session.is_alone or session.is_detached or session.is_between_sync_points)
 
     @contextmanager
     def sharing(self, shares: bool) -> Iterator[None]:
@@ -162,13 +160,13 @@ class Workers:
 
     def exchange_output_model(self) -> nn.Module:
         """Return the model that ``fleet.evaluate`` uses. Under a sync rule all workers must call it."""
-        model = self._strategy.model_for_eval(None)
+        model = self._strategy.output_model(None, exchange=True)
         self.follow()
         return model
 
     def latest_output_model(self) -> nn.Module:
         """Return the model that ``fleet.save`` writes, without communicating."""
-        return self._strategy.model_for_save(None)
+        return self._strategy.output_model(None, exchange=False)
 
     @contextmanager
     def showing(self, model: nn.Module) -> Iterator[None]:

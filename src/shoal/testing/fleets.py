@@ -105,11 +105,11 @@ def _train(board: str, slot: int, rule: SyncRule[Any], device: str) -> dict[str,
     except SystemExit:
         left.touch()
     stayed = slot != LEAVER
-    delivered = fleet._strategy.model_for_save(None) if stayed else model
+    output = fleet._strategy.output_model(None, exchange=False) if stayed else model
     found = {
         "drawn": drawn,
         "step": fleet.step_count,
-        "weights": nn.utils.parameters_to_vector(delivered.parameters()).detach().cpu(),
+        "weights": nn.utils.parameters_to_vector(output.parameters()).detach().cpu(),
     }
     fleet.close()
     return found

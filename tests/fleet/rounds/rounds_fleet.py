@@ -22,7 +22,7 @@ from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.transport import HttpTransport
-from shoal.fleet.strategies import periodic
+from shoal.fleet.strategies import deferred_leave
 from shoal.sync import SyncRule
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
@@ -177,7 +177,7 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
         _at_sum(world, job.misses_sum[1], lambda: FailsOnce(world))
     if job.dies_in_transfer is not None and job.dies_in_transfer[0] == slot:
         (_die_lending if job.lends else _die_in_transfer)(job.dies_in_transfer[1])
-    periodic.LEAVE_TIMEOUT_SECONDS = 10.0 if job.falls_silent is None else 0.2
+    deferred_leave.LEAVE_TIMEOUT_SECONDS = 10.0 if job.falls_silent is None else 0.2
     fleet = shoal.init(model, optimizer, sync=job.sync, world=world, **job.settings)
     failover._is_supervisor_lost = False
     if job.stops_after_round is not None:

@@ -154,7 +154,7 @@ class FleetPeers:
         membership, step = self.session.membership, self._loop.step
         assert membership is not None
         rank = membership.ranks[0]
-        if self.session.has_left and not self._strategy.is_writer:
+        if self.session.has_left and not self.session.is_writer:
             return max(1, rank), max(2, membership.workers)  # Another worker is rank 0.
         if self.session.is_alone:
             return 0, 1
@@ -174,7 +174,7 @@ class FleetPeers:
         session, size = self.session, self.position()[1]
         if session.is_alone:
             return [payload] * size
-        if self._strategy.evaluates_locally(None):
+        if self.session.is_between_sync_points:
             self._check_local_call(call)
             return [payload] * size
         if (collectives := self._open_collectives()) is None:
@@ -197,7 +197,7 @@ class FleetPeers:
         except UsageError as error:
             # The peers may not have noticed, and would train on as after the refusal of a joiner.
             self.session.recorder.event({"kind": "collective_mismatch", "call": call})
-            self._strategy.fail(call, error)
+            self.session.fail(call, error)
             raise
         self.session.exit_collective()
         self.session.recorder.phase("compute")
@@ -217,7 +217,7 @@ class FleetPeers:
         return self.session.executor.collectives
 
     def _gather_between_steps(self, call: str, payload: bytes, expected: int) -> list[bytes]:
-        self._strategy.complete_leave()
+        self.session.complete_leave()
         if self.session.is_detached:
             return [payload] * expected
         message = GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
@@ -225,7 +225,7 @@ class FleetPeers:
         try:
             parts = _remove_labels(labelled or [message.payload], self._strategy.membership.names)
         except UsageError as error:
-            self._strategy.fail(call, error)
+            self.session.fail(call, error)
             raise
         if len(parts) < expected:
             warn_about_missing(call, len(parts), expected)

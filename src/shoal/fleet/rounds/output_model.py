@@ -18,7 +18,7 @@ from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
 from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.weights import load_model_state, unwrap_compiled
+from shoal.fleet.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.sync.base import Pull, SyncRule
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.policies import merge_statistics
@@ -56,7 +56,9 @@ class LocalModelSelector:
     def __init__(
         self, served: Mapping[str, OutputModel], rounds: SyncDriver, own: nn.Module
     ) -> None:
-        self._served, self._rounds, self._own = served, rounds, own
+        self._served = served
+        self._rounds = rounds
+        self._own = own
         self._warned: set[str] = set()
 
     def for_save(self, which: Which | None, *, step: int, is_alone: bool) -> nn.Module:
@@ -83,7 +85,8 @@ class LocalModelSelector:
 
     def latest(self, which: Which) -> nn.Module:
         """Return the latest round's leader if it is wanted and known, and otherwise this worker's model."""
-        rounds, leader = self._rounds, self._rounds.leader_snapshot
+        rounds = self._rounds
+        leader = self._rounds.leader_snapshot
         if rounds.reduces:
             return self._own  # replicas are equal
         if leader is None and self._tracks(which):
@@ -94,7 +97,8 @@ class LocalModelSelector:
                 "Evaluate or save after fleet.epochs() has ended to get that model."
             )
             return self._own
-        model, policy = rounds.flat.copy_model(self._own, leader.row), rounds.rule.statistics_policy
+        model = rounds.flat.copy_model(self._own, leader.row)
+        policy = rounds.rule.statistics_policy
         if leader.statistics is not None:
             put_statistics(model, leader.statistics)
         elif rounds.auxiliary.has_norm and policy == "own" and not leader.is_own:
@@ -190,12 +194,18 @@ class OutputModelCache:
     """Exchanges output models and caches the latest of each kind."""
 
     def __init__(
-        self, rounds: SyncDriver, executor: LocalStepExecutor, progress: TrainingProgress
+        self,
+        rounds: SyncDriver,
+        executor: LocalStepExecutor,
+        progress: TrainingProgress,
+        overlay: WeightOverlay,
     ) -> None:
         self._rounds = rounds
         self._executor = executor
         self._progress = progress
+        self._overlay = overlay
         self.served: dict[str, OutputModel] = {}
+        self.selector = LocalModelSelector(self.served, rounds, executor.model)
         self._last: OutputModel | None = None
 
     def current_model(self, which: Which) -> nn.Module:
@@ -203,6 +213,30 @@ class OutputModelCache:
         served = self.served.get(which)
         is_present = served is not None and served.step == self._progress.step
         return served.model if served is not None and is_present else self._executor.model
+
+    def own_model(self) -> nn.Module:
+        """Return this worker's replica, also while the user's module shows the output model."""
+        model = self._executor.model
+        if not self._overlay.is_applied:
+            return model
+        with self._overlay.suspended():
+            return self._rounds.flat.copy_model(model, self._rounds.flat.x[0])
+
+    def for_save(self, which: Which | None, *, is_alone: bool) -> nn.Module:
+        """Return the model to save, without communicating. ``is_alone``: no peer has a newer one."""
+        if which == "own":
+            return self.own_model()
+        if self._overlay.is_applied and which in (None, self._rounds.default_output):
+            return (
+                self._executor.model
+            )  # the script may have merged an adapter into the shared base
+        return self.selector.for_save(which, step=self._progress.step, is_alone=is_alone)
+
+    def show(self) -> None:
+        """Load the output model into the user's module, for code such as ``save_pretrained``."""
+        output = self.current_model(self._rounds.default_output)
+        if output is not self._executor.model:
+            self._overlay.apply(output)
 
     def advance(self, step: int) -> None:
         """Keep the models of ``step`` current after its sync point has raised the step count."""

@@ -128,6 +128,16 @@ class FixedTrigger:
         return rounds.is_due or (period is not None and max(since, default=0) >= period)
 
 
+class BackgroundTrigger(FixedTrigger):
+    """Each worker runs its rounds alone, so no sync point has one."""
+
+    name = "background"
+
+    def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
+        """Return False."""
+        return False
+
+
 class TotalCountTrigger:
     """A round is due when p workers have together made p periods of steps.
 

@@ -1,8 +1,29 @@
-"""Average gradients in every step, as DDP does."""
+"""Average gradients in every step, as DDP does.
+
+Invariant: workers with the same lineage have the same weights, optimizer state and data cursor. The
+cursor moves only in a commit, together with the weights, so no ledger of samples is needed.
+
+There are two kinds of message:
+
+- A step's *all-reduce*. Its last bucket also sums the world's join and leave flags, and signals for a
+  stop, a group's round and a checksum of the replicas.
+- An *all-gather* of :class:`~shoal.fleet.progress.GatherMessage`, for the final barrier and for a
+  catch-up, which gives a peer's state to the workers that did not run the user's loop body.
+
+If a peer dies:
+
+1. *Before or during the all-reduce*, it fails for the others. They discard the step, form a quorum and
+   draw the same samples again.
+2. *At its very end*, it may succeed for some. Those commit, without a vote. The next quorum finds the
+   others one commit behind, and heals them.
+3. *During an all-gather*, nothing is committed, and the others repeat it after a quorum.
+4. *After the last step*, the final barrier is one more quorum, which heals as in 2.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 
 from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed, UsageError
@@ -13,7 +34,7 @@ from shoal.fleet.session import Collective, WorkerSession
 from shoal.fleet.step.checksum import checksums_agree, encode_checksum
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.strategies.base import SyncStrategy
+from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 
 # A leave is announced again if another worker fails in the same step.
 _LEAVE_ATTEMPTS = 3
@@ -31,9 +52,9 @@ class AllReduceStrategy(SyncStrategy):
 
     def __init__(self, session: WorkerSession) -> None:
         super().__init__(session)
-        self._epoch = 0
         self._is_stale = False
-        self._checksums_differ = self._asked_to_stop = False
+        self._checksums_differ = False
+        self._asked_to_stop = False
         self._check = ReplicaCheck(session)
         session.on_state_loaded.append(self._state_loaded)
 
@@ -55,7 +76,8 @@ class AllReduceStrategy(SyncStrategy):
 
     def _catch_up(self) -> None:
         """Wait until every worker has ended its loop body, and update those that did not run it."""
-        session, replica = self.session, self.session.replica
+        session = self.session
+        replica = session.replica
         while self.progress.catch_up_due and not session.world.left:
             self._begin_catch_up()
             if not self.progress.catch_up_due:
@@ -74,7 +96,9 @@ class AllReduceStrategy(SyncStrategy):
                     )
                     if any(m.payload for m in messages):
                         self._check.compare([m.payload for m in messages])
-                    self.progress.catch_up_due = self._is_stale = self._checksums_differ = False
+                    self.progress.catch_up_due = False
+                    self._is_stale = False
+                    self._checksums_differ = False
             except ExchangeFailed:
                 flags = None
             session.end_collective(flags)
@@ -82,18 +106,15 @@ class AllReduceStrategy(SyncStrategy):
     def _begin_catch_up(self) -> None:
         self.session.begin("catch_up")
 
-    def start_epoch(self) -> None:
+    def _join_epoch(self) -> None:
         self.begin("train")
         self.session.bind_source()
-        self._epoch = self.progress.epoch
-
-    @property
-    def is_epoch_over(self) -> bool:
-        return self.progress.epoch != self._epoch
+        self.session.epochs.draw_from(self.progress.epoch)
 
     def next_step(self) -> StepPlan | None:
-        session, progress = self.session, self.progress
-        if self.is_epoch_over or progress.stopped:
+        session = self.session
+        progress = self.progress
+        if session.is_epoch_over or progress.stopped:
             return None
         evaluations = session.replica.evaluation.calls
         self.begin("train")
@@ -104,12 +125,14 @@ class AllReduceStrategy(SyncStrategy):
             # since they have evaluated nothing. The loop undoes what it does to the loaded state.
             return None
         if expected == "train":
-            self._epoch = progress.epoch  # healed after an absence, possibly in a later epoch
+            session.epochs.draw_from(
+                progress.epoch
+            )  # healed after an absence, possibly in a later epoch
         if expected in ("train", "evaluate"):
             session.epochs.follow_peers()
-        if session.wants_stop and not self.is_epoch_over:
+        if session.wants_stop and not session.is_epoch_over:
             self.stop(StopPoint.IN_EPOCH)
-        if self.is_epoch_over or progress.stopped:
+        if session.is_epoch_over or progress.stopped:
             return None
         with self._reading():
             plan = self._plan_step()
@@ -119,19 +142,19 @@ class AllReduceStrategy(SyncStrategy):
         session.update_total(plan.membership.workers)
         self._open_step(plan)
         session.recorder.check_range(session.executor.rule, plan.global_batch)
-        if self.source.batching.policy.name != "advised":  # it reports surplus workers itself
-            session.recorder.check_idle(plan, self.source.batching.micro_batch)
+        if self._source.batching.policy.name != "advised":  # it reports surplus workers itself
+            session.recorder.check_idle(plan, self._source.batching.micro_batch)
         return plan
 
     def _plan_step(self) -> StepPlan:
-        plan = self.source.plan(self.membership)
+        plan = self._source.plan(self.membership)
         if plan.start < plan.stop and self._needs_even_split(plan):
-            return self.source.batching.split_evenly(plan, self.progress.position)
+            return self._source.batching.split_evenly(plan, self.progress.position)
         return plan
 
     def _skip_empty_step(self) -> None:
         if not self.progress.offset:
-            raise self.source.empty_error()
+            raise self._source.empty_error()
         self.session.end_epoch()  # resumed with a lower limit or a larger batch
 
     def _needs_even_split(self, plan: StepPlan) -> bool:
@@ -139,29 +162,34 @@ class AllReduceStrategy(SyncStrategy):
         return (
             self.session.executor.collectives is not None
             and plan.stop - plan.start < plan.global_batch
-            and self.source.batching.policy.name == "proportional"
-            and not (self.session.is_alone or self.source.reader.settings.samples_batches)
+            and self._source.batching.policy.name == "proportional"
+            and not (self.session.is_alone or self._source.reader.settings.samples_batches)
         )
 
     def _open_step(self, plan: StepPlan) -> None:
-        session, executor = self.session, self.session.executor
+        session = self.session
+        executor = session.executor
         if not (self.progress.step or session.is_alone):
             session.enter_collective()
-            self.source.check.compare_with_peers(session.world, plan.membership)
+            self._source.check.compare_with_peers(session.world, plan.membership)
             session.exit_collective()
-        session.open_step(plan)
+        session.open_step(plan, partial(self._upcoming, plan))
         if not session.is_alone:
             # A planned leave waits for the catch-up: this may be the only worker with samples.
-            self.progress.catch_up_due = executor.defers_world_flags = plan.has_idle_workers
+            self.progress.catch_up_due = plan.has_idle_workers
+            executor.defers_world_flags = plan.has_idle_workers
             if self._check.is_due(plan):
                 executor.signals[_CHECKSUM:] = encode_checksum(self._check.checksum())
 
-    def upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
-        return self.source.upcoming(plan, index)
+    def _upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
+        return self._source.upcoming(plan, index)
 
     def commit_step(self) -> bool:
         session = self.session
         session.enter_collective()
+        if session.is_idle:
+            session.executor.launch(abort=False)
+            self._is_stale = True
         step = session.executor.finish()
         session.exit_collective()
         self._read_signals()
@@ -173,32 +201,24 @@ class AllReduceStrategy(SyncStrategy):
 
     def _record_step(self, step: CommittedStep) -> None:
         self.session.record_step(step)
-        self.source.reader.release(self.progress.offset)
+        self._source.reader.release(self.progress.offset)
         if step.plan.ends_epoch or not self.progress.offset:
             self.session.end_epoch()
 
     def _read_signals(self) -> None:
-        summed, membership = self.session.executor.summed_signals, self.membership
+        summed = self.session.executor.summed_signals
+        membership = self.membership
         if not any(summed):
             return
         if not checksums_agree(summed[_CHECKSUM:], membership.workers):
-            self.progress.catch_up_due = self._checksums_differ = True
+            self.progress.catch_up_due = True
+            self._checksums_differ = True
         if any(summed[:ROUND_SIGNAL]):
             self.progress.stopped = max(p for i, p in enumerate(_STOP_POINTS) if summed[i])
             # Count a commit. A worker that missed the signal is then behind, and healing stops it.
             self.progress.commit(token=membership.token)
             if self.progress.stopped is StopPoint.IN_EPOCH:
                 self._check.end_batches()
-
-    def run_idle_step(self) -> None:
-        self.session.enter_collective()
-        self.session.executor.launch(abort=False)
-        self._is_stale = True
-        self.commit_step()
-
-    @property
-    def can_abort(self) -> bool:
-        return self.session.is_alone or not self.session.executor.launched
 
     def abort_step(self) -> None:
         session = self.session
@@ -213,10 +233,10 @@ class AllReduceStrategy(SyncStrategy):
     def end_step(self, *, checkpoint: bool) -> None:
         self._catch_up()
         session = self.session
-        if self.is_epoch_over and not session.is_alone:
+        if session.is_epoch_over and not session.is_alone:
             self._check.end_batches()
         if checkpoint and session.is_checkpoint_due:
-            if not self.is_writer:
+            if not session.is_writer:
                 session.replica.release_staging()
             elif session.replica.reserve_staging():
                 session.write_checkpoint(wait=False)
@@ -235,7 +255,13 @@ class AllReduceStrategy(SyncStrategy):
             self.abort_step()
             self._catch_up()
 
-    def leave(self, *, mid_step: bool = False) -> None:
+    def leave(self, point: LeavePoint) -> None:
+        if point is LeavePoint.BEFORE_EVALUATION:
+            self._leave_before_evaluation()
+        else:
+            self._leave(mid_step=point is LeavePoint.IN_STEP)
+
+    def _leave(self, *, mid_step: bool = False) -> None:
         session = self.session
         session.begin_leave()
         if mid_step:
@@ -251,17 +277,17 @@ class AllReduceStrategy(SyncStrategy):
             self.abort_step()
         session.mark_left()
 
-    def leave_before_evaluation(self) -> None:
+    def _leave_before_evaluation(self) -> None:
         world = self.session.world
         world.request_leave()
         if not world.left:
             self.begin("evaluate")
             self._barrier()
         if world.left:
-            self.leave()
+            self._leave()
         else:
             self.session.mark_left()
-            self.disconnect()
+            self.session.disconnect()
 
     def _barrier(self) -> bool:
         try:
@@ -280,14 +306,12 @@ class AllReduceStrategy(SyncStrategy):
             self._is_stale = not self._asked_to_stop
         while True:
             self.begin("end")
-            is_past = (
-                self.session.replica.expected_kind == "evaluate"
-            )  # healed by peers that went on
-            if self.session.is_alone or is_past or self._final_barrier():
+            is_past = session.replica.expected_kind == "evaluate"  # healed by peers that went on
+            if session.is_alone or is_past or self._final_barrier():
                 return
 
     def _final_barrier(self) -> bool:
-        """Meet and compare the replicas. Return False if that needs another collective."""
+        """Compare the replicas. Return False if that needs another collective."""
         session = self.session
         own = self._check.final_message(with_summary=self._checksums_differ)
         try:
@@ -296,7 +320,7 @@ class AllReduceStrategy(SyncStrategy):
         except ExchangeFailed:
             flags = None
         except UsageError:
-            if self.is_writer:
+            if session.is_writer:
                 session.write_checkpoint(wait=True)
             raise
         session.end_collective(flags)

@@ -7,6 +7,11 @@ downloaded leader, or pushes to and pulls from a parameter server.
 Samples are accounted for as under synchronous rounds. Between sync points, coverage travels in pushes and
 pulls, or under a leader rule in the supervisor's status replies. A checkpoint written at any time thus
 says which samples its weights account for.
+
+Sync points, their invariant and their failures are those of :mod:`shoal.fleet.strategies.periodic`. They
+run no round, and also carry a ``ServerReport`` under a rule with a parameter server. If a peer dies
+between two of them, the others train on. The next sync point frees the samples that it had leased and
+that no surviving weights account for. Only the death of the parameter server's host forces one at once.
 """
 
 from __future__ import annotations
@@ -18,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from shoal.data.allocator import LostPolicy
 from shoal.data.coverage import EMPTY, Coverage
-from shoal.distributed.base import Membership
 from shoal.errors import DivergedError, ResumableStop, ShoalError
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import resolve_names
@@ -27,9 +31,11 @@ from shoal.fleet.rounds.leases import WorkerLease, step_sizes
 from shoal.fleet.rounds.messages import Message, WorkerReport
 from shoal.fleet.rounds.parameter_server_client import ServerLost
 from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
+from shoal.fleet.rounds.trigger import BackgroundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.source import BatchSource
-from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
+from shoal.fleet.strategies.base import LeavePoint
+from shoal.fleet.strategies.periodic import DEFAULT_PERIOD_STEPS, PeriodicStrategy
 from shoal.sync.base import Event
 
 if TYPE_CHECKING:
@@ -89,37 +95,27 @@ class AsyncRounds(Protocol):
     def close(self) -> None: ...
 
 
-class AsyncStrategy(LocalStepStrategy):
+class AsyncStrategy(PeriodicStrategy):
     """Let each worker run its own rounds, with leases that the launcher keeps."""
 
     def __init__(
         self, session: WorkerSession, *, rounds: SyncDriver, lost: LostPolicy, own: AsyncRounds
     ) -> None:
-        super().__init__(session, rounds=rounds, trigger_name="background", lost=lost)
+        super().__init__(session, rounds=rounds, trigger=BackgroundTrigger(), lost=lost)
         self._elastic = cast("ElasticWorld", session.world)
         self._store = self._elastic.coordination
         self._own = own
         self._period = rounds.rule.period or DEFAULT_PERIOD_STEPS
         self._leases: RemoteLeases | None = None
         self._members: Sequence[str] = ()  # that continued after the last sync point
-        self._departed: frozenset[str] = frozenset()
-        self._shared = EMPTY
         # The samples that this worker has drawn since the last sync point, and since its last round.
         self._drawn_samples = 0
         self._pending = EMPTY
         self._failovers = 0
-        session.replica.register(STATE_KEY, self)
+        session.on_disconnect.append(self._hand_over)
 
-    @property
-    def is_writer(self) -> bool:
-        # The membership still lists the workers that left at the last sync point.
-        staying = [name for name in self.membership.names if name not in self._departed]
-        if self.session.has_left or not staying:
-            return super().is_writer
-        return staying[0] == self._elastic.name
-
-    def set_source(self, source: BatchSource) -> None:
-        super().set_source(source)
+    def _set_source(self, source: BatchSource) -> None:
+        super()._set_source(source)
         source.fix_length()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -129,17 +125,14 @@ class AsyncStrategy(LocalStepStrategy):
 
     # Sync points
 
-    def _rendezvous(self, kind: Collective) -> Membership:
+    def _report(self, kind: Collective) -> dict[str, object]:
         if self._request != WorkerReport() or self.session.lifecycle is Lifecycle.LEAVING:
             self._elastic.request_sync_point()  # otherwise the peers come at the end of the epoch
         if kind != "output":
             with suppress(ServerLost):  # the sync point then moves the server
                 self._record(self._own.flush(self._members))
         self._merge_reported()
-        return super()._rendezvous(kind)
-
-    def _encode_reports(self, kind: Collective) -> dict[str, object]:
-        return super()._encode_reports(kind) | self._own.report().encode()
+        return super()._report(kind) | self._own.report().encode()
 
     def _list_drawn(self) -> tuple[Coverage, Coverage]:
         if self._leases is None:
@@ -149,35 +142,34 @@ class AsyncStrategy(LocalStepStrategy):
     def _on_quorum(self, exchange: FleetExchange) -> None:
         super()._on_quorum(exchange)
         self._record(self._own.on_quorum(exchange))
-        self._shared = self._own.shared_coverage(exchange)
+        self._merged = self._own.shared_coverage(exchange)
 
     def _exchange(self, exchange: FleetExchange) -> bool:
-        self.quorum.check_losses(step=self.progress.step)
-        self._exchange_outputs(exchange)
+        super()._exchange(exchange)
         exchange.confirm()
         return True
 
     def _commit_samples(self) -> None:
-        if self.accounts.reconcile(self.quorum, self.exchange, shared=self._shared):
-            self._publish_accounts()
+        super()._commit_samples()
         self._leases = None
 
     def _commit_sync_point(self) -> None:
         super()._commit_sync_point()
-        self._departed = self.quorum.sync_point.leaving
+        self.session.mark_departed(self.quorum.sync_point.leaving)
         self._take_lease()
         if self._own.is_interrupted:
-            self._run_round()
+            self._run_own_round()
         self._schedule_checkpoint()
 
     # Samples
 
     def _count_steps_left(self, workers: int) -> int:
         # Workers make different numbers of steps, so the limit applies to their mean.
-        source = self.source
+        source = self._source
         if source.limit_steps is None:
             return source.steps_left
-        done, per_step = self.progress.offset, self._global_batch
+        done = self.progress.offset
+        per_step = self._global_batch
         if source.reader.settings.samples_batches:
             done = len(source.reader.boundaries or [0]) - 1 - len(self._free_batches())
             per_step = source.batching.count_micro_batches(workers)
@@ -185,10 +177,11 @@ class AsyncStrategy(LocalStepStrategy):
 
     def _free_batches(self) -> list[tuple[int, int]]:
         assert self.accounts.ledger is not None
-        return list(self.source.sampled_batches(self.accounts.ledger.free.spans))
+        return list(self._source.sampled_batches(self.accounts.ledger.free.spans))
 
     def _list_free(self, workers: int) -> FreeList:
-        source, ledger = self.source, self.accounts.ledger
+        source = self._source
+        ledger = self.accounts.ledger
         assert ledger is not None
         if not source.ends_early:
             return FreeList(ledger.free)
@@ -204,7 +197,8 @@ class AsyncStrategy(LocalStepStrategy):
         )
 
     def _begin_period(self, workers: int, *, has_steps: bool) -> None:
-        batching, quorum = self.source.batching, self.quorum
+        batching = self._source.batching
+        quorum = self.quorum
         self._members = quorum.staying
         self._drawn_samples = 0
         self._pending = EMPTY
@@ -212,7 +206,7 @@ class AsyncStrategy(LocalStepStrategy):
         self.lease = WorkerLease.empty()
         has_steps &= quorum.me in quorum.staying and not self.progress.stopped
         free = self._list_free(workers) if has_steps else FreeList()
-        leased = free.positions.size if self.source.ends_early else 0
+        leased = free.positions.size if self._source.ends_early else 0
         self.executor.clock.restart(quorum.membership.token, self._global_batch, leased)
         if not has_steps:
             return
@@ -244,11 +238,20 @@ class AsyncStrategy(LocalStepStrategy):
 
     def _schedule_checkpoint(self) -> None:
         # A leader from an earlier epoch would lose samples that cannot be trained again.
-        leader, ledger = self.rounds.leader_snapshot, self.accounts.ledger
+        leader = self.rounds.leader_snapshot
+        ledger = self.accounts.ledger
         is_current = leader is None or ledger is None or leader.coverage.prefix >= ledger.closed
-        self._checkpoint_due = is_current and self.session.is_checkpoint_due and self.is_writer
+        self._checkpoint_due = (
+            is_current and self.session.is_checkpoint_due and self.session.is_writer
+        )
 
     # Rounds
+
+    def _plan_reduction(self, lease: WorkerLease) -> None:
+        """Reduce no gradients, because that needs all workers."""
+
+    def _end_period_early(self, lease: WorkerLease) -> bool:
+        return False  # _after_update looks for a request after every step
 
     def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
         rounds = self.rounds
@@ -262,7 +265,7 @@ class AsyncStrategy(LocalStepStrategy):
         if is_due and not rounds.averages:
             self._store.record_trained(rounds.coverage - self._accounted)
         if is_due and has_rounds:
-            self._run_round()
+            self._run_own_round()
         else:
             rounds.rest()
         if is_due:
@@ -290,7 +293,7 @@ class AsyncStrategy(LocalStepStrategy):
         self._elastic.request_sync_point()
         self._synchronize()
 
-    def _run_round(self) -> None:
+    def _run_own_round(self) -> None:
         if self.rounds.rule.center_at == "server":
             self.session.recorder.phase("exchange")  # waiting for the server is not a hang
         try:
@@ -317,19 +320,18 @@ class AsyncStrategy(LocalStepStrategy):
             row = {"kind": event.kind, "step": event.step, **values, "own": True}
             self.session.recorder.event(row)
 
-    def leave(self, *, mid_step: bool = False) -> None:
-        if mid_step:
+    def leave(self, point: LeavePoint) -> None:
+        if point is LeavePoint.IN_STEP:
             self.abort_step()
         self._leave_at_sync_point()
         if self.world.survivors:
-            self.disconnect()
+            self.session.disconnect()
 
-    def disconnect(self) -> None:
+    def _hand_over(self) -> None:
         if self.session.lifecycle is not Lifecycle.FINISHED:
             self._own.hand_over()
-        super().disconnect()
 
     def close(self) -> None:
-        self.disconnect()
+        self.session.disconnect()
         self._own.close()
         self.rounds.transport.close()

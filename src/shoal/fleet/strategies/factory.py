@@ -98,7 +98,7 @@ class StrategyFactory:
     world: World
     progress: TrainingProgress
     checkpoints: Checkpointer | None
-    make_session: Callable[[Replica], WorkerSession]
+    make_session: Callable[[Replica, SyncDriver | None], WorkerSession]
 
     def build(self) -> SyncStrategy:
         if (link := group_link(self.world)) is not None:
@@ -106,7 +106,7 @@ class StrategyFactory:
         if not isinstance(self.rule, AllReduce):
             return self._local_steps()
         replica = self._replica(Replica, self._executor(self.rule))
-        return AllReduceStrategy(self.make_session(replica))
+        return AllReduceStrategy(self.make_session(replica, None))
 
     def _executor(self, sync: AllReduce) -> StepExecutor:
         return StepExecutor(
@@ -154,9 +154,10 @@ class StrategyFactory:
             idle = elastic.timing.transfer_idle_seconds
             transport = HttpTransport(elastic.advertise, elastic.secret, idle_seconds=idle)
         replica = self._replica(RoundReplica, executor)
-        replica.rounds = rounds = self._driver(SyncDriver, flat, executor, world, transport)
+        rounds = self._driver(SyncDriver, flat, executor, world, transport)
+        replica.rounds = rounds
         rounds.shards = options.shards
-        session = self.make_session(replica)
+        session = self.make_session(replica, rounds)
         lost = "again" if options.lost == "again" else "discard"
         if options.trigger == "background" and elastic is not None:
             rounds.features.add(Feature.BACKGROUND)
@@ -177,7 +178,8 @@ class StrategyFactory:
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 
         flat = FlatWeights(self.model)
-        executor, sent = self._executor(AllReduce()), InterGroupTraffic()
+        executor = self._executor(AllReduce())
+        sent = InterGroupTraffic()
         # This driver only holds the rule's state. The representative makes one that communicates.
         rounds = self._driver(GroupSyncDriver, flat, executor, SingleWorld(), sent)
         replica = self._replica(GroupReplica, executor)
@@ -194,7 +196,7 @@ class StrategyFactory:
         samples = GroupSamples(
             rounds, self.progress, group=link.group, groups=link.groups, retrains=retrains
         )
-        session = self.make_session(replica)
+        session = self.make_session(replica, rounds)
         return HierarchicalStrategy(
             session,
             rounds=rounds,
@@ -207,7 +209,8 @@ class StrategyFactory:
 
 
 def _async_rounds(rounds: SyncDriver, world: ElasticWorld) -> AsyncRounds:
-    transport, idle = rounds.transport, world.timing.transfer_idle_seconds
+    transport = rounds.transport
+    idle = world.timing.transfer_idle_seconds
     assert isinstance(transport, HttpTransport)
     if rounds.rule.center_at == "server":
         return ParameterServerClient(

@@ -98,7 +98,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         # Shared by the group's members.
         self._epoch_size: int | None = None
         self._entered = False
-        self._ended = False
+        self.session.mark_run_over(False)
         self._waits = False  # at the end of the last epoch
         self._is_round_signaled = False
         self._groups: list[int] = []
@@ -107,13 +107,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._history = ""
         # The lineages at which a poll last found that a peer runs the operation, or that none does.
         self._running_at = self._no_representative_at = ""
-        self._final_exchange_pending = False
         self.replica.register(GROUP_STATE, self)
         self.replica.started = self._reset_entry
-
-    @property
-    def rule_driver(self) -> GroupSyncDriver:
-        return self.rounds
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -122,7 +117,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             "groups": self._link.groups,
             "samples": self._epoch_size,
             "entered": self._entered,
-            "ended": self._ended,
+            "ended": self.session.is_run_over,
             "present": list(self._groups),
             "training": self._training_groups,
             "waits": self._waits,
@@ -142,7 +137,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.rounds.load_state_dict(state_dict["rounds"])
         self._epoch_size = state_dict["samples"]
         self._entered = bool(state_dict["entered"])
-        self._ended = bool(state_dict["ended"])
+        self.session.mark_run_over(bool(state_dict["ended"]))
         self._groups = [int(group) for group in state_dict["present"]]
         self._training_groups = state_dict.get("training", groups)
         self._waits = state_dict.get("waits", False)
@@ -157,7 +152,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _reset_entry(self) -> None:
         self._entered = False
-        self._ended = False
+        self.session.mark_run_over(False)
         # The resumed script may have more epochs, so the loop decides again whether this one is over.
         self.samples.status = EpochStatus.TRAINING
         self._waits = False
@@ -165,12 +160,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     @property
     def is_primary(self) -> bool:
         """Whether this is rank 0 of the first group at the last inter-group sync."""
-        self.complete_leave()
-        return self.is_writer and self._is_first_group
-
-    @property
-    def is_run_over(self) -> bool:
-        return self._ended
+        return super().is_primary and self._is_first_group
 
     @property
     def _is_first_group(self) -> bool:
@@ -178,8 +168,8 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     # Steps
 
-    def set_source(self, source: BatchSource) -> None:
-        super().set_source(source)
+    def _set_source(self, source: BatchSource) -> None:
+        super()._set_source(source)
         if self.rounds.shards == "fixed":
             source.check_fixed_shards()
             source.use_fixed_shards(self._link.groups)
@@ -202,7 +192,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def next_step(self) -> StepPlan | None:
         while (plan := super().next_step()) is None:
-            if self.is_epoch_over or self.progress.stopped:
+            if self.session.is_epoch_over or self.progress.stopped:
                 return None
             self._run_operations("train")
         self.rounds.before_step()
@@ -214,17 +204,17 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._untrained = self._list_untrained()
         plan, self._step_positions = self._cut(self._untrained, self.membership)
         start, size = self.progress.cursor, self._step_positions.size
-        checksum = self.source.reader.checksum[1]
+        checksum = self._source.reader.checksum[1]
         return replace(plan, start=start, stop=start + size, checksum=checksum)
 
     def _list_untrained(self) -> Coverage:
-        batching = self.source.batching
+        batching = self._source.batching
         wanted = batching.policy.global_batch(batching.local_batch, self.membership.workers)
-        return self.samples.list_next(self.source, wanted)
+        return self.samples.list_next(self._source, wanted)
 
     def _cut(self, untrained: Coverage, membership: Membership) -> tuple[StepPlan, Coverage]:
         """Plan a step over the lowest positions. Also return those of all members."""
-        source, batching = self.source, self.source.batching
+        source, batching = self._source, self._source.batching
         if source.reader.settings.samples_batches:
             count = batching.count_micro_batches(membership.workers)
             batches = list(islice(source.sampled_batches(untrained.spans), count))
@@ -238,10 +228,10 @@ class HierarchicalStrategy(AllReduceStrategy):
         plan = replace(plan, micro_batches=spans, shares=(len(spans),))
         return plan, untrained.slice(0, plan.stop)
 
-    def upcoming(self, plan: StepPlan, index: int) -> Iterator[Span]:
+    def _upcoming(self, plan: StepPlan, index: int) -> Iterator[Span]:
         yield from plan.micro_batches[index + 1 :]
         untrained = self._untrained - self._step_positions
-        for _ in range(self.source.steps_left - 1):
+        for _ in range(self._source.steps_left - 1):
             plan, positions = self._cut(untrained, plan.membership)
             if not positions:
                 return
@@ -249,7 +239,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             yield from plan.micro_batches
 
     def _skip_empty_step(self) -> None:
-        is_at_limit = not self.source.steps_left
+        is_at_limit = not self._source.steps_left
         self.samples.status = EpochStatus.AT_LIMIT if is_at_limit else EpochStatus.EXHAUSTED
         self._waits = not is_at_limit and self.progress.epoch + 1 == self.session.max_epochs
 
@@ -268,7 +258,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             log_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
-        self._ended = False
+        session.mark_run_over(False)
         self._is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
         if not self._is_round_due:
             rounds.rest()
@@ -304,21 +294,19 @@ class HierarchicalStrategy(AllReduceStrategy):
         if self.session.world.left:
             self.session.exit()
 
-    def leave(self, *, mid_step: bool = False) -> None:
-        super().leave(mid_step=mid_step)
+    def _leave(self, *, mid_step: bool = False) -> None:
+        super()._leave(mid_step=mid_step)
         # An exception may have ended the loop, so the other groups must not wait for this one.
         self._representative.close()
-        self._final_exchange_pending = self.is_writer and self._entered
+        if self.session.is_writer and self._entered:
+            self.session.on_next_call(self._fetch_final_models)
 
-    def complete_leave(self) -> None:
+    def _fetch_final_models(self) -> None:
         """Fetch the output models for a group whose members have all left."""
-        if not self._final_exchange_pending:
-            return
-        self._final_exchange_pending = False
         self.session.recorder.phase("quorum")
         representative = self._representative
         deadline = time.monotonic() + FINAL_EXCHANGE_TIMEOUT_SECONDS
-        while not self._ended and time.monotonic() < deadline:
+        while not self.session.is_run_over and time.monotonic() < deadline:
             attempt = representative.present or representative.start(
                 self._report("end"), self.progress.lineage
             )
@@ -327,7 +315,7 @@ class HierarchicalStrategy(AllReduceStrategy):
                 representative.done()
                 self._apply(deserialize_result(attempt.blob))
         representative.close()
-        if not self._ended:
+        if not self.session.is_run_over:
             _log.warning(
                 "Group %d has ended early while other groups continue, so it saves its own model. Call "
                 "fleet.stop() to end all groups with one model.",
@@ -344,7 +332,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         if self.samples.status != EpochStatus.TRAINING and not self.progress.stopped:
             return "epoch"
         is_ending = self.session.lifecycle is Lifecycle.FINISHED
-        return "end" if is_ending and not self._ended else None
+        return "end" if is_ending and not self.session.is_run_over else None
 
     def _run_operations(self, next_kind: Collective) -> None:
         session = self.session
@@ -396,7 +384,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             self.rounds.skip_round()
             self._is_round_signaled = False
             self.samples.drop_claims()
-            if self.is_writer:
+            if self.session.is_writer:
                 self.session.recorder.event({"kind": "lost_round", "step": self.progress.step})
         else:
             self._no_representative_at = lineage
@@ -435,7 +423,11 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._is_round_signaled &= self._counter is not None and self.rounds.since > 0
         if reports := [GroupReport.decode(values) for values in result.reports]:
             self._apply_sync(result, reports, ends_epoch=operation == "epoch")
-        if result.tree is not None and self.is_writer and (self.progress.cursor or not is_new):
+        if (
+            result.tree is not None
+            and self.session.is_writer
+            and (self.progress.cursor or not is_new)
+        ):
             self._log_replacement(is_new=is_new)
         for row in result.events:
             self._record(row, dict(result.payload_by_link))
@@ -462,7 +454,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         # A group that has workers and is still missing may be training the same samples.
         is_missing = not set(self._groups).issuperset(g for one in reports for g in one.alive)
         is_unsure = has_samples and ends_epoch and is_missing and not self.rounds.averages
-        if (result.is_split or is_unsure) and self.is_writer:
+        if (result.is_split or is_unsure) and self.session.is_writer:
             recorder.event({"kind": "partition", "group": self._link.group, "step": progress.step})
         if has_samples:
             samples.status = EpochStatus.TRAINING
@@ -472,12 +464,12 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _apply_end(self, result: OperationResult) -> None:
         recorder, step = self.session.recorder, self.progress.step
-        self._ended = True
+        self.session.mark_run_over(True)
         for which, state in result.served.items():
             model = self.session.executor.model
             self.served[which] = load_output_model(cast(Which, which), step, state, model)
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger_name)
-        if self.is_writer and self._is_first_group:
+        if self.session.is_writer and self._is_first_group:
             # After a stop, a slower group can still train its part of an epoch that this one has ended.
             epoch = min(GroupReport.decode(values).epoch for values in result.reports)
             closed = self.samples.planned.within((0, epoch * (self._epoch_size or 0)))
@@ -533,7 +525,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _record(self, row: dict[str, Any], payload: dict[str, int]) -> None:
         is_shared = row["kind"] in _FLEET_WIDE_EVENTS and not row.get("own")
-        if not self.is_writer or (is_shared and not self._is_first_group):
+        if not self.session.is_writer or (is_shared and not self._is_first_group):
             return
         if row["kind"] == "round":
             sent = {"payload_bytes": sum(payload.values()), "payload_by_link": payload}
@@ -542,7 +534,10 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     # Output models
 
-    def model_for_eval(self, which: Which | None) -> nn.Module:
+    def output_model(self, which: Which | None, *, exchange: bool) -> nn.Module:
+        if not exchange:
+            is_alone = self.session.has_left
+            return self._selector.for_save(which, step=self.progress.step, is_alone=is_alone)
         if which in (None, "own"):
             return self.session.executor.model
         if which not in self.served:
@@ -550,10 +545,6 @@ class HierarchicalStrategy(AllReduceStrategy):
                 {Feature.EARLY_OUTPUT, Feature.GROUPS}, f"which={which!r} is not available. "
             )
         return self.served[which].model
-
-    def model_for_save(self, which: Which | None) -> nn.Module:
-        step, has_left = self.progress.step, self.session.has_left
-        return self._selector.for_save(which, step=step, is_alone=has_left)
 
     def close(self) -> None:
         super().close()

@@ -1,70 +1,138 @@
 """Synchronize all workers every few local steps.
 
-A worker goes to a sync point when a round is due or its lease is used up. There the workers run the
-rule's round if it is due, commit their samples and receive new leases. Under a rule that reduces
-gradients, every step has a sync point between backward and the update.
+Between two sync points a worker trains its leased samples without waiting for any peer. It goes to a sync
+point when a round is due or its lease is used up. There the workers run the rule's round if it is due,
+join, leave and stop, exchange output models, account for their samples and take new leases. Under a rule
+that reduces gradients, every step has a sync point between backward and the update.
 
 A stop or a leave does not wait for a distant round. Its worker calls the peers through the supervisor,
 and all run the round early, so that the checkpoint or the survivors have every worker's updates.
+
+Invariant: workers with the same lineage have the same progress and the same ledger.
+
+A sync point starts with a quorum that all-gathers each worker's ``WorkerReport`` and ``ReplicaReport``
+(:mod:`shoal.fleet.rounds.messages`). All later decisions follow from those, so only tensors travel after
+them. If a peer dies:
+
+1. *Before the quorum*, it is not a member. The ledger frees the samples that only its weights had.
+2. *During the exchange*, the others get ``ExchangeFailed`` and start again with new reports. A round that
+   had completed stays in their weights and in their coverage.
+3. *During the commit*, nothing fails, because the commit does not communicate. A worker that alone saw
+   the exchange fail has not committed, so its lineage differs and the next quorum heals it.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import threading
 import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
+from torch import nn
 
+from shoal.control.failover import check_supervisor
 from shoal.data.allocator import LostPolicy
 from shoal.data.coverage import EMPTY, Coverage
-from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
-from shoal.fleet.progress import StopPoint
+from shoal.distributed.base import Membership, SyncPointWorld
+from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
+from shoal.fleet import consistency
+from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
+from shoal.fleet.rounds.accounts import SampleAccounts
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.events import log_degenerate, log_round
+from shoal.fleet.rounds.events import log_degenerate, log_pull, log_round, log_totals
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.leases import LeaseSplit, ShardAssignment, WorkerLease, split_free
+from shoal.fleet.rounds.leases import (
+    LeaseSplit,
+    ShardAssignment,
+    WorkerLease,
+    plan_local_step,
+    split_free,
+)
 from shoal.fleet.rounds.messages import WorkerReport
+from shoal.fleet.rounds.output_model import (
+    WHICH,
+    OutputModelCache,
+    Which,
+    list_outputs,
+)
+from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
-from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.session import Collective, Lifecycle, WorkerSession
+from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.source import BatchSource
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.strategies.local_steps import DEFAULT_PERIOD_STEPS, STATE_KEY, LocalStepStrategy
+from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
+from shoal.fleet.strategies.deferred_leave import DeferredLeave
 
-_log = logging.getLogger(__name__)
+T = TypeVar("T")
 
-LEAVE_TIMEOUT_SECONDS = 10.0
-"""How long peers wait at a sync point for a worker that broke out of a step."""
+STATE_KEY = "shoal.sync"
+DEFAULT_PERIOD_STEPS = 64
+"""How often samples are accounted for under a rule that has no rounds."""
 
 
-class PeriodicStrategy(LocalStepStrategy):
-    """Run a sync rule's rounds with all workers present."""
+class PeriodicStrategy(SyncStrategy):
+    """Train a replica that differs from its peers' between sync points.
+
+    Args:
+        lost: what happens to the samples that a failed worker drew since its last sync point.
+
+    Attributes:
+        lease: this worker's samples, or None if it needs a sync point to get some.
+        quorum, exchange: those of the latest sync point.
+    """
+
+    quorum: Quorum
+    exchange: FleetExchange
 
     def __init__(
         self, session: WorkerSession, *, rounds: SyncDriver, trigger: RoundTrigger, lost: LostPolicy
     ) -> None:
-        super().__init__(session, rounds=rounds, trigger_name=trigger.name, lost=lost)
+        super().__init__(session)
+        assert isinstance(session.executor, LocalStepExecutor)
+        self.executor = session.executor
+        self.rounds = rounds
+        self.world = cast(SyncPointWorld, session.world)
+        self.outputs = OutputModelCache(
+            rounds, self.executor, self.progress, session.replica.overlay
+        )
+        self.accounts = SampleAccounts(rounds, self.progress, session.recorder)
+        self.lease: WorkerLease | None = None
+        self._meter = SocketMeter(self.world, rounds)
         self._trigger = trigger
         self._shards = ShardAssignment() if rounds.shards == "fixed" else None
+        self._deferred_leave = DeferredLeave(session, self._leave_at_sync_point)
+        self._discards = lost == "discard"
+        self._global_batch = 1
         self._leased = EMPTY  # to all workers, in this period
         self._merged = EMPTY  # by a round or a step, in this attempt at a sync point
         self._period_began_at = time.monotonic()
         self._round_workers = 0  # in the last round
         self._reported_workers = 0
-        self._leave_lock = threading.Lock()
+        self._quorum_epoch = 0  # the fleet's, when the latest sync point began
+        self._request = WorkerReport()  # what this worker asks of the next sync point
+        self._finite_losses: set[bool] = set()  # of the steps since the last sync point
+        self._is_stale = False
+        self._catch_up_due = False
+        self._checkpoint_due = False
+        self._has_compared_data = False
+        session.settings["sync"] = repr(rounds.rule)
         session.replica.register(STATE_KEY, self)
 
-    def set_source(self, source: BatchSource) -> None:
-        super().set_source(source)
-        if self._shards is not None:
-            source.check_fixed_shards()
-
     def state_dict(self) -> dict[str, Any]:
-        parts = self._shards and self._shards.state_dict()
-        return {**super().state_dict(), "round_workers": self._round_workers, "parts": parts}
+        # A worker that missed the exchange of an output model still takes part in evaluating it.
+        evaluating = self.session.replica.announced_kind == "evaluate"
+        return {
+            "rounds": self.rounds.state_dict(),
+            **self.accounts.state_dict(),
+            "served": self.outputs.state_dict() if evaluating else None,
+            "round_workers": self._round_workers,
+            "parts": self._shards and self._shards.state_dict(),
+        }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         parts = state_dict.get("parts")
@@ -74,13 +142,119 @@ class PeriodicStrategy(LocalStepStrategy):
                 f"The run was started with shards={there!r}, not {self.rounds.shards!r}. Switching would "
                 f"repeat some samples and skip others. Pass shards={there!r}."
             )
-        super().load_state_dict(state_dict)
+        self.rounds.load_state_dict(state_dict["rounds"])
+        self.accounts.load_state_dict(state_dict)
+        self.lease = None
+        if state_dict["served"] is not None:
+            self.outputs.load_state_dict(state_dict["served"])
         self._shards = parts and ShardAssignment.from_state(parts)
         self._round_workers = int(state_dict.get("round_workers", 0))
 
-    # Rounds
+    # Steps
+
+    def _set_source(self, source: BatchSource) -> None:
+        super()._set_source(source)
+        if self._shards is not None:
+            source.check_fixed_shards()
+
+    def _join_epoch(self) -> None:
+        self.session.epochs.draw_from(self.progress.epoch)
+        if self.lease is None or self.lease.is_over or self._source.ends_early:
+            self._synchronize()
+            # A worker that joins at an epoch's last sync point has nothing to train in that epoch.
+            self.session.epochs.draw_from(self._quorum_epoch)
+            self.end_step(checkpoint=True)
+        else:
+            self.session.bind_source()
+
+    def next_step(self) -> StepPlan | None:
+        session = self.session
+        while True:
+            if self.world.left:
+                session.exit()
+            lease = self.lease
+            if lease is None or session.is_epoch_over or self.progress.stopped:
+                return None
+            if session.wants_stop:
+                self.stop(StopPoint.IN_EPOCH)
+            elif lease.is_over:
+                self._synchronize()
+                self.end_step(checkpoint=True)
+            elif not self._end_period_early(lease):
+                break
+        try:
+            check_supervisor()  # the next sync point may be minutes away
+        except ResumableStop:
+            session.checkpoint_before_stop()
+            raise
+        self.rounds.before_step()
+        session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
+        return self._open_step(lease)
+
+    def _end_period_early(self, lease: WorkerLease) -> bool:
+        """Go to a sync point if a stop or a leave must not wait for the lease's end. Return whether."""
+        if not lease.done or time.monotonic() - self._period_began_at < DISTANT_SECONDS:
+            return False
+        # Without an early round, workers cannot continue together after different numbers of steps.
+        can_continue = self._can_run_early or self.rounds.rule.period is None
+        # Worlds written for 0.2.0 lack these attributes, and wait for the round.
+        if getattr(self.world, "wants_to_leave" if can_continue else "is_run_stopping", False):
+            self._call_peers(lease)
+        elif not self._trigger.is_called(lease.done):
+            return False
+        self._synchronize(WorkerReport(is_early=True))
+        self.end_step(checkpoint=True)
+        return True
+
+    def _open_step(self, lease: WorkerLease) -> StepPlan:
+        self._source.use_fixed_shards(self._shards.count if self._shards else 0)
+        self.executor.reduce = self._plan_reduction(lease)
+        start = self.executor.clock.cursor
+        plan = plan_local_step(lease, self.membership, start=start, global_batch=self._global_batch)
+        self.session.open_step(plan, lease.after)
+        return plan
+
+    def commit_step(self) -> bool:
+        session = self.session
+        executor = self.executor
+        last = session.last_step
+        if session.is_idle:
+            self._is_stale = True
+            if executor.reduce is None:  # count the step, so that all reach the next round together
+                executor.abort_locally()
+                executor.clock.commit(token="")
+                self._count_step(lr=last.lr if last else executor.base_lrs[0], loss=0.0)
+                return True
+            executor.launch(abort=False)
+        if (step := executor.finish()) is None:  # the reduction of the gradients was given up
+            if self._is_step_cancelled and any(report.reduces for report in self._reports):
+                self._commit_sync_point()
+            else:
+                self._synchronize()
+            return False
+        session.record_step(step, samples=executor.clock.cursor)
+        if last is None and session.is_writer:
+            log_pull(session.recorder, self.rounds, lr=step.lr, step=self.progress.step)
+        drawn = Coverage.of(step.plan.micro_batches)
+        self._count_step(lr=step.lr, loss=step.loss, drawn=drawn, has_loss=bool(step.weight))
+        return True
+
+    def _count_step(
+        self, *, lr: float, loss: float, drawn: Coverage = EMPTY, has_loss: bool = False
+    ) -> None:
+        lease = self.lease
+        assert lease is not None
+        lease.done += 1
+        samples = drawn.size if has_loss else 0
+        if samples:
+            self._finite_losses.add(math.isfinite(loss))
+        self.rounds.coverage |= drawn
+        self.rounds.observe(lr=lr, loss=loss, samples=samples)
+        self._after_update(lease, drawn)
+        self.session.report("compute")
 
     def _after_update(self, lease: WorkerLease, drawn: Coverage) -> None:
+        """Run the round or sync point that the step has made due."""
         self._trigger.stepped(self.rounds, is_over=lease.is_over)
         is_due = self._trigger.is_reached(self.rounds)
         if not is_due:
@@ -103,29 +277,149 @@ class PeriodicStrategy(LocalStepStrategy):
         else:
             self._commit_sync_point()
 
+    def abort_step(self) -> None:
+        self.executor.abort_locally()
+
+    def end_step(self, *, checkpoint: bool) -> None:
+        self._catch_up()
+        is_due = self._checkpoint_due
+        self._checkpoint_due = False
+        if is_due and checkpoint:
+            self.session.write_checkpoint(wait=False)
+
+    # Sync points
+
     def _synchronize(self, request: WorkerReport | None = None) -> bool | None:
-        done = super()._synchronize(request)
-        if done is False:  # the peers are reducing gradients: contribute none
+        """Run one sync point. Return what :meth:`_exchange` did, or None if the peers have moved on."""
+        self._request = request or WorkerReport()
+        try:
+            done = self._run_sync_point("train", self._exchange, binds=True)
+        except DivergedError:
+            self._checkpoint_after_divergence()
+            raise
+        finally:
+            self._request = WorkerReport()
+        if self.session.replica.expected_kind in ("train", "output", "evaluate"):
+            self.session.epochs.follow_peers()
+            self.session.epochs.draw_from(self._quorum_epoch)
+        if done:
+            step = self.progress.step
+            reports = self._reports
+            self._commit_sync_point()
+            if any(one.evaluates for one in reports) or all(one.is_leaving for one in reports):
+                self.outputs.advance(step)
+        elif done is False:  # the peers are reducing gradients: contribute none
             empty = WorkerLease.empty(steps=1)
             self.lease = self.lease or empty
             self._open_step(empty)
-            self.run_idle_step()
+            self.commit_step()
         return done
 
+    def _run_sync_point(
+        self, kind: Collective, act: Callable[[FleetExchange], T], *, binds: bool = False
+    ) -> T | None:
+        """Open a sync point and return ``act(exchange)``, starting again whenever a peer fails.
+
+        The result is None if the peers have moved on and healed this worker into their collective,
+        which stays open. ``binds`` checks the data against the state that healing may have loaded.
+        """
+        session = self.session
+        rounds = self.rounds
+        while True:
+            try:
+                membership = self.begin(kind)
+                self._quorum_epoch = self.progress.epoch
+                if session.replica.expected_kind not in ("", "open", kind):
+                    return None
+                if binds:
+                    session.bind_source()
+                session.enter_collective()
+                quorum = self.quorum
+                key = f"{membership.token}.{self.progress.commits}"
+                quorum.check(step=self.progress.step)
+                self._has_compared_data |= quorum.reports[quorum.me].step > 0
+                self.exchange = rounds.exchange(quorum.sync_point, quorum.joiners, key)
+                rounds.admit(self.exchange, quorum.joiners, is_new=quorum.me in quorum.joiners)
+                self._on_quorum(self.exchange)
+                return act(self.exchange)
+            except ExchangeFailed:
+                self.world.finish_step(None)
+
+    def begin(self, kind: Collective) -> Membership:
+        if kind == "evaluate":
+            return self.session.begin(kind)
+        while True:
+            with self.session.waiting_for_quorum(kind):
+                sync_point = self.world.start_sync_point(
+                    self._report(kind), shrink_only=kind == "output"
+                )
+            self.quorum = Quorum(sync_point, self.progress.lineage)
+            self.session.set_membership(sync_point.membership)
+            if self.session.replica.expected_kind != "catch_up":
+                return sync_point.membership
+            # Healed by peers that are in a catch-up. They give it up and come to a sync point.
+            self.world.finish_step(None)
+            self.session.replica.forget_expected()
+
+    def _report(self, kind: Collective) -> dict[str, object]:
+        """Return this worker's encoded reports for a sync point."""
+        session = self.session
+        label, checksum = self._source.reader.checksum if session.source else ("", 0)
+        is_leaving = session.lifecycle is Lifecycle.LEAVING
+        # The leases that are open at the end of a run belong to an epoch that never starts.
+        drawn, returned = (
+            self._list_drawn() if self._discards and kind == "train" else (EMPTY, EMPTY)
+        )
+        # The run's first sync point can open before the script has passed its data, so the next
+        # one compares it too. A worker that comes later compares its data with the state it loads.
+        compares_data = not (self._has_compared_data or self.progress.completed_epochs)
+        report = replace(
+            self._request,
+            kind="open" if is_leaving else kind,  # a leaving worker joins any kind of sync point
+            lineage=self.progress.lineage,
+            step=self.progress.step,
+            in_step=session.in_step,
+            is_leaving=is_leaving,
+            checkpoint_due=session.is_checkpoint_due,
+            diverged=self._finite_losses == {False},
+            is_stale=self._is_stale,
+            has_loop_state=session.replica.has_loop_state or self.rounds.reduces,
+            data_label=label if checksum else "",
+            data_checksum=checksum,
+            data_fingerprint=self._source.check.own if session.source and compares_data else "",
+            drawn=drawn,
+            returned=returned,
+        )
+        return self.rounds.report().encode() | report.encode()
+
+    @property
+    def _reports(self) -> Iterable[WorkerReport]:
+        """The reports of the members that came to the latest sync point with the fleet's state."""
+        return self.quorum.known.values()
+
     def _on_quorum(self, exchange: FleetExchange) -> None:
-        super()._on_quorum(exchange)
+        """Called in every sync point, once all members have arrived."""
         self._merged = EMPTY
+        is_leaving = self.session.lifecycle is Lifecycle.LEAVING
+        if is_leaving and any(report.kind == "output" for report in self._reports):
+            raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
 
     def _exchange(self, exchange: FleetExchange) -> bool:
+        """Communicate in a sync point. Return False if the peers are in the middle of a step."""
         if any(report.reduces for report in self._reports):
             return self._is_step_cancelled
         self._run_round(exchange)
-        self._exchange_outputs(exchange)
+        self.outputs.share_leader(self.quorum, exchange)
+        asked = {report.evaluates for report in self._reports}
+        wanted: list[Which] = [which for which in WHICH if which in asked]
+        if wanted:
+            self.outputs.exchange_models(wanted, exchange)
         return True
 
     def _run_round(self, exchange: FleetExchange) -> None:
         """Run and log the round, if it is due. ExchangeFailed leaves all state unchanged."""
-        rounds, membership = self.rounds, self.quorum.membership
+        rounds = self.rounds
+        membership = self.quorum.membership
         self.quorum.check_losses(step=self.progress.step)
         since = [report.since for report in exchange.known.values()]
         # Workers that were cut short have made different numbers of steps. A round aligns them again.
@@ -146,12 +440,93 @@ class PeriodicStrategy(LocalStepStrategy):
             is_primary=membership.ranks[0] == 0,
         )
 
+    def _commit_sync_point(self) -> None:
+        """Account for the samples, take the next lease and end the sync point."""
+        progress = self.progress
+        batching = self._source.batching
+        quorum = self.quorum
+        self._commit_samples()
+        progress.step = max([progress.step, *(report.step for report in self._reports)])
+        progress.commit(token=quorum.membership.token)
+        self._apply_requests()
+        self._finite_losses = set()
+        workers = max(1, len(quorum.staying))
+        self._global_batch = batching.policy.global_batch(batching.local_batch, workers)
+        with self._reading():
+            self._begin_period(workers, has_steps=self._advance_epoch(workers))
+        self._end_sync_point()
+
+    def _apply_requests(self) -> None:
+        """Act on the stop requests and stale workers that the sync point has reported."""
+        quorum = self.quorum
+        known = self.quorum.known
+        points = [report.stop for report in quorum.reports.values()]
+        self.progress.stopped = StopPoint(max(self.progress.stopped, *points))
+        if not any(report.has_loop_state for report in self._reports):
+            return
+        stale = {name for name, report in known.items() if report.is_stale}
+        behind: set[str] = set()
+        if self._trigger.name == "fixed":  # a worker that came early skips to its peers' step
+            # Not progress.step, which is one ahead of the reports under a rule that reduces gradients.
+            newest = max(report.step for report in self._reports)
+            behind = {name for name, report in known.items() if report.step < newest}
+        if any(report.in_step for report in self._reports):
+            behind |= quorum.joiners  # their state was taken before the rest of the loop body ran
+        staying = set(quorum.staying)
+        # If every worker has missed something, those with the most steps are the best source.
+        stale = stale | behind if staying - stale - behind else behind
+        self._catch_up_due = bool(staying & stale and staying - stale)
+        self._is_stale = self._catch_up_due and quorum.me in stale
+
+    def _end_sync_point(self) -> None:
+        self.world.finish_sync_point()
+        self.session.exit_collective()
+
+    def _catch_up(self) -> None:
+        """Give stale workers a peer's registered objects, and its weights if replicas are equal.
+
+        This commits nothing. After a failure the next sync point reports the stale workers again.
+        """
+        session = self.session
+        replica = session.replica
+        is_due = self._catch_up_due
+        self._catch_up_due = False
+        if not is_due or self.world.left:
+            return
+        session.begin("catch_up")
+        kind = MessageKind.STALE if self._is_stale else MessageKind.READY
+        own = GatherMessage(kind, payload=b"unfinished" if session.in_step else b"")
+        try:
+            messages, flags = consistency.gather_messages(session, [own])
+            consistency.update_stale_workers(
+                session,
+                [message.kind == MessageKind.STALE for message in messages],
+                lambda: replica.loop_state(with_weights=self.rounds.reduces),
+                replica.load_loop_state,
+            )
+        except ExchangeFailed:
+            self.world.finish_step(None)
+        else:
+            self._is_stale &= any(message.payload for message in messages)
+            self.world.finish_step(
+                torch.zeros_like(flags)
+            )  # membership changes only at sync points
+        session.exit_collective()
+
+    def _checkpoint_after_divergence(self) -> None:
+        """Keep the last leader's model, or this worker's own if it is finite."""
+        if self.session.is_writer and self.progress.step:
+            self.rounds.reset_period()  # so that a resume does not repeat the failed round
+            self.session.write_checkpoint(wait=True)
+
     # Samples
 
     def _list_drawn(self) -> tuple[Coverage, Coverage]:
+        """Return :attr:`WorkerReport.drawn` and :attr:`WorkerReport.returned`."""
         return (EMPTY, EMPTY) if self.lease is None else (self._leased, self.lease.undrawn)
 
     def _commit_samples(self) -> None:
+        """Reconcile the ledger with the sync point's reports, and publish it."""
         ledger = self.accounts.reconcile(self.quorum, self.exchange, shared=self._merged)
         if ledger is None:
             return
@@ -160,53 +535,94 @@ class PeriodicStrategy(LocalStepStrategy):
             self._shards.end_epoch_if_finished(ledger, self._multiple)
         self._publish_accounts()
 
+    def _publish_accounts(self) -> None:
+        is_ending = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEAVING)
+        self.accounts.publish(is_writer=self.session.is_writer, is_due=is_ending)
+
     @property
     def _multiple(self) -> int:
-        return self.source.multiple if self.session.source else 1
+        return self._source.multiple if self.session.source else 1
+
+    def _advance_epoch(self, workers: int) -> bool:
+        """End the epoch if its data is used up. Return whether samples may be leased now."""
+        source = self._source
+        progress = self.progress
+        ledger = self.accounts.ledger
+        assert ledger is not None
+        if source.ends_early and self.session.lifecycle is Lifecycle.LEAVING:
+            return False  # the data may be why this worker leaves
+        if source.ends_early and progress.offset:
+            is_done = not self._count_steps_left(workers) or source.is_exhausted(workers)
+            source.reader.release(ledger.accounted.prefix % ledger.samples)
+            if source.reader.settings.is_stream:
+                ledger.closed = ledger.accounted.prefix
+            if is_done:
+                ledger.skip_rest()
+                self._publish_accounts()
+        is_over = progress.epoch != self._quorum_epoch
+        if is_over:
+            self.session.end_epoch()
+        if not source.ends_early:
+            return True
+        if is_over or progress.stopped:
+            return False  # the next epoch's data is not read before the script asks for it
+        if source.is_exhausted(1):
+            raise source.empty_error()
+        self.session.update_total(workers)
+        return True
+
+    def _count_steps_left(self, workers: int) -> int:
+        """Count the steps per worker that ``limit_steps`` still allows in this epoch."""
+        return self._source.steps_left
 
     def _begin_period(self, workers: int, *, has_steps: bool) -> None:
-        quorum, rounds = self.quorum, self.rounds
+        """Set ``lease`` for the time until the next sync point. It is empty unless ``has_steps``."""
+        quorum = self.quorum
+        rounds = self.rounds
         split = self._split_samples() if has_steps and quorum.staying else LeaseSplit()
         has_lease = split.spans and quorum.me in quorum.staying
         rank = quorum.staying.index(quorum.me) if has_lease else None
         self.lease = WorkerLease.empty(split.steps) if rank is None else split.lease(rank)
         self._leased = split.positions
-        leased = self._leased.size if self.source.ends_early else 0
+        leased = self._leased.size if self._source.ends_early else 0
         self.executor.clock.restart(quorum.membership.token, self._global_batch, leased)
         local_batch = 1 if rank is None else split.sizes[rank]
         if split.spans and split.micro_batch is None:  # the sizes count sampled batches
-            local_batch *= self.source.batching.micro_batch
+            local_batch *= self._source.batching.micro_batch
         self.executor.effective_batch = (
             self._global_batch if rounds.reduces else max(1, local_batch)
         )
 
-        reports, has_run = self.exchange.reports, bool(self._merged)
+        reports = self.exchange.reports
+        has_run = bool(self._merged)
         since = {name: 0 if has_run else reports[name].since for name in quorum.staying}
         self._trigger.begin(rounds, self.progress.lineage, since)
         self._period_began_at = time.monotonic()
-        if quorum.membership.workers != self._reported_workers and self.is_writer:
+        if quorum.membership.workers != self._reported_workers and self.session.is_writer:
             recorder = self.session.recorder
             log_degenerate(recorder, rounds, quorum.membership.workers, self.progress.step)
         self._reported_workers = quorum.membership.workers
-        self._checkpoint_due = quorum.is_checkpoint_due and self.is_writer
+        self._checkpoint_due = quorum.is_checkpoint_due and self.session.is_writer
 
     def _split_samples(self) -> LeaseSplit:
-        source, ledger, staying = self.source, self.accounts.ledger, self.quorum.staying
+        source = self._source
+        ledger = self.accounts.ledger
+        staying = self.quorum.staying
         assert ledger is not None
         steps = min(self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS), source.steps_left)
         if self._shards is None:
             return split_free(source, ledger.free, steps=steps, workers=len(staying))
-        batching, multiple = source.batching, self._multiple
+        batching = source.batching
+        multiple = self._multiple
         return self._shards.split(staying, ledger, batching, steps=steps, multiple=multiple)
 
-    def _open_step(self, lease: WorkerLease) -> StepPlan:
-        self.source.use_fixed_shards(self._shards.count if self._shards else 0)
-        self.executor.reduce = None
-        if self.rounds.reduces:
-            self.executor.reduce = partial(self._reduce_gradients, Coverage.of(lease.next_step()))
-        return super()._open_step(lease)
-
     # Rules that reduce gradients
+
+    def _plan_reduction(self, lease: WorkerLease) -> Callable[[float, float], bool] | None:
+        """Return what exchanges the gradients of the lease's next step, if the rule does."""
+        if not self.rounds.reduces:
+            return None
+        return partial(self._reduce_gradients, Coverage.of(lease.next_step()))
 
     @property
     def _is_step_cancelled(self) -> bool:
@@ -215,7 +631,8 @@ class PeriodicStrategy(LocalStepStrategy):
 
     def _reduce_gradients(self, positions: Coverage, loss: float, samples: float) -> bool:
         """Replace the gradients by the rule's reduction, or return False to abort the step."""
-        flat, lineage = self.rounds.flat, self.progress.lineage
+        flat = self.rounds.flat
+        lineage = self.progress.lineage
 
         def reduce(exchange: FleetExchange) -> torch.Tensor | None:
             if self._is_step_cancelled or not any(report.reduces for report in self._reports):
@@ -244,14 +661,51 @@ class PeriodicStrategy(LocalStepStrategy):
         self.session.exit_collective()
         return True
 
-    def commit_step(self) -> bool:
-        if super().commit_step():
-            return True
-        if self._is_step_cancelled and any(report.reduces for report in self._reports):
-            self._commit_sync_point()
-        else:
-            self._synchronize()
-        return False
+    # Output models
+
+    def output_model(self, which: Which | None, *, exchange: bool) -> nn.Module:
+        session = self.session
+        if not exchange:
+            is_alone = session.has_left or self.membership.workers == 1
+            return self.outputs.for_save(which, is_alone=is_alone)
+        session.complete_leave()
+        wanted: Which = which or self.rounds.default_output
+        if wanted == "own" or self.progress.step == 0:
+            return self.outputs.own_model()
+        if session.in_step:
+            return self._model_between_steps(wanted)
+        is_past = session.replica.expected_kind in ("train", "evaluate", "end")
+        if not (session.is_detached or is_past):
+            with session.replica.overlay.suspended():
+                self._exchange_output(wanted)
+        return self.outputs.current_model(wanted)
+
+    def _exchange_output(self, which: Which) -> None:
+        if self._run_sync_point("output", partial(self.outputs.exchange_models, (which,))):
+            self.progress.commit(token=self.membership.token)
+            self._end_sync_point()
+
+    def _model_between_steps(self, which: Which) -> nn.Module:
+        """Wait at the next sync point for an output model."""
+        if self.rounds.reduces:
+            return self.executor.model  # replicas are equal
+        self._catch_up()
+        if not (self.session.is_epoch_over or self.progress.stopped or self.world.left):
+            if self._synchronize(WorkerReport(evaluates=which)):
+                self._catch_up()
+                return self.outputs.served[which].model
+        elif self._is_in_lockstep:
+            self._exchange_output(which)
+            return self.outputs.current_model(which)
+        # Some peers have left the loop over the batches.
+        return self.outputs.selector.latest(which)
+
+    @property
+    def _is_in_lockstep(self) -> bool:
+        """Whether every member came to the last sync point from inside the same step."""
+        changed = self.quorum.joiners or self.quorum.sync_point.leaving
+        same_step = len({report.step for report in self._reports}) == 1
+        return not changed and same_step and all(report.in_step for report in self._reports)
 
     # Stopping and leaving
 
@@ -264,68 +718,44 @@ class PeriodicStrategy(LocalStepStrategy):
         # All workers reach a limit on steps or samples by themselves.
         if self.session.stop_requested and self.lease is not None and point is StopPoint.IN_EPOCH:
             self._call_peers(self.lease)
-        super().stop(point)
+        self._synchronize(WorkerReport(stop=int(point)))
+        self._catch_up()
 
     def _call_peers(self, lease: WorkerLease) -> None:
         if self._can_run_early or self.rounds.rule.period is None:
             self._trigger.call_peers(lease.done)
 
-    def _end_period_early(self, lease: WorkerLease) -> bool:
-        if not lease.done or time.monotonic() - self._period_began_at < DISTANT_SECONDS:
-            return False
-        # Without an early round, workers cannot continue together after different numbers of steps.
-        can_continue = self._can_run_early or self.rounds.rule.period is None
-        # Worlds written for 0.2.0 lack these attributes, and wait for the round.
-        if getattr(self.world, "wants_to_leave" if can_continue else "is_run_stopping", False):
-            self._call_peers(lease)
-        elif not self._trigger.is_called(lease.done):
-            return False
-        self._synchronize(WorkerReport(is_early=True))
-        self.end_step(checkpoint=True)
-        return True
-
-    def leave(self, *, mid_step: bool = False) -> None:
-        if not mid_step:
+    def leave(self, point: LeavePoint) -> None:
+        if point is LeavePoint.IN_STEP:
+            self.abort_step()
+            self._deferred_leave.start()
+        else:
             self._leave_at_sync_point()
+
+    def _leave_at_sync_point(self) -> None:
+        self.session.begin_leave()
+        if not self.world.left and self.session.source is not None:
+            self._synchronize()
+        self.session.mark_left()
+        self.outputs.show()
+
+    def _exchange_final_models(self, exchange: FleetExchange) -> bool:
+        return self.outputs.exchange_models(list_outputs(self.rounds.rule), exchange)
+
+    def finalize(self) -> None:
+        if not self._run_sync_point("end", self._exchange_final_models):
             return
-        # An exception is the likely cause, and the next sync point may be far away. Leave when the
-        # script calls the fleet again, so that a failing process exits at once.
-        self.abort_step()
-        self.session.recorder.phase("user")
-        self.session.defer_leave(mid_step=True)
-        threading.Thread(target=self._watch_peers, name="shoal-leave", daemon=True).start()
-
-    def complete_leave(self) -> None:
-        with self._leave_lock:
-            if self.session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL:
-                return
-            try:
-                self._leave_at_sync_point()
-            except ShoalError as error:
-                self.session.mark_left()
-                _log.warning("%s", error)
-
-    def _watch_peers(self) -> None:
-        """Disconnect if a deferred leave keeps the peers waiting."""
-        waiting_since = None
-        while True:
-            with self._leave_lock:
-                if self.session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL:
-                    return
-                now = time.monotonic()
-                waiting_since = (waiting_since or now) if self.world.is_awaited() else None
-                if waiting_since is not None and now - waiting_since >= LEAVE_TIMEOUT_SECONDS:
-                    self.session.mark_left()
-                    self.disconnect()
-                    _log.warning(
-                        "This worker broke out of fleet.batches() and has not called the fleet since. "
-                        "The other workers waited %g s and continue without it.",
-                        LEAVE_TIMEOUT_SECONDS,
-                    )
-            time.sleep(min(0.5, LEAVE_TIMEOUT_SECONDS))
+        self._commit_samples()
+        self.lease = None
+        self.progress.commit(token=self.membership.token)
+        recorder = self.session.recorder
+        step = self.progress.step
+        recorder.phase("user")
+        log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
+        self._end_sync_point()
+        self.outputs.show()
 
     def close(self) -> None:
-        with self._leave_lock:
-            if self.session.lifecycle is Lifecycle.LEAVE_AT_NEXT_CALL:
-                self.session.mark_left()
+        self._deferred_leave.cancel()
         super().close()
+        self.rounds.transport.close()
