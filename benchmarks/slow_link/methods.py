@@ -1,8 +1,9 @@
-"""The compared methods. Those at 100 Mbit/s were tuned in pilot runs on seeds from 100 up."""
+"""The compared methods. Their settings were tuned in pilot runs on seeds from 100 up."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Literal
 
 from shoal import sync
@@ -42,10 +43,15 @@ METHODS = {
     "ddp_powersgd": Method("ddp", _POWERSGD, local_batch=512, lr=2e-3, evaluate_every=12),
     "ddp": Method("ddp", sync.AllReduce(), local_batch=1024, lr=4e-3, evaluate_every=4),
 }
-# The same settings on four workers at 10 Mbit/s. They have not been tuned for this link.
+# Four workers at 10 Mbit/s, where a round takes as long as hundreds of steps.
+_SLOWER = partial(Method, workers=4, megabits_per_second=10, reference="leader_bf16_10mbit")
 METHODS |= {
-    f"{name}_10mbit": replace(
-        METHODS[name], workers=4, megabits_per_second=10, reference="leader_bf16_10mbit"
-    )
-    for name in ("leader_bf16", "torchft_overlap")
+    "leader_bf16_10mbit": _SLOWER(
+        "shoal", sync.Leader(sync_every=200, pull=0.5), wire="bf16", evaluate_every=200
+    ),
+    "torchft_overlap_10mbit": _SLOWER(
+        "torchft",
+        sync.DiLoCo(sync_every=300, outer_lr=1.0, outer_momentum=0.2, delay=30, mixing=0.5),
+        evaluate_every=300,
+    ),
 }
