@@ -290,7 +290,9 @@ def train(
             Gpu.active = None
 
     if has_gpus:
-        nccl.is_wanted, nccl.connect = lambda _: True, Gpu
+        world._rendezvous._resources.uses_nccl = True
+        nccl.connect = Gpu
+        nccl.check_alone = lambda *_: None
     if die_serving:
         toy.on_snapshot = lambda count: die() if count == 2 else None
     if die_connecting:

@@ -6,9 +6,10 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -18,7 +19,7 @@ from torch._C import _distributed_c10d as dist
 from shoal.distributed.elastic import nccl
 from shoal.distributed.elastic.nccl import NcclCommunicator, NcclReduction, connect, is_wanted
 from shoal.distributed.elastic.process_group import ElasticProcessGroup
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 from tests.distributed.elastic.test_process_group import Attempt
 
 GPU = torch.device("cuda", 0)
@@ -58,38 +59,44 @@ class Work:
 
 
 def test_wait_returns_when_the_kernel_completes(clock: Clock) -> None:
-    pending = NcclReduction(Work(5), lambda: False, clock.now + 10)
-    pending.wait(timedelta(seconds=1))
-    assert pending.is_completed()
+    work = Work(5)
+    NcclReduction(work, lambda: False, clock.now + 10).wait(lambda: False)
+    assert work.looks < 0
 
 
-def test_kernel_error_is_raised(clock: Clock) -> None:
-    with pytest.raises(RuntimeError, match="remote process exited"):
-        NcclReduction(Work(3, "remote process exited"), lambda: False, clock.now + 10).wait(
-            timedelta(seconds=1)
-        )
+@pytest.mark.parametrize(
+    ("work", "is_aborted", "is_lost", "error", "seconds"),
+    [
+        (Work(3, "remote process exited"), False, False, "remote process exited", 0),
+        (Work(float("inf")), False, False, "timed out", 10),
+        (Work(float("inf")), False, True, "a member was lost", 0.01),
+        (Work(), True, False, "aborted", 0),
+    ],
+)
+def test_a_failed_reduction_raises(clock: Clock, work, is_aborted, is_lost, error, seconds) -> None:
+    with pytest.raises(RuntimeError, match=error):
+        NcclReduction(work, lambda: is_aborted, clock.now + 10).wait(lambda: is_lost)
+    assert clock.now - 100 == pytest.approx(seconds, abs=0.002)
 
 
-def test_a_reduction_can_be_waited_for_again(clock: Clock) -> None:
-    pending = NcclReduction(Work(float("inf")), lambda: False, clock.now + 10)
-    for _ in range(3):
-        with pytest.raises(RuntimeError, match="timed out"):
-            pending.wait(timedelta(seconds=1))
-        assert not pending.is_completed()
-    assert clock.now == pytest.approx(103.0, abs=0.1)
-    with pytest.raises(RuntimeError):
-        pending.wait(timedelta(seconds=60))
-    assert clock.now == pytest.approx(110.0, abs=0.1), "its own time limit"
-    assert pending.is_completed()
-
-
-def test_aborted_reduction_fails(clock: Clock) -> None:
-    aborted = [False]
-    pending = NcclReduction(Work(), lambda: aborted[0], clock.now + 10)
-    aborted[0] = True
-    assert pending.is_completed()
-    with pytest.raises(RuntimeError, match="aborted"):
-        pending.wait(timedelta(seconds=1))
+@pytest.mark.parametrize(
+    ("is_new", "is_own", "seconds", "attempts", "error"),
+    [
+        (True, True, 1, 2, UsageError),
+        (True, False, 1, 4, UsageError),
+        (True, False, 119, 1, UsageError),
+        (False, True, 119, 6, ResumableStop),
+    ],
+)
+def test_new_workers_give_up_before_members(is_new, is_own, seconds, attempts, error) -> None:
+    failures = nccl.ConnectionFailures("w3")
+    fail = partial(failures.record, RuntimeError("no route"), seconds, is_own=is_own, is_new=is_new)
+    for _ in range(2):
+        failures.reset()
+        for _ in range(attempts - 1):
+            fail()
+    with pytest.raises(error, match=r"w3 gives up\. no route"):
+        fail()
 
 
 def test_the_cpu_needs_no_nccl() -> None:
@@ -183,6 +190,15 @@ def test_nccl_uses_the_advertised_interface(monkeypatch, host, given, expected) 
     assert os.environ["NCCL_RUNTIME_CONNECT"] == "0"
 
 
+@pytest.mark.parametrize("place", ["system", "user"])
+def test_nccl_settings_files_are_not_overridden(monkeypatch, tmp_path, place: str) -> None:
+    (tmp_path / place).write_text("#NCCL_RUNTIME_CONNECT=1\nNCCL_SOCKET_IFNAME=ib0\n")
+    monkeypatch.setattr(nccl, "_SYSTEM_SETTINGS", tmp_path / "system")
+    monkeypatch.setattr(os, "environ", {"NCCL_CONF_FILE": str(tmp_path / "user")})
+    nccl.configure("127.0.0.1")
+    assert "NCCL_SOCKET_IFNAME" not in os.environ and os.environ["NCCL_RUNTIME_CONNECT"] == "0"
+
+
 def test_wrong_test_sum_fails_initialization(
     uuids: dict[torch.device, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -241,17 +257,14 @@ def test_completed_kernel_fails_if_a_peer_aborted(groups: list[ElasticProcessGro
             wait()
 
 
-def test_members_may_wait_in_different_orders(groups: list[ElasticProcessGroup]) -> None:
-    def exchange(group: ElasticProcessGroup) -> list[list[float]]:
+def test_one_barrier_confirms_all_earlier_reductions(groups: list[ElasticProcessGroup]) -> None:
+    def exchange(group: ElasticProcessGroup) -> tuple[list[list[float]], int]:
         tensors = [GpuTensor([1.0]), GpuTensor([2.0]), torch.tensor([3.0]), GpuTensor([4.0])]
-        waits = []
-        for tensor in tensors:
-            waits.append(group.all_reduce(tensor, 30.0))
-            if group is groups[0]:
-                waits[-1]()
-        for wait in reversed(waits):
-            wait()
-        return [tensor.tolist() for tensor in tensors]
+        with mock.patch.object(group, "_gloo_all_reduce", wraps=group._gloo_all_reduce) as gloo:
+            waits = [group.all_reduce(tensor, 30.0) for tensor in tensors]
+            for wait in waits if group is groups[0] else reversed(waits):
+                wait()
+        return [tensor.tolist() for tensor in tensors], gloo.call_count
 
     with ThreadPoolExecutor(2) as pool:
-        assert list(pool.map(exchange, groups)) == [[[2.0], [4.0], [6.0], [8.0]]] * 2
+        assert list(pool.map(exchange, groups)) == [([[2.0], [4.0], [6.0], [8.0]], 3)] * 2

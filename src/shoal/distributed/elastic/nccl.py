@@ -4,7 +4,10 @@ NCCL may not notice a dead peer, so the group's Gloo connections provide livenes
 polls each reduction. An abort leaves arbitrary data in the tensors, so every reduction of an
 aborted communicator counts as failed.
 
-Limits: tested with stand-ins only, not on a GPU. NCCL needs a separate GPU for each worker.
+torch 2.14's ``reconfigure`` also destroys the communicator and creates another, but is private, needs
+its new NCCL backend, and leaves finding the members and dead peers to the caller. It is not used.
+
+Limits: tested on a simulated device only, not on a GPU. NCCL needs a separate GPU for each worker.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import os
 import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from pathlib import Path
 from time import monotonic, sleep
 from typing import Any, Protocol
 
@@ -24,14 +28,16 @@ from torch import Tensor
 from torch._C import _distributed_c10d as dist
 
 from shoal.distributed.elastic import threads
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 from shoal.transfer.sockets import interface_of
 
 _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3
 _CONNECT_SECONDS = 120.0
-_POLL_SECONDS = 0.05
+_POLL_SECONDS = 0.01
+_SYSTEM_SETTINGS = "/etc/nccl.conf"
+_ADVICE = "Run with NCCL_DEBUG=WARN for the cause, and check the driver and NCCL_SOCKET_IFNAME."
 
 
 class NcclWork(Protocol):
@@ -54,9 +60,67 @@ def is_wanted(device: torch.device) -> bool:
 def configure(host: str) -> None:
     """Set NCCL's variables for a worker that advertises ``host``, unless the user has set them."""
     # By default each algorithm connects at its first use, where a dead peer would block backward.
-    os.environ.setdefault("NCCL_RUNTIME_CONNECT", "0")
+    defaults = {"NCCL_RUNTIME_CONNECT": "0"}
     if interface := interface_of(host):
-        os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
+        defaults["NCCL_SOCKET_IFNAME"] = f"={interface}"
+    # NCCL prefers a variable to its files, so setting one would override them.
+    for name in defaults.keys() - _names_in_settings_files():
+        os.environ.setdefault(name, defaults[name])
+
+
+def _names_in_settings_files() -> set[str]:
+    names: set[str] = set()
+    own = os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf")
+    for path in (own, _SYSTEM_SETTINGS):
+        with contextlib.suppress(OSError):
+            lines = Path(path).read_text(errors="replace").splitlines()
+            names.update(line.partition("=")[0] for line in lines if "=" in line)
+    return names
+
+
+def check_alone(name: str, device: torch.device) -> None:
+    """Create a communicator of one, or raise ``UsageError``.
+
+    A joiner does this before it asks to join. The fleet then waits neither for a broken installation
+    nor for NCCL's first initialization in this process, which is the slowest.
+    """
+    try:
+        connect(dist.HashStore(), [name], 0, device, lambda: False).abort()
+    except RuntimeError as error:
+        raise UsageError(
+            f"Worker {name} cannot join, because NCCL does not work on {device}: {error}. {_ADVICE}"
+        ) from error
+
+
+class ConnectionFailures:
+    """Decides which worker gives up when NCCL cannot connect a membership.
+
+    Each attempt pauses all members, and NCCL does not say whose fault a failure is. So a worker that
+    has never been a member gives up first, and soonest if the failure was its own.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._own = 0
+        self._all = 0
+
+    def reset(self) -> None:
+        self._own = self._all = 0
+
+    def record(self, error: Exception, seconds: float, *, is_own: bool, is_new: bool) -> None:
+        """Count a failed attempt. It ``is_own`` unless a peer had disconnected before it ended.
+
+        Raises:
+            UsageError: This worker is new and gives up. It is not replaced.
+            ResumableStop: This worker has been a member, and has failed more often than a new one may.
+        """
+        self._own += is_own
+        self._all += 1
+        has_hung = seconds > _CONNECT_SECONDS / 2
+        if is_new and (self._own >= 2 or self._all >= 4 or has_hung):
+            raise UsageError(f"Worker {self._name} gives up. {error}. {_ADVICE}") from error
+        if self._own >= 6:
+            raise ResumableStop(f"Worker {self._name} gives up. {error}. {_ADVICE}") from error
 
 
 def connect(
@@ -133,7 +197,8 @@ class NcclCommunicator:
     """Wraps a ``ProcessGroupNCCL`` so that it can be polled and aborted."""
 
     def __init__(self, engine: Any, device: torch.device):
-        self._engine, self._device = engine, device
+        self._engine = engine
+        self._device = device
         # These handles keep their tensors allocated while kernels write to them.
         self._in_flight: list[NcclWork] = []
         self._abort_lock = threading.Lock()
@@ -169,6 +234,7 @@ class NcclCommunicator:
             if self._destroyed:
                 return
             self._destroyed = True
+            # After a lasting CUDA error this raises. The worker then ends, and is replaced.
             was_busy = any(not work.is_completed() for work in self._in_flight)
             try:
                 self._engine.abort()
@@ -189,18 +255,19 @@ class NcclReduction:
         self._aborted = aborted
         self._deadline = deadline
 
-    def wait(self, timeout: timedelta) -> None:
-        """Wait for the kernel. Raise RuntimeError on failure, abort or timeout."""
-        until = min(monotonic() + timeout.total_seconds(), self._deadline)
+    def wait(self, is_lost: Callable[[], bool]) -> None:
+        """Wait for the kernel. Raise RuntimeError on failure, abort, timeout or ``is_lost()``."""
         pause = _PAUSE_SECONDS
+        check_at = monotonic() + _POLL_SECONDS
         while not (self._aborted() or self._work.is_completed()):
-            if monotonic() >= until:
+            if (now := monotonic()) >= self._deadline:
                 raise RuntimeError("the GPU reduction timed out")
+            if now >= check_at:
+                if is_lost():
+                    raise RuntimeError("a member was lost")
+                check_at = now + _POLL_SECONDS
             sleep(pause)
             pause = min(1.5 * pause, _LONGEST_PAUSE_SECONDS)
         if self._aborted():
             raise RuntimeError("the communicator was aborted")
         self._work.wait()
-
-    def is_completed(self) -> bool:
-        return self._aborted() or self._work.is_completed() or monotonic() >= self._deadline

@@ -20,7 +20,6 @@ import os
 import socket
 import threading
 import weakref
-from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -56,7 +55,7 @@ _POLL_INTERVAL = timedelta(seconds=0.25)
 
 
 class PollableWork(Protocol):
-    """A Gloo or NCCL reduction in progress."""
+    """A Gloo reduction in progress."""
 
     def wait(self, timeout: timedelta) -> object:
         """Raise RuntimeError if the reduction fails or ``timeout`` expires."""
@@ -85,7 +84,8 @@ class GroupResources:
         )
         self.host = host
         self.device = torch.device(device)
-        if nccl.is_wanted(self.device):
+        self.uses_nccl = nccl.is_wanted(self.device)
+        if self.uses_nccl:
             nccl.configure(host)
         self.ports = {port}
         self.endpoints: weakref.WeakSet[GlooEndpoint] = weakref.WeakSet()
@@ -132,7 +132,7 @@ class ElasticProcessGroup:
         self.port = port
         self._options = dist.AllreduceOptions()
         self._limit = 0.0
-        self._unconfirmed: deque[PollableWork] = deque()
+        self._unconfirmed: list[nccl.NcclReduction] = []
 
     @property
     def has_gpus(self) -> bool:
@@ -155,26 +155,39 @@ class ElasticProcessGroup:
             raise RendezvousError(f"NCCL could not connect the members: {error}") from error
 
     def all_reduce(self, tensor: Tensor, limit_seconds: float) -> Callable[[], object]:
-        """Start an in-place sum and return a function that waits for it. Both raise RuntimeError."""
+        """Start an in-place sum and return a function that waits for it. Both raise RuntimeError.
+
+        Waiting for a sum on NCCL is itself a collective, so all members must do that at the same
+        places in their sequence of reductions.
+        """
         if self._nccl is not None and tensor.is_cuda:
             pending = self._nccl.all_reduce(tensor, limit_seconds)
             self._unconfirmed.append(pending)
             return partial(self._confirm, pending, limit_seconds)
         if self._unconfirmed:
-            # Gloo needs one order of operations, even if members wait at different points.
             self._confirm(self._unconfirmed[-1], limit_seconds)
-        return self._gloo_all_reduce(tensor, limit_seconds)
+        if not tensor.is_cuda:
+            return self._gloo_all_reduce(tensor, limit_seconds)
+        staged = tensor.cpu()
+        wait = self._gloo_all_reduce(staged, limit_seconds)
 
-    def _confirm(self, pending: PollableWork, limit_seconds: float) -> None:
-        """Wait for the NCCL reductions up to ``pending``, each followed by a Gloo barrier.
+        def wait_and_upload() -> None:
+            wait()
+            tensor.copy_(staged)
+
+        return wait_and_upload
+
+    def _confirm(self, pending: nccl.NcclReduction, limit_seconds: float) -> None:
+        """Unless ``pending`` is confirmed, wait for all NCCL reductions and then one Gloo barrier.
 
         A peer's aborted kernel skips its copies but still signals its neighbors, so the local kernel
         can complete with garbage. That peer never enters the barrier.
         """
-        while pending in self._unconfirmed:
-            wait_for_reduction(self._unconfirmed[0], self.broken)
+        if pending in self._unconfirmed:
+            for reduction in self._unconfirmed:
+                reduction.wait(self.broken)
             self._gloo_all_reduce(torch.zeros(1, device="cpu"), limit_seconds)()
-            self._unconfirmed.popleft()
+            self._unconfirmed.clear()
 
     def _gloo_all_reduce(self, tensor: Tensor, limit_seconds: float) -> Callable[[], object]:
         if limit_seconds != self._limit:
@@ -288,7 +301,7 @@ def form_group(
         raise
     connections = endpoint.connections(ports)
     connect_nccl = None
-    if nccl.is_wanted(resources.device):
+    if resources.uses_nccl:
         nccl_store = dist.PrefixStore("nccl", store)
         names = [member.name for member in members]
         connect_nccl = partial(nccl.connect, nccl_store, names, rank, resources.device)

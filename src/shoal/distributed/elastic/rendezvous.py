@@ -97,8 +97,17 @@ class Rendezvous:
         self.joins_seen = 0
         self.departed: frozenset[str] = frozenset()
         self._versions = {name: found or "(none)" for name, found in versions().items()}
+        self._nccl_failures = nccl.ConnectionFailures(link.name)
+        self._name_backend()
+
+    def reduce_on_host(self) -> None:
+        """Create no NCCL communicators. Call this before the first quorum."""
+        self._resources.uses_nccl = False
+        self._name_backend()
+
+    def _name_backend(self) -> None:
         # Workers on different backends issue different collectives, which makes Gloo abort.
-        backend = "NCCL" if nccl.is_wanted(self._resources.device) else "Gloo"
+        backend = "NCCL" if self._resources.uses_nccl else "Gloo"
         self._versions[DEVICE] = f"{self._resources.device.type} ({backend})"
 
     @property
@@ -131,9 +140,11 @@ class Rendezvous:
 
         Raises:
             ResumableStop: The wait timed out, or this worker was asked to leave.
-            UsageError: This worker is new and does not match the fleet.
+            UsageError: This worker is new and does not match the fleet, or its NCCL does not work.
         """
         if not self._entered:
+            if self._resources.uses_nccl and self._link.trained():
+                nccl.check_alone(self._link.name, self._resources.device)
             self._coordinator.start()
             self._link.ready()
             self._entered = True
@@ -369,15 +380,27 @@ class Rendezvous:
                 interrupt=lambda: self._while_waiting(0.0, stays=False),
             )
             if group is not None and group.has_gpus:
-                group.barrier(self.timing.heal_seconds)
-                self._close_retired()
-                group.connect_gpus()
+                self._connect_gpus(group)
         self._connectivity.entered()
+        self._nccl_failures.reset()
         self._members = dict(pending.members)
         members, rank = tuple(self._members.values()), list(self._members).index(self._link.name)
         self.peers = members[rank + 1 :] + members[:rank]
         self.joins_seen = pending.joins_seen
         return bool(pending.election.sources)
+
+    def _connect_gpus(self, group: ElasticProcessGroup) -> None:
+        group.barrier(self.timing.heal_seconds)
+        self._close_retired()
+        started = monotonic()
+        try:
+            group.connect_gpus()
+        except RendezvousError as error:
+            is_own = not group.broken()
+            self.disconnect()
+            seconds = monotonic() - started
+            self._nccl_failures.record(error, seconds, is_own=is_own, is_new=not self._members)
+            raise
 
     def restore_status(self) -> None:
         """Advertise the active membership again, so that waiting joiners retry."""

@@ -84,6 +84,13 @@ class ElasticWorld:
     def attach(self, holder: StateHolder) -> None:
         self._rendezvous.holder = holder
 
+    def reduce_on_host(self) -> None:
+        """Sum GPU tensors through host memory and Gloo. Call this before the first exchange.
+
+        Changes of membership then do not wait for NCCL, and workers may share a GPU.
+        """
+        self._rendezvous.reduce_on_host()
+
     @property
     def name(self) -> str:
         return self._link.name

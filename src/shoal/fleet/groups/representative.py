@@ -104,6 +104,8 @@ class InterGroupConnection:
         timing = ElasticTimeouts(patience_seconds=_TIMEOUT_SECONDS)
         timing = timing.with_options(getattr(link, "timeouts", {}))
         self.world = ElasticWorld(self.link, timing=timing, device=device)
+        # The group's own communicator uses this GPU, and two active ones can deadlock.
+        self.world.reduce_on_host()
         self.world.attach(holder)
         self.transport = HttpTransport(
             link.advertise, link.token, idle_seconds=self.world.timing.transfer_idle_seconds

@@ -141,6 +141,12 @@ class StrategyFactory:
             self.rule, flat=flat, auxiliary=auxiliary, world=world, transport=transport, wire=wire
         )
 
+    def _averages_on_device(self) -> bool:
+        """Whether rounds all-reduce the model. Other rules and bfloat16 means send it from the host."""
+        rule = self.rule
+        only_sends = rule.capabilities.supports_async or rule.center_at == "server"
+        return not only_sends and self.options.wire != "bf16"
+
     def _local_steps(self) -> SyncStrategy:
         options = self.options
         world = cast(SyncPointWorld, self.world)
@@ -151,6 +157,8 @@ class StrategyFactory:
         if elastic is None:
             transport = ChainTransport(world)
         else:
+            if not self._averages_on_device():
+                elastic.reduce_on_host()
             idle = elastic.timing.transfer_idle_seconds
             transport = HttpTransport(elastic.advertise, elastic.secret, idle_seconds=idle)
         replica = self._replica(RoundReplica, executor)
