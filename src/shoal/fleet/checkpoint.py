@@ -284,6 +284,7 @@ def _step_of(path: Path) -> int:
 
 def _save(tree: Mapping[str, Any], part: Path, pause: Callable[[], None]) -> None:
     from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+    from torch.distributed.checkpoint.filesystem import FileSystemWriter
     from torch.distributed.checkpoint.state_dict_saver import save
 
     class PausingPlanner(DefaultSavePlanner):
@@ -308,7 +309,9 @@ def _save(tree: Mapping[str, Any], part: Path, pause: Callable[[], None]) -> Non
     if frozen:  # A reader of format 1 rejects the model for its missing entries.
         tree = {**tree, "model": {k: v for k, v in model.items() if k not in frozen}}
     skeleton, tensors = flatten_state(tree)
-    _call_dcp(partial(save, planner=PausingPlanner()), tensors, part)
+    # Copying ahead waits for the training stream, although these tensors are on the host.
+    writer = FileSystemWriter(part, per_thread_copy_ahead=0)
+    _call_dcp(partial(save, storage_writer=writer, planner=PausingPlanner()), tensors, part)
     (part / "state.json").write_text(json.dumps({"tree": skeleton, "frozen": frozen}))
     sums = {}
     for path in sorted(part.iterdir()):
