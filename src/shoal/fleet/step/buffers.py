@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import compress
 from typing import Any
 
 import torch
@@ -205,7 +206,8 @@ class ModelBuffers:
                 self._names.append(f"{prefix}.{name}".lstrip(".").removeprefix("_orig_mod."))
                 self._base.append(buffer.detach().clone())
         self.slots = len(self._base)
-        self._edited: set[int] = set()
+        # Flags stay on the buffers' device, so that the host need not wait for them.
+        self._edited: Tensor | None = None
         self._first_rank: list[Tensor] = []
         self._reshaped: set[int] = set()
         self._has_warned = False
@@ -223,12 +225,19 @@ class ModelBuffers:
 
     def save_baseline(self) -> None:
         """Record that all workers have the current values."""
-        self.begin()
-        self._edited.clear()
+        _copy_changed(self._base, self._current())
+        self._edited = None
 
     def begin(self) -> None:
         """Start a step, noting which buffers were edited since the last one."""
-        self._edited.update(_copy_changed(self._base, self._current()))
+        current = self._current()
+        edited = _find_changed(self._base, current)
+        self._edited = edited if self._edited is None else self._edited | edited
+        if edited.is_cuda:
+            torch._foreach_copy_(self._base, current)  # pyright: ignore[reportPrivateImportUsage]
+            return
+        for base, buffer in compress(zip(self._base, current, strict=True), edited.tolist()):
+            base.copy_(buffer)
 
     def end_rank(self, *, first: bool, last: bool) -> None:
         """Reset the buffers between the ranks of a virtual world, and end with the first rank's."""
@@ -241,12 +250,11 @@ class ModelBuffers:
         self._current()
         return [self._names[i] for i in sorted(self._reshaped)]
 
-    def changed(self) -> list[int]:
-        """Return this worker's header flags."""
-        return [
-            _EDITED if i in self._edited else not torch.equal(buffer, self._base[i])
-            for i, buffer in enumerate(self._current())
-        ]
+    def write(self, slots: Tensor) -> None:
+        """Write this worker's flags into the header ``slots``."""
+        slots.copy_(_find_changed(self._base, self._current()))
+        if self._edited is not None:
+            slots.masked_fill_(self._edited.to(slots.device), _EDITED)
 
     def broadcast(
         self, changed: Sequence[float], all_reduce: AllReduceCall, *, is_source: bool
@@ -268,7 +276,7 @@ class ModelBuffers:
                     )
             for i in indices:
                 self._base[i].copy_(current[i])
-            self._edited.clear()
+            self._edited = None
 
     def abort(self) -> None:
         """Restore the values that the step started with."""
@@ -311,17 +319,27 @@ def as_bytes(buffer: Tensor) -> Tensor:
 def put_bytes(buffer: Tensor, value: Tensor) -> None:
     """Invert :func:`as_bytes`. A value of another length is ignored."""
     value = value.to(buffer.device)
-    if buffer.nbytes == value.numel() and not torch.equal(as_bytes(buffer), value):
+    if buffer.nbytes != value.numel():
+        return
+    # An expanded view cannot be written. Comparing any other would only make the host wait for a GPU.
+    if (buffer.is_cuda and 0 not in buffer.stride()) or not torch.equal(as_bytes(buffer), value):
         # The clone aligns bytes that were cut from a larger vector.
         buffer.copy_(value.clone().view(buffer.dtype).view(buffer.shape))
 
 
-def _copy_changed(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> list[int]:
+def _find_changed(before: Sequence[Tensor], after: Sequence[Tensor]) -> Tensor:
+    """Return a flag for each pair that differs, without waiting for a GPU."""
+    pairs = zip(before, after, strict=True)
+    if all(tensor.is_cuda for tensor in before):
+        return torch.stack([(old != new).any() for old, new in pairs])
+    return torch.tensor([not torch.equal(old, new) for old, new in pairs], device="cpu")
+
+
+def _copy_changed(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
     """Copy only the tensors that differ, since constant buffers may be expanded views."""
-    changed = [i for i, source in enumerate(sources) if not torch.equal(targets[i], source)]
-    for i in changed:
-        targets[i].copy_(sources[i])
-    return changed
+    for target, source in zip(targets, sources, strict=True):
+        if not torch.equal(target, source):
+            target.copy_(source)
 
 
 def broadcast_tensors(

@@ -7,7 +7,7 @@ import ctypes
 import dataclasses
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
@@ -32,6 +32,25 @@ def to_device(batch: Any, device: torch.device) -> Any:
     if callable(move := getattr(batch, "to", None)):
         return move(device)
     return _map_children(lambda child: to_device(child, device), batch)
+
+
+def upload(values: Sequence[float] | Tensor, target: Tensor) -> None:
+    """Copy numbers from the host into ``target``, without waiting for a GPU's queued kernels."""
+    source = torch.as_tensor(values, dtype=target.dtype, device="cpu")
+    target.copy_(source.pin_memory() if target.is_cuda else source, non_blocking=target.is_cuda)
+
+
+class Download:
+    """A copy of a CUDA tensor. Reading it waits only for the kernels that were queued before it."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._copy = tensor.to("cpu", non_blocking=True)
+        self._arrived = torch.cuda.Event()
+        self._arrived.record(torch.cuda.current_stream(tensor.device))
+
+    def read(self) -> list[float]:
+        self._arrived.synchronize()
+        return self._copy.tolist()
 
 
 def move_to_device(

@@ -6,6 +6,9 @@ committed leaves the model and the optimizer unchanged.
 
 A float32 header is summed with the gradients. It holds the fixed slots below, the strategy's signals, a
 usage count per parameter, a flag per buffer, the update of the running statistics, and the world's flags.
+
+On a GPU the loss and the flags reach the header without passing the host, which waits for the device
+once per step, to read the summed header.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from shoal.fleet.step.device import (
     AUTOCAST_DTYPES,
     install_autocast,
     trim_heap,
+    upload,
     walk_graph,
     warn_if_autocast_was_bypassed,
 )
@@ -64,6 +68,7 @@ _OVERFLOWS = _SQUARES  # Exact sums and noise estimates exclude each other.
 _EXACT_FLOAT32 = 2**24
 _WEIGHT_RADIX = 4096.0
 _LARGE_MODEL_BYTES = 2**25
+_LARGEST_FLOAT32 = torch.finfo(torch.float32).max
 
 
 @dataclass(frozen=True)
@@ -149,6 +154,8 @@ class StepExecutor:
             i for i, p in enumerate(self.reducer.parameters) if not p.requires_grad
         ]
         self._plan: StepPlan | None = None
+        self._device_loss: Tensor | None = None  # this worker's _LOSS and _NONFINITE
+        self._bucket_norm = 0.0
         self._grad_output: tuple[tuple[float, torch.dtype, torch.device], Tensor] | None = None
 
     @property
@@ -221,6 +228,7 @@ class StepExecutor:
         if self.measures_noise:
             self._meter = NoiseMeter.for_step(self.optimizer, self.progress.step, plan)
         self._micro_batches_done = 0
+        self._device_loss = None
         self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
         if plan.checksum:
             self._local_sums[_DATA_CHECKSUM:] = encode_checksum(plan.checksum)
@@ -246,7 +254,12 @@ class StepExecutor:
         if self.loss_scale is not None:
             loss, scale = loss.float(), self.loss_scale.value
         total, sums = self._plan.stop - self._plan.start, self._local_sums
-        value = float(loss.detach())
+        if loss.is_cuda and weight and loss.requires_grad and self._may_defer_loss:
+            # Backward runs even if the loss is not finite. The header then prevents the commit.
+            self._add_device_loss(loss, 1.0 if summed else weight)
+            value = 0.0
+        else:
+            value = float(loss.detach())
         is_finite = math.isfinite(value)
         is_empty = weight == 0 and not (summed and is_finite)
         high, low = divmod(weight, _WEIGHT_RADIX)
@@ -293,8 +306,11 @@ class StepExecutor:
             abort = self.collectives.end_backward(abort=abort)
         self._local_sums[_ABORTED] = float(abort)
         header = self.reducer.header
-        changed = self.buffers.changed() if self.buffers.slots else ()
-        self.reducer.write_header([*self._local_sums, *self.signals, *self.reducer.usage, *changed])
+        self.reducer.write_header(self._list_host_slots())
+        if self._device_loss is not None:
+            header[_LOSS : _NONFINITE + 1].add_(self._device_loss)
+        if self.buffers.slots and self._steps_with_peers:
+            self.buffers.write(header[self._buffers_start : self._norm_start])
         if self._averages_statistics:
             self.norm.write(header[self._norm_start : self._flags_start])
         if self._flag_slots and (abort or not self.defers_world_flags):
@@ -302,7 +318,7 @@ class StepExecutor:
             flags = slots if header.device.type == "cpu" else torch.zeros(self._flag_slots)
             self.world.write_flags(flags)
             if flags is not slots:
-                slots.copy_(flags)
+                upload(flags, slots)
         if self._exact is not None:
             self._exact.send()
         self.reducer.send_rest()
@@ -371,6 +387,40 @@ class StepExecutor:
         self.managed_optimizer.close()
         self._overrides.remove_all()
 
+    @property
+    def _may_defer_loss(self) -> bool:
+        """Whether backward may start before the host knows that the loss is finite."""
+        return not self._deterministic
+
+    def _add_device_loss(self, loss: Tensor, weight: float) -> None:
+        value = loss.detach().double()
+        added = torch.stack([value * weight, (~value.isfinite()).double()])
+        self._device_loss = added if self._device_loss is None else self._device_loss + added
+
+    def _list_host_slots(self) -> list[float]:
+        """Return the start of this worker's header, without ``_device_loss``."""
+        return [*self._local_sums, *self.signals, *self.reducer.usage]
+
+    def _read_header(self) -> list[float]:
+        """Return the summed header. The same read fetches the norm that shows an overflow."""
+        header = self.reducer.header
+        if self.loss_scale is None:
+            return header.tolist()
+        norms = _list_norms(self.reducer.gradients())
+        values = torch.cat([header.double(), *(norm[None] for norm in norms)]).tolist()
+        self._bucket_norm = math.hypot(*values[len(header) :])
+        return values[: len(header)]
+
+    def _unscale(self, scale: float) -> bool:
+        """Divide the gradients by the loss scale, and return whether they have overflowed."""
+        assert self._sums is not None
+        unscaled = [gradient.div_(scale) for gradient in self.reducer.gradients()]
+        if self._deterministic and self._sums[_OVERFLOWS]:
+            return True
+        if self._deterministic or self.reducer.unbucketed:  # These are summed after the header.
+            return not math.isfinite(_squared_norm(unscaled))
+        return not self._bucket_norm / scale <= _LARGEST_FLOAT32
+
     def _backward(self, loss: Tensor, factor: float, *, skip: bool, last: bool) -> None:
         with self.reducer.collecting(last=last and not skip):
             if not skip:
@@ -399,9 +449,7 @@ class StepExecutor:
         total, weight = plan.stop - plan.start, self._weight
         assert total >= _EXACT_FLOAT32 or self._sums[_SAMPLES] == total, "each sample counts once"
         if self.loss_scale is not None:
-            unscaled = [gradient.div_(self.loss_scale.value) for gradient in reducer.gradients()]
-            is_inexact = self._deterministic and bool(self._sums[_OVERFLOWS])
-            self.overflowed = is_inexact or not math.isfinite(_squared_norm(unscaled))
+            self.overflowed = self._unscale(self.loss_scale.value)
         if weight > 0 and weight != total and math.isfinite(weight):
             for gradient in reducer.gradients():
                 gradient.mul_(total / weight)
@@ -423,7 +471,7 @@ class StepExecutor:
             self.reducer.wait()
             if self._norm_sync is not None and self._norm_sync.failed:
                 return False
-            self._sums = self.reducer.header.tolist()
+            self._sums = self._read_header()
             self._usage = self._sums[_FIXED_SLOTS : self._buffers_start]
             if self._sums[_ABORTED] or self._sums[_NONFINITE]:
                 return False
@@ -529,6 +577,13 @@ class StepExecutor:
         self._plan = self._exact = self._unedited = self._meter = None
         self.launched = False
 
+    def _merge_loss(self, loss: float, nonfinite: float) -> list[float]:
+        """Return the start of this worker's header, given the value of ``_device_loss``."""
+        slots = self._list_host_slots()
+        slots[_LOSS] += loss
+        slots[_NONFINITE] += nonfinite
+        return torch.tensor(slots, dtype=torch.float32, device="cpu").tolist()
+
     @property
     def _has_peers(self) -> bool:
         """Whether other processes take part in the current step's all-reduce."""
@@ -580,6 +635,10 @@ def _values(gradient: Tensor) -> Tensor:
     return gradient.coalesce().values() if gradient.is_sparse else gradient
 
 
+def _list_norms(gradients: Iterable[Tensor]) -> list[Tensor]:
+    return [torch.linalg.vector_norm(_values(g), dtype=torch.float64) for g in gradients]
+
+
 def _squared_norm(gradients: Iterable[Tensor]) -> float:
-    norms = (torch.linalg.vector_norm(_values(g), dtype=torch.float64) for g in gradients)
-    return sum(float(norm) ** 2 for norm in norms)
+    norms = _list_norms(gradients)
+    return sum(norm**2 for norm in torch.stack(norms).tolist()) if norms else 0.0

@@ -8,10 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from shoal.distributed.single import SingleWorld
 from shoal.fleet.progress import TrainingProgress, extend_lineage
+from shoal.fleet.step.device import Download
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.base import Rule
@@ -83,6 +84,8 @@ class LocalStepExecutor(StepExecutor):
     """Steps one replica on its own gradients, unless the sync rule reduces them.
 
     A step with a non-finite loss is counted and skipped. The next round deals with the worker.
+    On a GPU, the host therefore waits for the forward pass's loss, but only once backward is queued, and
+    never for backward itself unless float16 needs its overflow check.
 
     Attributes:
         reduce: If set, exchanges the gradients, given the step's loss and weight. It returns False
@@ -112,10 +115,12 @@ class LocalStepExecutor(StepExecutor):
         self.clock = clock
         self.reduce: Callable[[float, float], bool] | None = None
         self.effective_batch = 1
+        self._loss_download: Download | None = None
 
     def begin(self, plan: StepPlan) -> None:
         """Start a step whose scaling rule sees ``effective_batch`` as the batch size."""
         super().begin(plan)
+        self._loss_download = None
         if len(plan.micro_batches) == 1:
             self.reducer.skip_copy()
         self._at = replace(self._at, global_batch=self.effective_batch)
@@ -129,6 +134,21 @@ class LocalStepExecutor(StepExecutor):
         skipped = self._skip() if self.reduce is None else None
         self._roll_back()
         return skipped
+
+    @property
+    def _may_defer_loss(self) -> bool:
+        return self.reduce is None  # Peers would receive the gradients of a non-finite loss.
+
+    def _add_device_loss(self, loss: Tensor, weight: float) -> None:
+        super()._add_device_loss(loss, weight)
+        assert self._device_loss is not None
+        if self.loss_scale is None:
+            self._loss_download = Download(self._device_loss)
+
+    def _read_header(self) -> list[float]:
+        if self._loss_download is None:
+            return super()._read_header()
+        return self._merge_loss(*self._loss_download.read())
 
     def _reduce(self) -> bool:
         is_finite = super()._reduce()

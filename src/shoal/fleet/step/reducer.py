@@ -27,7 +27,7 @@ from torch.utils.hooks import RemovableHandle
 
 from shoal.distributed.base import Work
 from shoal.errors import ExchangeFailed, UsageError
-from shoal.fleet.step.device import match_strides
+from shoal.fleet.step.device import match_strides, upload
 
 AllReduceCall = Callable[[Tensor], Work]
 BucketLayout = Mapping[int, tuple[int, ...]]
@@ -214,7 +214,7 @@ class GradientReducer:
         if self._header_array is not None:
             self._header_array[: len(values)] = values
         else:
-            self.header[: len(values)].copy_(torch.tensor(values, dtype=torch.float32))
+            upload(values, self.header[: len(values)])
 
     def send(self, tensor: Tensor) -> None:
         """Start summing a tensor as part of this step."""
