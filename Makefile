@@ -43,7 +43,7 @@ test-install: install
 	$(BIN)/python -m pytest tests/install
 
 test-gpu: install
-	$(BIN)/python -m pytest -m gpu
+	$(BIN)/python -m pytest -m gpu tests/gpu --tb=short
 
 nightly: install
 	$(PYTEST) -m nightly --timeout 3600

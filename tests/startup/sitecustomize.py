@@ -3,9 +3,12 @@
 Its CUDA extension does not load there, and the import then fails on two missing operator schemas.
 conftest.py puts this directory on PYTHONPATH, so subprocesses inherit the fix. torch is imported only
 by processes that import torchvision.
+
+With ``SIMULATED_GPUS=N``, this also gives every process that imports torch N simulated GPUs.
 """
 
 import importlib
+import os
 import sys
 
 
@@ -38,3 +41,9 @@ class TorchvisionSchemaHook:
 
 
 sys.meta_path.insert(0, TorchvisionSchemaHook())
+
+if gpus := int(os.environ.get("SIMULATED_GPUS", "0")):
+    from shoal.launcher.worker_main import after_import
+
+    sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
+    after_import("torch", lambda _: importlib.import_module("tests.gpu.simulation").install(gpus))

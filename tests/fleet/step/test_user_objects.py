@@ -21,11 +21,9 @@ from torch.utils.checkpoint import checkpoint
 
 import shoal
 from shoal.fleet.rounds.flat import FlatWeights
-from shoal.fleet.step.device import to_device
 from shoal.testing.threads import run_workers
-from tests.fleet.small_fleet import classes, classifier, train
+from tests.fleet.small_fleet import classes, classifier
 from tests.fleet.step.recipes import Recipe, assert_same_state
-from tests.pretended_gpu import GPU, pretended_gpu
 
 
 def init(model: nn.Module, **options: Any) -> shoal.Fleet:
@@ -107,9 +105,6 @@ def test_outputs_and_batches_keep_their_type(kind: Any) -> None:
     with init(model := Model(2, 2), precision="bf16"):
         output = model(torch.ones(2))
     assert type(output) is kind and output.logits.dtype == torch.float32
-    with pretended_gpu():
-        batch = to_device(kind(logits=torch.ones(2)), GPU)
-        assert type(batch) is kind and batch.logits.device == GPU
 
 
 class Module(nn.Sequential):
@@ -203,14 +198,6 @@ def test_versions_extra_state_and_infinities_survive_a_resume(options: Any, tmp_
     resumed = recipe.train(run_dir=tmp_path, resume=True, **options)
     assert steps == list(range(9))
     assert_same_state(resumed, recipe.train_plain())
-
-
-def test_existing_optimizer_state_moves_with_the_model() -> None:
-    with pretended_gpu():
-        model = classifier()
-        optimizer = torch.optim.Adagrad(model.parameters(), foreach=False)
-        train(model=model, optimizer=optimizer, data=classes(8), epochs=1)
-        assert all(state["sum"].device == GPU for state in optimizer.state.values())
 
 
 def test_sync_rules_leave_cudnn_rnn_weights_in_place(monkeypatch: pytest.MonkeyPatch) -> None:

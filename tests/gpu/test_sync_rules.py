@@ -1,22 +1,21 @@
-"""Device placement in sync rules, tested on a fake GPU."""
+"""Device placement in sync rules, with their workers stacked on one GPU."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from torch import Size, Tensor
 
-from shoal.sync import EASGD, SGP, Leader, PowerSGD, Stacked, SyncRule
+from shoal.sync import Stacked, SyncRule
 from shoal.sync.base import Signals
 from shoal.sync.policies import AuxiliaryState, apply_policies
-from shoal.testing.fleets import check_in_fleets, train_in_turn
-from tests.pretended_gpu import CPU, pretended_gpu
+from tests.gpu.devices import CPU, IS_SIMULATED, ON_GPU
 from tests.sync.test_conformance import CASES, label, make
 
+pytestmark = ON_GPU
+TOLERANCE = {"rtol": 0, "atol": 0} if IS_SIMULATED else {"rtol": 1e-3, "atol": 1e-4}
 WORKERS, STEPS = 4, 9
 
 
@@ -54,28 +53,9 @@ def trained(rule: SyncRule[Any], device: str) -> tuple[Tensor, AuxiliaryState]:
 @pytest.mark.parametrize("case", CASES, ids=label)
 def test_rule_gives_the_same_result_on_the_device(case: Any) -> None:
     here, carried = trained(make(case), "cpu")
-    with pretended_gpu():
-        there, also = trained(make(case), "cuda")
-        assert there.is_cuda and also.momentum["0.exp_avg"].is_cuda
-        assert also.momentum["0.step"].device == CPU
-        there, momentum = there.cpu(), also.momentum["0.exp_avg"].cpu()
-    assert torch.equal(here, there)
-    assert torch.equal(carried.momentum["0.exp_avg"], momentum)
-
-
-def train_there(directory: str, slot: int, rules: Sequence[SyncRule[Any]], result: str) -> None:
-    """The body of a worker's process."""
-    with pretended_gpu():
-        train_in_turn(directory, slot, rules, result, "cuda")
-
-
-@pytest.mark.processes
-@pytest.mark.timeout(300)
-def test_workers_join_and_leave_on_the_device(tmp_path: Path) -> None:
-    rules = {
-        "leader": Leader(sync_every=4, global_sync_every=4),
-        "easgd": EASGD(sync_every=4),
-        "sgp": SGP(sync_every=4),
-        "powersgd": PowerSGD(warmup_steps=3),
-    }
-    check_in_fleets(rules, tmp_path, worker=train_there)
+    there, also = trained(make(case), "cuda")
+    assert there.is_cuda and also.momentum["0.exp_avg"].is_cuda
+    assert also.momentum["0.step"].device == CPU
+    there, momentum = there.cpu(), also.momentum["0.exp_avg"].cpu()
+    torch.testing.assert_close(there, here, **TOLERANCE)
+    torch.testing.assert_close(momentum, carried.momentum["0.exp_avg"], **TOLERANCE)

@@ -1,0 +1,20 @@
+"""The GPUs that the tests find, and marks for tests that need more."""
+
+import os
+
+import pytest
+import torch
+
+GPU = torch.device("cuda", 0)
+CPU = torch.device("cpu")
+GPUS = torch.cuda.device_count()
+IS_SIMULATED = bool(int(os.environ.get("SIMULATED_GPUS", "0")))
+
+ON_GPU = [
+    pytest.mark.gpu,
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(not GPUS, reason="torch finds no GPU"),
+]
+needs_two = pytest.mark.skipif(GPUS < 2, reason="needs 2 GPUs")
+needs_three = pytest.mark.skipif(GPUS < 3, reason="needs 3 GPUs")
+needs_real_gpu = pytest.mark.skipif(IS_SIMULATED, reason="not simulated")

@@ -1,0 +1,121 @@
+"""Present the simulated device as ``"cuda"``, so that branches on the device type are taken."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from tests.gpu.simulation import device
+from tests.gpu.simulation.device import is_on_device, real_device, state
+
+_SYNC_DEBUG_MODES = {"default": 0, "warn": 1, "error": 2}
+_current = SimpleNamespace(index=0)
+
+
+class Stream:
+    """A stream whose kernels have always run."""
+
+    def __init__(self, *_: Any) -> None: ...
+
+    def synchronize(self) -> None:
+        device.wait_for_device()
+
+
+class Event:
+    """Waiting for an event leaves later kernels queued, so it is not a wait for the whole device."""
+
+    def record(self, stream: Stream | None = None) -> None: ...
+
+    def synchronize(self) -> None:
+        device.finish_downloads()
+
+
+def _set_device(wanted: Any) -> None:
+    index = wanted if isinstance(wanted, int) else torch.device(wanted).index
+    _current.index = index
+
+
+def _set_sync_debug_mode(mode: int | str) -> None:
+    state.sync_debug_mode = _SYNC_DEBUG_MODES.get(mode, mode)
+
+
+def _describe(wanted: Any = None) -> SimpleNamespace:
+    index = getattr(wanted, "index", wanted)
+    index = _current.index if index is None else index
+    return SimpleNamespace(name="Simulated GPU", uuid=f"GPU-{index}", total_memory=2**34)
+
+
+def _reported_device(tensor: Tensor) -> torch.device:
+    return torch.device("cuda", _current.index) if is_on_device(tensor) else real_device(tensor)
+
+
+def _to(tensor: Tensor, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor:
+    target, dtype, non_blocking, memory_format = torch._C._nn._parse_to(*args, **kwargs)
+    if target is not None and target.type == "cuda":
+        if target.index not in (None, _current.index):
+            raise RuntimeError(f"A process on cuda:{_current.index} used {target}.")
+        target = torch.device(device.NAME, 0)
+    if non_blocking and is_on_device(tensor) and target == device.CPU:
+        # torch would ask for pinned memory.
+        return torch.empty_like(tensor, device=target, dtype=dtype).copy_(tensor, non_blocking=True)
+    options = {"memory_format": memory_format} if memory_format else {}
+    return torch._C.TensorBase.to(tensor, target, dtype, non_blocking, copy, **options)
+
+
+def _pin(tensor: Tensor, *_: Any) -> Tensor:
+    if is_on_device(tensor):
+        raise RuntimeError("only dense CPU tensors can be pinned")
+    return tensor.clone()
+
+
+def _for_device(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Redirect a function whose first argument is a device type."""
+    return lambda *args: function(*(device.NAME if a == "cuda" else a for a in args))
+
+
+def install(count: int) -> None:
+    """Replace the functions of ``torch.cuda`` and the device attributes of tensors."""
+    functions = {
+        "_lazy_init": lambda: None,
+        "is_available": lambda: True,
+        "is_initialized": lambda: state.is_initialized,
+        "is_bf16_supported": lambda *_, **__: True,
+        "is_current_stream_capturing": lambda: False,
+        "device_count": lambda: count,
+        "current_device": lambda: _current.index,
+        "set_device": _set_device,
+        "device": lambda _: contextlib.nullcontext(),
+        "get_device_properties": _describe,
+        "get_device_name": lambda *args: _describe(*args).name,
+        "manual_seed": state.generator.manual_seed,
+        "manual_seed_all": state.generator.manual_seed,
+        "initial_seed": state.generator.initial_seed,
+        "get_rng_state": lambda *_: state.generator.get_state(),
+        "set_rng_state": lambda value, *_: state.generator.set_state(value),
+        "synchronize": lambda *_: device.wait_for_device(),
+        "empty_cache": lambda: None,
+        "get_sync_debug_mode": lambda: state.sync_debug_mode,
+        "set_sync_debug_mode": _set_sync_debug_mode,
+        "current_stream": Stream,
+        "stream": lambda _: contextlib.nullcontext(),
+        "Stream": Stream,
+        "Event": Event,
+    }
+    # torch.accelerator and torch.random look for the same functions under the backend's real name.
+    for module in (torch.cuda, getattr(torch, device.NAME)):
+        for name, function in functions.items():
+            setattr(module, name, function)
+    for name in ("is_autocast_enabled", "set_autocast_enabled"):
+        setattr(torch, name, _for_device(getattr(torch, name)))
+    for name in ("get_autocast_dtype", "set_autocast_dtype"):
+        setattr(torch, name, _for_device(getattr(torch, name)))
+    Tensor.device = property(_reported_device)
+    Tensor.is_cuda = property(is_on_device)
+    Tensor.to = _to
+    Tensor.cuda = lambda tensor, device=None, **options: _to(tensor, device or "cuda", **options)
+    Tensor.pin_memory = _pin
