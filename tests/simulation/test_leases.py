@@ -8,7 +8,7 @@ from shoal.errors import UsageError
 from shoal.simulation.leases import ShardedSampler, SharedSampler
 
 MOVES = st.lists(
-    st.tuples(st.sampled_from(["draw", "settle", "drop"]), st.integers(0, 4), st.integers(0, 9)),
+    st.tuples(st.sampled_from(["draw", "commit", "drop"]), st.integers(0, 4), st.integers(0, 9)),
     max_size=60,
 )
 
@@ -19,7 +19,7 @@ def test_drawn_equals_used_plus_discarded_plus_pending(moves, lost):
     for move, worker, count in moves:
         if move == "draw":
             assert len(leases.sample(worker, count)) == count
-        elif move == "settle":
+        elif move == "commit":
             leases.commit_round([worker])
         else:
             leases.drop(worker)
@@ -52,6 +52,26 @@ def test_reissued_samples_are_not_counted_as_discarded(policy):
     leases.drop(0)
     assert np.array_equal(leases.sample(1, 4), lost)
     assert (leases.drawn, leases.discarded, leases.pending) == (4, 0, 4)
+
+
+@hypothesis.given(moves=MOVES)
+def test_no_sample_is_used_twice_or_skipped_when_lost_ones_are_drawn_again(moves):
+    leases = SharedSampler(samples=1000, seed=1, block=4, lost="again")
+    held, used = {worker: [] for worker in range(5)}, []
+    for move, worker, count in moves:
+        if move == "draw":
+            held[worker] += leases.sample(worker, count).tolist()
+            continue
+        if move == "commit":
+            leases.commit_round([worker])
+            used += held[worker]
+        else:
+            leases.drop(worker)
+        held[worker] = []
+    assert leases.used == len(used)
+    for worker in held:
+        leases.drop(worker)
+    assert sorted(used + leases.sample(0, 1000 - len(used)).tolist()) == list(range(1000))
 
 
 def test_fixed_shards_are_disjoint_and_each_is_shuffled_anew_every_pass():

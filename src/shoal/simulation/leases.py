@@ -1,4 +1,9 @@
-"""Draw training samples for simulated workers from a :class:`SampleAllocator`."""
+"""Draw training samples for simulated workers, and account for them as real runs do.
+
+A worker's weights cover what it has drawn. A round merges that coverage into the
+:class:`~shoal.data.ledger.SampleLedger`. When a worker is dropped, the positions that only its weights
+covered are discarded or free again. Leases only decide who draws which free position next.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +14,9 @@ from typing import Literal
 
 import numpy as np
 
-from shoal.data.allocator import LostPolicy, SampleAllocator, span_length
+from shoal.data.allocator import Span, drop_first, span_length, take_first
+from shoal.data.coverage import Coverage
+from shoal.data.ledger import SampleLedger
 from shoal.data.order import Indices, Order
 from shoal.data.shards import shard_order
 from shoal.errors import UsageError
@@ -19,7 +26,7 @@ LossPolicy = Literal["discard", "again", "lease again"]
 """``"lease again"`` is an alias of ``"again"``."""
 
 
-class SharedSampler(SampleAllocator):
+class SharedSampler:
     """All workers lease ``block`` positions at a time from one endless sequence of shuffled epochs.
 
     Raises:
@@ -33,13 +40,36 @@ class SharedSampler(SampleAllocator):
             raise UsageError(f"samples and block must be at least 1, got {samples} and {block}.")
         if lost not in ("discard", "again", "lease again"):
             raise UsageError(f"lost must be 'discard' or 'again', got {lost!r}.")
-        super().__init__(fifo=True)
-        self._samples, self._block = samples, block
-        self._lost: LostPolicy = "discard" if lost == "discard" else "again"
+        self._ledger = SampleLedger(samples)
+        self._samples = samples
+        self._block = block
+        self._discards = lost == "discard"
         self._order = lru_cache(4)(lambda epoch: Order(n=samples, seed=seed, epoch=epoch))
-        # Freed positions are reissued in the chunks in which they were held or drawn.
-        self._freed_sizes: deque[int] = deque()
-        self._pending_sizes: defaultdict[int, list[int]] = defaultdict(list)
+        self._never_leased = 0  # the lowest such position
+        self._leases: defaultdict[int, list[Span]] = defaultdict(list)
+        self._draws: defaultdict[int, list[list[Span]]] = defaultdict(list)  # since the last round
+        # Freed positions are leased again first, in the chunks in which they were held or drawn.
+        self._freed: deque[list[Span]] = deque()
+
+    @property
+    def used(self) -> int:
+        """Number of samples that rounds have merged."""
+        return self._ledger.used
+
+    @property
+    def discarded(self) -> int:
+        """Number of samples that were lost with a worker, and are not drawn again."""
+        return self._ledger.discarded
+
+    @property
+    def pending(self) -> int:
+        """Number of samples that only one worker's weights cover."""
+        return sum(self._coverage(worker).size for worker in self._draws)
+
+    @property
+    def drawn(self) -> int:
+        """Number of samples used, discarded or pending."""
+        return self._ledger.cursor + self.pending
 
     def sample(self, worker: int, count: int) -> Indices:
         """Return the dataset indices of the worker's next ``count`` samples."""
@@ -47,30 +77,42 @@ class SharedSampler(SampleAllocator):
 
     def sample_with_epochs(self, worker: int, count: int) -> tuple[Indices, Indices]:
         """Like :meth:`sample`, but also return each sample's epoch."""
-        name = str(worker)
-        missing = count - span_length(self.undrawn(name))
-        size = 0
-        while size < missing:
-            size += self._freed_sizes.popleft() if self._freed_sizes else self._block
-        self.lease(name, size)
-        self._pending_sizes[worker].append(count)
-        spans = self.draw(name, count) or [(0, 0)]
+        spans = self._draw(worker, count) or [(0, 0)]
         positions = np.concatenate([np.arange(*span, dtype=np.int64) for span in spans])
         return _look_up(positions, self._samples, self._order), positions // self._samples
 
     def commit_round(self, workers: Iterable[int]) -> None:
         """Count everything these workers have drawn as used."""
+        merged = [self._ledger.accounted]
         for worker in workers:
-            self.commit(str(worker))
-            self._pending_sizes.pop(worker, None)
+            merged.append(self._coverage(worker))
+            self._draws.pop(worker, None)
+        self._ledger.reconcile(Coverage.union(merged))
 
     def drop(self, worker: int) -> None:
         """Release a worker that has left or failed."""
-        self._freed_sizes.append(span_length(self.undrawn(str(worker))))
-        pending = self._pending_sizes.pop(worker, [])
-        if self._lost == "again":
-            self._freed_sizes.extend(pending)
-        self.release(str(worker), lost=self._lost)
+        self._freed.append(self._leases.pop(worker, []))
+        if self._discards:
+            self._ledger.discard(self._coverage(worker))
+        else:
+            self._freed.extend(self._draws[worker])
+        del self._draws[worker]
+
+    def _coverage(self, worker: int) -> Coverage:
+        """Return the positions that the worker has drawn since its last round."""
+        return Coverage.of(span for draw in self._draws[worker] for span in draw)
+
+    def _draw(self, worker: int, count: int) -> list[Span]:
+        lease = self._leases[worker]
+        while self._freed and span_length(lease) < count:
+            lease += self._freed.popleft()
+        if (missing := count - span_length(lease)) > 0:
+            start = self._never_leased
+            self._never_leased += -(-missing // self._block) * self._block
+            lease.append((start, self._never_leased))
+        self._leases[worker] = drop_first(lease, count)
+        self._draws[worker].append(take_first(lease, count))
+        return self._draws[worker][-1]
 
 
 class ShardedSampler(SharedSampler):
@@ -88,13 +130,13 @@ class ShardedSampler(SharedSampler):
                 f"Cannot make fixed shards of {samples} samples for {workers} workers. Use fewer workers."
             )
         super().__init__(samples=samples, seed=seed, block=1)
-        self._seed, self._workers = seed, workers
+        self._seed = seed
+        self._workers = workers
         self._cursors: defaultdict[int, int] = defaultdict(int)
 
     def sample_with_epochs(self, worker: int, count: int) -> tuple[Indices, Indices]:
-        """Draw from the worker's shard. The allocator only counts the samples."""
-        self.lease(str(worker), count)
-        self.draw(str(worker), count)
+        """Draw from the worker's shard. The ledger's positions only count the samples."""
+        self._draw(worker, count)
         shard = worker % self._workers
         size = len(range(shard, self._samples, self._workers))
         positions = self._cursors[worker] + np.arange(count, dtype=np.int64)

@@ -7,7 +7,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.data.allocator import Span, drop_first, merge_spans
+from shoal.data.allocator import Span, drop_first
+from shoal.data.coverage import Coverage
 from shoal.data.shares import shares
 from shoal.fleet.rounds.leases import WorkerLease, plan_leases
 
@@ -39,7 +40,7 @@ def test_merging_keeps_positions_and_leaves_no_neighbours(
     spans: list[Span], data: st.DataObject
 ) -> None:
     shuffled = data.draw(st.permutations(spans))
-    found = merge_spans(shuffled)
+    found = list(Coverage.of(shuffled).spans)
     assert positions(found) == sorted(positions(spans))
     assert all(one[1] < other[0] for one, other in pairwise(found))
 
