@@ -30,7 +30,7 @@ class Counter(nn.Module):
 
 def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, Any]:
     """Run one worker and report each output model's counts. Control files named after it make it break out
-    of a loop, die before the final sync, or pause."""
+    of a loop, overflow, die before the final sync, or pause."""
     here, world = Path(directory), enter(address, name)
     model = Counter(task.samples)
     fleet = shoal.init(
@@ -50,6 +50,9 @@ def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, 
                 ):
                     fleet.backward(model(rows))
                     trained.write(rows.numpy().tobytes())
+                    if (here / f"{name}.overflows").exists():
+                        (here / f"{name}.overflows").unlink()
+                        model.counts.data.fill_(torch.inf)
                     fleet.step()
                     steps += 1
                     pace(here, steps, is_slow=name in task.slow)
@@ -72,7 +75,7 @@ def take_part(address: str, name: str, task: Task, directory: str) -> dict[str, 
         "steps": steps,
         "seen": fleet.samples_seen,
         "center": served["center"].model.counts.tolist() if "center" in served else [],
-        "visits": fleet._rounds.server_state.version,
+        "version": fleet._rounds.server_state.version,
     }
     fleet.close()
     return result

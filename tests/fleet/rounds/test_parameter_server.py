@@ -374,6 +374,23 @@ def test_weights_that_are_not_finite_are_replaced_by_the_servers(fleet: Any) -> 
     assert first.seen == 4.0
 
 
+@pytest.mark.parametrize("overflows", ["weights", "push"])
+def test_nobody_covers_the_samples_of_a_nonfinite_update(fleet: Any, overflows: str) -> None:
+    first, second, _ = fleet(3)
+    second.rounds.coverage = Coverage.of([(0, 4)])
+    second.sync_with_server(-3e38)
+    second.rounds.coverage |= Coverage.of([(4, 8)])
+    second.train(3e38)
+    # Finite weights whose distance from the last pull is not.
+    second.sync_with_server(3e38 if overflows == "push" else float("inf"))
+    assert second.rounds.dropped.spans == ((4, 8),)
+    second.rounds.coverage |= Coverage.of([(8, 12)])
+    second.sync_with_server(1.0)
+    assert first.rounds.server_state.version == 2
+    for coverage in (first.rounds.server_state.coverage, second.rounds.coverage):
+        assert coverage.spans == ((0, 4), (8, 12))
+
+
 @pytest.mark.parametrize(("wire", "item"), [("full", 4), ("bf16", 2)])
 def test_round_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> None:
     first, second, _ = fleet(3, wire=wire)

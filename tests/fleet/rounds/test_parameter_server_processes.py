@@ -61,6 +61,19 @@ def test_pushes_count_once_through_membership_changes_and_failover(
     assert account["discarded"] == 0
 
 
+def test_samples_of_nonfinite_weights_count_as_discarded(tmp_path: Path) -> None:
+    task = Task(sync=Downpour(sync_every=PERIOD), trigger="background", samples=400)
+    (tmp_path / "w1.overflows").touch()
+    with SupervisedFleet(tmp_path, task, workers=2, life=server_fleet.take_part) as place:
+        place.until_steps(PERIOD, "w0", "w1")
+        place.hurry()
+        center = torch.tensor(place.result("w0")["center"])
+        place.result("w1")
+        account = [row for _, row in place.registry.events.drain() if row["kind"] == "account"][-1]
+    assert account["used"] == center.sum()
+    assert account["discarded"] == task.epochs * task.samples - center.sum() > 0
+
+
 def test_primary_hands_over_when_its_loop_breaks(
     tmp_path: Path,
 ) -> None:

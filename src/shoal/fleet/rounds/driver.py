@@ -57,6 +57,8 @@ class SyncDriver:
         self.transport = transport
         self.coverage = EMPTY
         """The positions that this replica accounts for."""
+        self.dropped = EMPTY
+        """The positions whose updates were not finite, until a sync point has discarded them."""
         self.score = WorkerScore(rule, flat, auxiliary)
         self.shards = "shared"
         self.features = list_features(rule)
@@ -416,6 +418,7 @@ class SyncDriver:
             self.flat.select(indices)
         self.leader_snapshot = None
         self.coverage = Coverage.decode(values.get("coverage", ""))
+        self.dropped = EMPTY
         self._awaits_admission = True
         self._state = None
         if values["state"] is not None:

@@ -99,7 +99,7 @@ class WorkerReport(Message):
         data_label, data_checksum: What it last read. Equal labels must have equal checksums.
         data_fingerprint: That of its data set, until the first sync point after a step.
         drawn, returned: Under ``lost="discard"``, positions that some worker may have drawn, and those
-            of them that this worker has not.
+            of them that this worker has not. ``drawn`` also has those whose updates were not finite.
     """
 
     kind: str = "open"

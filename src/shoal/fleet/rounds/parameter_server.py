@@ -1,4 +1,12 @@
-"""The parameter server of EASGD, EAMSGD and Downpour. One worker hosts it, and the others cache copies."""
+"""The parameter server of EASGD, EAMSGD and Downpour. One worker hosts it, and the others cache copies.
+
+Invariant: the value, the version and the coverage of every copy include the same pushes.
+
+Background workers reach it over HTTP (:mod:`.parameter_server_client`). In a synchronous round, each rank
+sends rank 0 two requests over the process group: a fetch, answered by the value and its version, and a
+push, followed by the change. If a peer dies during that, nobody commits. The next attempt first sends the
+newest surviving copy to the new rank 0.
+"""
 
 from __future__ import annotations
 
@@ -90,15 +98,15 @@ class ParameterServer:
                 self.is_primary = True
 
     def add(self, push: Push) -> int:
-        """Apply a push at most once, and return the new version. A non-finite change is dropped."""
+        """Apply a push at most once, and return the new version. A non-finite one is dropped."""
         with self._lock:
             # A sender that missed a sync point has trained samples that others now train again.
             if not self.is_primary or self.value is None or push.term < self.term:
                 raise PrimaryChanged
             if push.number > self.counted.get(push.sender, 0):
                 self.counted = {**self.counted, push.sender: push.number}
-                self.coverage |= push.coverage
                 if bool(finite_rows(push.change).all()):
+                    self.coverage |= push.coverage
                     self.value = self.value + push.change
                     self.version += 1
             return self.version

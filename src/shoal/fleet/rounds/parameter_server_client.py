@@ -5,6 +5,9 @@ A client that cannot reach the primary requests a sync point, where workers choo
 
 A push carries the positions that the server lacks, and a pull returns the server's coverage. Whichever
 workers die, the server's value and its coverage therefore include the same pushes.
+
+Updates that are not finite never reach the server. Their samples are discarded at the next sync point,
+because a sample that overflows every time would keep its epoch from ending if it were trained again.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from typing import Protocol
 
 from torch import Tensor
 
-from shoal.data.coverage import Coverage
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.async_leader import StatusStore
 from shoal.fleet.rounds.driver import SyncDriver
@@ -28,6 +31,7 @@ from shoal.fleet.rounds.parameter_server_failover import ParameterServerFailover
 from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
+from shoal.sync.scoring import finite_rows
 from shoal.sync.traffic import TransferRecord
 from shoal.transfer.parameter_server import (
     ParameterServerConnection,
@@ -133,11 +137,13 @@ class ParameterServerClient:
         self._client = uuid.uuid4().hex[:8]
         self._connection: _ServerConnection = _LocalConnection(self._server_state)
         self._pending_exchange: ParameterServerExchange | None = None
-        # The last push: its sequence number, its content, and whether it awaits a reply.
+        # The last push: its sequence number, its content, whether it awaits a reply, and whether the
+        # server drops it.
         self._number = 0
         self._sent: Push | None = None
         self._is_open = False
-        self._pulled = Coverage()
+        self._is_rejected = False
+        self._pulled = EMPTY
         self.fetched_at = self.pushed_as = 0
         """Server versions at the last pull and after the last push."""
         self.names: dict[int, str] = {}
@@ -147,7 +153,8 @@ class ParameterServerClient:
         """Drop pending work after loading another worker's state."""
         self._pending_exchange = self._sent = None
         self._is_open = False
-        self._pulled = Coverage()
+        self._is_rejected = False
+        self._pulled = EMPTY
         self._failover.forget()
 
     def report(self) -> Message:
@@ -199,7 +206,12 @@ class ParameterServerClient:
         except (TransferError, PrimaryChanged) as error:
             raise ServerLost(str(error)) from error
         self._pending_exchange = None
-        self._rounds.coverage |= self._pulled
+        rounds = self._rounds
+        if self._is_rejected or any(event.kind == "replaced" for event in events):
+            rounds.dropped |= rounds.coverage - self._pulled
+            rounds.coverage = EMPTY
+        self._is_rejected = False
+        rounds.coverage |= self._pulled
         return events
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
@@ -241,6 +253,7 @@ class ParameterServerClient:
     def _push(self, change: Tensor) -> None:
         self._number += not self._is_open
         self._is_open = True
+        self._is_rejected |= not bool(finite_rows(change).all())
         self._sent = Push(
             sender=self._client,
             number=self._number,

@@ -387,7 +387,7 @@ class PeriodicStrategy(SyncStrategy):
             data_label=label if checksum else "",
             data_checksum=checksum,
             data_fingerprint=self._source.check.own if session.source and compares_data else "",
-            drawn=drawn,
+            drawn=drawn | self.rounds.dropped,
             returned=returned,
         )
         return self.rounds.report().encode() | report.encode()
@@ -530,6 +530,7 @@ class PeriodicStrategy(SyncStrategy):
         ledger = self.accounts.reconcile(self.quorum, self.exchange, shared=self._merged)
         if ledger is None:
             return
+        self.rounds.dropped = EMPTY
         if self._shards is not None and self.quorum.staying:
             self._shards.assign(self.quorum.staying)
             self._shards.end_epoch_if_finished(ledger, self._multiple)
