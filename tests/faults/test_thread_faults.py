@@ -12,7 +12,7 @@ from shoal import sync
 from shoal.distributed.base import SyncPoint
 from shoal.distributed.single import DONE
 from shoal.errors import ExchangeFailed
-from shoal.testing.meeting import Over
+from shoal.testing.thread_coordinator import Over
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.faults.counting_worker import Counter, CountingOptimizer
 
@@ -30,19 +30,22 @@ class SyncPointThreadWorld:
     """Adds sync points and messages to a thread's world. ``shared`` is common to all threads."""
 
     def __init__(self, world, shared):
-        self._world, self._meeting, self._shared = world, world._meeting, shared
+        self._world, self._coordinator, self._shared = world, world._coordinator, shared
 
     def __getattr__(self, name):
         return getattr(self._world, name)
 
     def start_sync_point(self, note, *, shrink_only=False):
-        meeting, number = self._meeting, self.number
+        coordinator, number = self._coordinator, self.number
         if not self._open:
-            if meeting.script.kills.get(number, meeting.exchange + 1) <= meeting.exchange:
+            if (
+                coordinator.script.kills.get(number, coordinator.exchange + 1)
+                <= coordinator.exchange
+            ):
                 raise Over("killed")
             self._shared["sent"][f"t{number}"] = json.loads(json.dumps(note)), self._leaving
         membership = self.start_step(shrink_only=shrink_only)
-        sent = self._shared["gathered"].setdefault(meeting.exchange, dict(self._shared["sent"]))
+        sent = self._shared["gathered"].setdefault(coordinator.exchange, dict(self._shared["sent"]))
         self._leavers = [sent[name][1] for name in membership.names]
         leaving = frozenset(name for name in membership.names if sent[name][1])
         return SyncPoint(membership, {name: sent[name][0] for name in membership.names}, leaving)
@@ -51,28 +54,30 @@ class SyncPointThreadWorld:
         self.finish_step(torch.tensor(self._leavers))
 
     def send(self, tensor, rank):
-        meeting = self._meeting
-        self._shared["mail"][meeting.exchange, self.number, meeting.members[rank]].append(
+        coordinator = self._coordinator
+        self._shared["mail"][coordinator.exchange, self.number, coordinator.members[rank]].append(
             tensor.clone()
         )
-        meeting.turn.notify_all()
+        coordinator.turn.notify_all()
         return DONE
 
     def receive(self, tensor, rank):
-        return Receipt(self._meeting, self._shared["mail"], tensor, rank, self.number)
+        return Receipt(self._coordinator, self._shared["mail"], tensor, rank, self.number)
 
 
 class Receipt:
-    def __init__(self, meeting, mail, tensor, rank, number):
-        self._meeting, self._tensor, self._number = meeting, tensor, number
-        self._sender = meeting.members[rank]
-        self._queue = mail[meeting.exchange, self._sender, number]
+    def __init__(self, coordinator, mail, tensor, rank, number):
+        self._coordinator, self._tensor, self._number = coordinator, tensor, number
+        self._sender = coordinator.members[rank]
+        self._queue = mail[coordinator.exchange, self._sender, number]
 
     def wait(self):
-        meeting = self._meeting
-        meeting.wait(lambda: bool(self._queue) or meeting._gave_up(self._sender), "a message")
+        coordinator = self._coordinator
+        coordinator.wait(
+            lambda: bool(self._queue) or coordinator._gave_up(self._sender), "a message"
+        )
         if not self._queue:
-            meeting.tear(self._number)
+            coordinator.tear(self._number)
             raise ExchangeFailed("The sender is gone.")
         self._tensor.copy_(self._queue.popleft())
 

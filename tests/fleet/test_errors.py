@@ -469,7 +469,7 @@ def test_deadlock_times_out() -> None:
             if world.number == 0:
                 fleet.evaluate(classes(), lambda m, b: {"n": (0, 1)})
             else:
-                world._meeting.wait(lambda: False, "worker 1 sleeps")
+                world._coordinator.wait(lambda: False, "worker 1 sleeps")
 
     with pytest.raises(TimeoutError, match="Timed out"):
         run_workers(2, worker, timeout_seconds=0.5)

@@ -111,12 +111,12 @@ def test_background_rounds_are_refused():
 def test_a_diverged_worker_gets_the_center_and_the_leaders_statistics():
     models = [torch.nn.BatchNorm1d(1) for _ in range(3)]
     fleet = ThreadFleet(models, LeaderGated(**AVERAGE))
-    fleet.meet(lambda worker, exchange: None)
+    fleet.run_sync_point(lambda worker, exchange: None)
     for worker, value in zip(fleet.workers, (nan, 1.0, 3.0), strict=True):
         worker.model.weight.data.fill_(value)
         worker.model.running_mean.fill_(value)
         worker.rounds.observe(lr=0.1, loss=value / 10, samples=1)
-    fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    fleet.run_sync_point(lambda worker, exchange: worker.rounds.round(exchange))
     assert [model.weight.item() for model in models] == [2, 2, 2]
     assert [model.running_mean.item() for model in models] == [1, 1, 3]
     assert [worker.rounds.leader_snapshot.row.tolist() for worker in fleet.workers] == [[2, 0]] * 3

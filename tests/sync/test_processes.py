@@ -10,7 +10,7 @@ import pytest
 from shoal.sync import EAMSGD, EASGD, RULES, Downpour, PowerSGD
 from shoal.testing.fleets import check_in_fleets
 from shoal.testing.sync_processes import check_in_processes
-from shoal.testing.sync_visits import check_visits
+from shoal.testing.sync_server import check_server_rules
 from tests.sync.test_conformance import CASES, GOLDEN, label, make
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -36,7 +36,7 @@ def test_asynchronous_server_rounds_match_the_pure_rules(workers: int, tmp_path:
         "eamsgd": EAMSGD(sync_every=3, momentum=0.5),
         "downpour": Downpour(sync_every=2),
     }
-    check_visits(rules, tmp_path, workers=workers)
+    check_server_rules(rules, tmp_path, workers=workers)
 
 
 def test_workers_join_and_leave_under_every_rule(tmp_path: Path) -> None:

@@ -49,25 +49,25 @@ class Holder:
     """A minimal replica whose only state is the number of sync points."""
 
     def __init__(self) -> None:
-        self.meetings = -1
+        self.sync_points = -1
 
     def position(self) -> Position:
         """Count each sync point as a commit."""
-        return Position(self.meetings, str(self.meetings) if self.meetings >= 0 else "")
+        return Position(self.sync_points, str(self.sync_points) if self.sync_points >= 0 else "")
 
     def bootstrap(self) -> None:
         """Start at zero."""
-        self.meetings = 0
+        self.sync_points = 0
 
     def snapshot(self) -> dict[str, Tree]:
         """Save the count."""
-        return {"meetings": self.meetings}
+        return {"sync_points": self.sync_points}
 
     def restore(self, tree: dict[str, Tree]) -> None:
         """Load the count."""
-        meetings = tree["meetings"]
-        assert isinstance(meetings, int)
-        self.meetings = meetings
+        sync_points = tree["sync_points"]
+        assert isinstance(sync_points, int)
+        self.sync_points = sync_points
 
 
 class _RoundWorker:
@@ -107,24 +107,24 @@ class _RoundWorker:
         self, job: Job, task: Trains, place: Place[Any], quiet: Exchange
     ) -> tuple[Place[Any], Exchange]:
         rule, ranks = job.rule, quiet.ranks
-        met: FleetExchange | None = None
+        opened: FleetExchange | None = None
         at, state = rule.before_step(place.state, place.x)
         gradients = task.gradients(at, ranks, place.step)
         signals = task.signals(at, ranks, job.lr)
         if rule.reduces_gradients:
-            met = self._begin_sync(None)
-            gradients, state = rule.reduce_gradients(state, gradients, met, signals)
+            opened = self._begin_sync(None)
+            gradients, state = rule.reduce_gradients(state, gradients, opened, signals)
         state = rule.observe(state, signals)
         x = at - gradients * job.lr
         outcome: Outcome[Any]
         if rule.is_due(state):
-            met = met or self._begin_sync(rule.own_scores(state, x, signals))
-            outcome = rule.exchange_round(state, x, met, signals)
+            opened = opened or self._begin_sync(rule.own_scores(state, x, signals))
+            outcome = rule.exchange_round(state, x, opened, signals)
         else:
             outcome = rule.rest(state, x, quiet)
-        if met is not None:
-            self._end_sync(met)
-        return Place(x=outcome.x, state=outcome.state, step=place.step + 1), met or quiet
+        if opened is not None:
+            self._end_sync(opened)
+        return Place(x=outcome.x, state=outcome.state, step=place.step + 1), opened or quiet
 
     def _begin_sync(self, scores: Sequence[float] | None) -> FleetExchange:
         server = self._server_state
@@ -142,13 +142,13 @@ class _RoundWorker:
             joiners=frozenset(),
             wire="full",
             traffic=self._traffic,
-            key=str(self._holder.meetings),
+            key=str(self._holder.sync_points),
         )
 
     def _end_sync(self, exchange: FleetExchange) -> None:
         exchange.confirm()
         exchange.commit()
-        self._holder.meetings += 1
+        self._holder.sync_points += 1
         self._world.finish_sync_point()
 
 

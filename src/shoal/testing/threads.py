@@ -34,7 +34,7 @@ from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Membership, StateHolder
 from shoal.distributed.released import alias_released_methods
 from shoal.errors import ExchangeFailed
-from shoal.testing.meeting import Meeting, Mismatch, Over, ThreadScript
+from shoal.testing.thread_coordinator import Mismatch, Over, ThreadCoordinator, ThreadScript
 
 __all__ = ["Ended", "Mismatch", "ThreadScript", "ThreadWorld", "run_workers"]
 
@@ -65,21 +65,21 @@ def run_workers(
         BaseException: The first error of any worker. The others are stopped.
         TimeoutError: The workers did not finish within ``timeout_seconds``.
     """
-    meeting = Meeting(workers, script or ThreadScript(), timeout_seconds)
+    coordinator = ThreadCoordinator(workers, script or ThreadScript(), timeout_seconds)
     results: list[Any] = [None] * workers
 
     def run_worker(number: int) -> None:
-        world = ThreadWorld(meeting, number)
-        with meeting.turn:
+        world = ThreadWorld(coordinator, number)
+        with coordinator.turn:
             try:
-                meeting.take_turn(number)
+                coordinator.take_turn(number)
                 results[number] = function(world)
             except Over as over:
                 results[number] = Ended(str(over))
             except SystemExit as left:
                 results[number] = Ended("left", int(left.code or 0))
             except BaseException as error:
-                meeting.abort(error)
+                coordinator.abort(error)
             finally:
                 world.close()
 
@@ -91,10 +91,10 @@ def run_workers(
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(timeout=max(0.1, meeting.deadline + 5.0 - time.monotonic()))
+        thread.join(timeout=max(0.1, coordinator.deadline + 5.0 - time.monotonic()))
     state.restore()
-    if meeting.error is not None:
-        raise meeting.error
+    if coordinator.error is not None:
+        raise coordinator.error
     if any(thread.is_alive() for thread in threads):
         raise TimeoutError(f"Workers are still running after {timeout_seconds:g} s.")
     return results
@@ -104,9 +104,9 @@ def run_workers(
 class ThreadWorld:
     """The ``World`` of one thread. ``events`` collects the events that it reports."""
 
-    def __init__(self, meeting: Meeting, number: int) -> None:
+    def __init__(self, meeting: ThreadCoordinator, number: int) -> None:
         self.number = number
-        self._meeting = meeting
+        self._coordinator = meeting  # the argument keeps its released name
         self._holder: StateHolder | None = None
         self._membership: Membership | None = None
         self._open = False
@@ -128,7 +128,7 @@ class ThreadWorld:
     @property
     def exchange(self) -> int:
         """Index of the current exchange."""
-        return self._meeting.exchange
+        return self._coordinator.exchange
 
     @property
     def left(self) -> bool:
@@ -147,15 +147,15 @@ class ThreadWorld:
         if self._open:
             assert self._membership is not None
             return self._membership
-        self._changes += self._meeting.arrive(self.number, shrink_only, self._holder)
-        members = self._meeting.members
+        self._changes += self._coordinator.arrive(self.number, shrink_only, self._holder)
+        members = self._coordinator.members
         self._membership = Membership(
             names=tuple(f"t{n}" for n in members),
             ranks=(members.index(self.number),),
-            token=self._meeting.token,
+            token=self._coordinator.token,
         )
         self._open, self._place = True, 0
-        script, exchange = self._meeting.script, self._meeting.exchange
+        script, exchange = self._coordinator.script, self._coordinator.exchange
         self._failed = self.number in script.failures.get(exchange, ())
         if script.leaves.get(self.number, exchange + 1) <= exchange:
             self._leaving = True
@@ -164,20 +164,20 @@ class ThreadWorld:
     def all_reduce(self, tensor: Tensor) -> _Sum:
         """Sum over the members, in rank order."""
         assert self._open, "Call start_step() before all_reduce()."
-        script, exchange = self._meeting.script, self._meeting.exchange
+        script, exchange = self._coordinator.script, self._coordinator.exchange
         if script.kills.get(self.number, exchange + 1) <= exchange:
             raise Over("killed")
         place, self._place = self._place, self._place + 1
-        if not self._meeting.torn(self.number):
-            self._meeting.contribute(self.number, place, tensor)
+        if not self._coordinator.torn(self.number):
+            self._coordinator.contribute(self.number, place, tensor)
         return _Sum(self, place, tensor)
 
     def finish(self, place: int, tensor: Tensor) -> None:
         """Put the sum into ``tensor``."""
-        torn = self._meeting.torn(self.number)
-        total = None if torn else self._meeting.total(self.number, place)
+        torn = self._coordinator.torn(self.number)
+        total = None if torn else self._coordinator.total(self.number, place)
         if total is None or self._failed:
-            self._meeting.tear(self.number)
+            self._coordinator.tear(self.number)
             raise ExchangeFailed("The exchange failed because of the script or a lost worker.")
         with torch.no_grad():
             tensor.copy_(total)
@@ -195,11 +195,13 @@ class ThreadWorld:
         if flags is None:
             return
         assert len(flags) == self._membership.workers
-        leaving = [n for n, flag in zip(self._meeting.members, flags.tolist(), strict=True) if flag]
+        leaving = [
+            n for n, flag in zip(self._coordinator.members, flags.tolist(), strict=True) if flag
+        ]
         if self.number in leaving:
             self._left = True
             self._survivors = self._membership.workers - len(leaving)
-            self._meeting.leave(self.number, "leave")
+            self._coordinator.leave(self.number, "leave")
 
     def request_leave(self) -> None:
         self._leaving = True
@@ -218,8 +220,8 @@ class ThreadWorld:
         """Disconnect. Without a prior leave, the peers see a kill."""
         if not self._closed:
             self._closed = True
-            with self._meeting.turn:
-                self._meeting.leave(self.number, "kill")
+            with self._coordinator.turn:
+                self._coordinator.leave(self.number, "kill")
 
 
 class _Sum:

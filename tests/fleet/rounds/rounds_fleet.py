@@ -453,17 +453,17 @@ def _die_in_transfer(number: int) -> None:
     """SIGKILL this worker once the given broadcast has sent its first bytes."""
     broadcast, calls = HttpTransport.broadcast, 0
 
-    def deadly(self: HttpTransport, row: Any, line: Any, meeting: Any, key: str) -> Any:
+    def deadly(self: HttpTransport, row: Any, line: Any, sync_point: Any, key: str) -> Any:
         nonlocal calls
         self.server.shared_pool = None
-        is_source = list(line).index(meeting.membership.ranks[0]) == 0
+        is_source = list(line).index(sync_point.membership.ranks[0]) == 0
         calls += is_source
         if is_source and calls == number:
             before = self.sent_bytes
             threading.Thread(target=_kill_after, args=(self, before), daemon=True).start()
-            broadcast(self, row, line, meeting, key)
+            broadcast(self, row, line, sync_point, key)
             time.sleep(HOLD_SECONDS)
-        return broadcast(self, row, line, meeting, key)
+        return broadcast(self, row, line, sync_point, key)
 
     HttpTransport.broadcast = deadly  # type: ignore[method-assign]
 

@@ -21,7 +21,7 @@ from tests.fleet.rounds.thread_fleet import ThreadFleet, Worker
 def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:
     """A slow worker is behind in its schedule, and a smaller batch has another rate."""
     fleet = ThreadFleet([nn.Linear(3, 2) for _ in range(2)], SlowMo(sync_every=1))
-    fleet.meet(lambda worker, exchange: None)
+    fleet.run_sync_point(lambda worker, exchange: None)
 
     def turn(worker: Worker, exchange: FleetExchange) -> torch.Tensor:
         worker.rounds.round(exchange)
@@ -31,7 +31,7 @@ def test_workers_with_other_learning_rates_are_equal_after_an_average() -> None:
         for worker, lr in zip(fleet.workers, rates, strict=True):
             worker.rounds.flat.flat.add_(lr)
             worker.rounds.observe(lr=lr, loss=1.0, samples=1)
-        one, other = fleet.meet(turn)
+        one, other = fleet.run_sync_point(turn)
         assert torch.equal(one, other)
 
 
@@ -56,7 +56,7 @@ def led(**settings: Any) -> ThreadFleet:
     fleet = ThreadFleet(
         [Coded(number) for number in range(3)], Leader(sync_every=1, pull=0.5, **settings)
     )
-    fleet.meet(lambda worker, exchange: None)
+    fleet.run_sync_point(lambda worker, exchange: None)
     for worker in fleet.workers:
         worker.rounds.observe(lr=0.1, loss=1.0 - 0.1 * worker.rank, samples=1)
     return fleet
@@ -65,14 +65,14 @@ def led(**settings: Any) -> ThreadFleet:
 @pytest.mark.parametrize(("which", "whose"), [("leader", 2.0), ("mean", 0.0), ("near", 0.0)])
 def test_output_model_includes_the_leaders_buffers(which: Which, whose: float) -> None:
 
-    def deliver(worker: Worker, exchange: FleetExchange) -> dict[str, torch.Tensor]:
+    def build_output(worker: Worker, exchange: FleetExchange) -> dict[str, torch.Tensor]:
         executor: Any = SimpleNamespace(model=worker.model)
         served = build_output_model(which, worker.rounds, exchange, executor, step=1).model
         assert isinstance(served, Coded) and served.numbers == {whose}
         return dict(served.state_dict())
 
     fleet = led()
-    first, *others = fleet.meet(deliver)
+    first, *others = fleet.run_sync_point(build_output)
     assert all(torch.equal(first[name], other[name]) for other in others for name in first)
     assert [worker.model.numbers for worker in fleet.workers] == [{0.0}, {1.0}, {2.0}], "untouched"
 
@@ -80,20 +80,20 @@ def test_output_model_includes_the_leaders_buffers(which: Which, whose: float) -
 def test_buffers_follow_the_statistics_policy() -> None:
     for policy, expected in (("own", [0.0, 1.0, 2.0]), ("leader", [2.0, 2.0, 2.0])):
         fleet = led(statistics_policy=policy)
-        fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
+        fleet.run_sync_point(lambda worker, exchange: worker.rounds.round(exchange))
         assert [worker.model.numbers for worker in fleet.workers] == [{one} for one in expected]
 
 
 def test_a_worker_that_is_replaced_whole_gets_the_leaders_buffers() -> None:
     fleet = led()
     fleet.workers[1].rounds.flat.flat.fill_(torch.nan)
-    fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    fleet.run_sync_point(lambda worker, exchange: worker.rounds.round(exchange))
     assert [worker.model.numbers for worker in fleet.workers] == [{0.0}, {2.0}, {2.0}]
 
 
 def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
     fleet = ThreadFleet([nn.Linear(3, 2) for _ in range(6)], Leader(sync_every=1, pull=0.5))
-    fleet.meet(lambda worker, exchange: None)
+    fleet.run_sync_point(lambda worker, exchange: None)
     for worker in fleet.workers:
         worker.rounds.observe(lr=0.1, loss=float(worker.rank), samples=1)
     unlucky, awaited = fleet.workers[-1], list[int]()
@@ -103,7 +103,7 @@ def test_worker_that_alone_lost_the_leader_skips_the_round() -> None:
         raise LeaderLost(line[0], "it was killed")
 
     unlucky.rounds.transport.broadcast = broadcast  # type: ignore[method-assign]
-    events = fleet.meet(lambda worker, exchange: worker.rounds.round(exchange))
+    events = fleet.run_sync_point(lambda worker, exchange: worker.rounds.round(exchange))
     assert [one.kind for found in events for one in found] == ["round"] * 5 + ["lost_round"]
     assert awaited == [0, 1]
     assert unlucky.rounds.since == 0

@@ -37,7 +37,7 @@ class Fleet:
         self.used: dict[str, list[int]] = {}
         self.leases: dict[str, Coverage] = {}
 
-    def meet(self, names: list[str], drawn: dict[str, int], steps: int = 2) -> None:
+    def run_sync_point(self, names: list[str], drawn: dict[str, int], steps: int = 2) -> None:
         """Commit the drawn counts and assign the next leases."""
         for name, count in drawn.items():
             for start, stop in self.leases[name].slice(0, count).spans:
@@ -69,9 +69,9 @@ class Fleet:
 
 def test_shards_match_the_simulator() -> None:
     fleet, names = Fleet(36, local_batch=4), ["w0", "w1", "w2"]
-    fleet.meet(names, {})
+    fleet.run_sync_point(names, {})
     while fleet.ledger.cursor < 3 * 36:
-        fleet.meet(names, {name: fleet.held(name) for name in names})
+        fleet.run_sync_point(names, {name: fleet.held(name) for name in names})
     virtual = ShardedSampler(samples=36, seed=SEED, workers=3)
     for number, name in enumerate(names):
         assert fleet.samples(name) == virtual.sample(number, 36).tolist()
@@ -103,7 +103,7 @@ def test_shards_stay_disjoint_and_accounted_under_membership_changes(
             for name, part in zip(names, parts, strict=False)
             if name in before
         }
-        fleet.meet(names, drawn)
+        fleet.run_sync_point(names, drawn)
         ledger = fleet.ledger
         trained = [position for rows in fleet.used.values() for position in rows]
         assert len(trained) == len(set(trained)) == ledger.used
@@ -123,25 +123,25 @@ def test_shards_stay_disjoint_and_accounted_under_membership_changes(
 
 def test_abandoned_shard_goes_to_a_joiner_or_is_discarded() -> None:
     fleet = Fleet(24, local_batch=4)
-    fleet.meet(["w0", "w1", "w2"], {})
-    fleet.meet(["w0", "w1"], {"w0": 8, "w1": 8})
+    fleet.run_sync_point(["w0", "w1", "w2"], {})
+    fleet.run_sync_point(["w0", "w1"], {"w0": 8, "w1": 8})
     # Shard 2 has no owner, so the epoch ends after 8 samples from each of the others.
     assert (fleet.ledger.used, fleet.ledger.discarded, fleet.ledger.epoch) == (
         16,
         8,
         1,
     )
-    fleet.meet(["w0", "w1", "w7"], {"w0": 4, "w1": 4})
+    fleet.run_sync_point(["w0", "w1", "w7"], {"w0": 4, "w1": 4})
     assert fleet.shards.held["w7"] == 2
     assert fleet.held("w7") == 8, "it begins where the part was left"
 
 
 def test_shared_shard_is_trained_once() -> None:
     fleet = Fleet(24, local_batch=2)
-    fleet.meet(["w0", "w1"], {})
+    fleet.run_sync_point(["w0", "w1"], {})
     names, drawn = ["w0", "w1", "w2"], {"w0": 4, "w1": 4}
     while fleet.ledger.epoch == 0:
-        fleet.meet(names, drawn)
+        fleet.run_sync_point(names, drawn)
         drawn = {name: fleet.held(name) for name in names}
     assert sorted(fleet.samples("w0") + fleet.samples("w2")) == list(range(0, 24, 2))
 
@@ -150,9 +150,9 @@ def test_every_worker_gets_a_batch_even_if_the_global_batch_is_small() -> None:
     fleet = Fleet(24, local_batch=8)
     fleet.cut = replace(fleet.cut, policy=batch_policy("constant:8"))
     names = ["w0", "w1"]
-    fleet.meet(names, {})
+    fleet.run_sync_point(names, {})
     for _ in range(3):
-        fleet.meet(names, {name: fleet.held(name) for name in names})
+        fleet.run_sync_point(names, {name: fleet.held(name) for name in names})
     assert fleet.ledger.epoch >= 1 and fleet.ledger.discarded == 0
     assert {*fleet.samples("w0"), *fleet.samples("w1")} == set(range(24))
 
@@ -160,4 +160,4 @@ def test_every_worker_gets_a_batch_even_if_the_global_batch_is_small() -> None:
 def test_more_workers_than_samples() -> None:
     fleet = Fleet(2, local_batch=1)
     with pytest.raises(UsageError, match=r"fixed shards of 2 samples for 3 workers.*fewer"):
-        fleet.meet(["w0", "w1", "w2"], {})
+        fleet.run_sync_point(["w0", "w1", "w2"], {})

@@ -109,7 +109,7 @@ def notes_of(workers: Sequence[Worker]) -> dict[str, Any]:
     }
 
 
-def meet(
+def run_sync_point(
     workers: Sequence[Worker],
     *,
     leaving: Sequence[str] = (),
@@ -145,7 +145,7 @@ def fleet() -> Iterator[Any]:
 
     def make(workers: int, rule: Downpour | EASGD | None = None, wire: Wire = "full") -> Any:
         made.extend(Worker(f"w{n}", rule or Downpour(), wire) for n in range(workers))
-        assert meet(made, joiners=[worker.name for worker in made]) == []
+        assert run_sync_point(made, joiners=[worker.name for worker in made]) == []
         return made
 
     yield make
@@ -192,9 +192,9 @@ def test_pushes_of_live_workers_survive_failover(fleet: Any) -> None:
     with pytest.raises(ServerLost, match="parameter server"):
         second.sync_with_server()
     assert second.weight == 2.0, "nothing has changed"
-    (event,) = meet([second, third])
+    (event,) = run_sync_point([second, third])
     assert event.kind == "server_lost"
-    assert event.values == {"worker": 2, "visits": 3, "missing": 0}
+    assert event.values == {"worker": 2, "version": 3, "visits": 3, "missing": 0}
     assert second.sync_with_server() == []
     third.sync_with_server(10.0)
     assert third.weight == second.seen == 22.0
@@ -209,7 +209,7 @@ def test_the_servers_coverage_has_exactly_the_pushes_that_survive(fleet: Any) ->
         worker.sync_with_server(1.0)
     assert first.rounds.server_state.coverage == first.rounds.coverage == Coverage.of([(0, 12)])
     first.transport.close()  # no peer has pulled its push
-    meet([second, third])
+    run_sync_point([second, third])
     assert (second.seen, second.rounds.server_state.coverage) == (2.0, Coverage.of([(0, 8)]))
 
 
@@ -223,8 +223,8 @@ def test_push_missing_from_all_copies_is_resent(fleet: Any) -> None:
     assert first.seen == 4.0
     third.train(0.0)
     first.transport.close()
-    (event,) = meet([second, third])
-    assert event.values == {"worker": 1, "visits": 2, "missing": 0}
+    (event,) = run_sync_point([second, third])
+    assert event.values == {"worker": 1, "version": 2, "visits": 2, "missing": 0}
     assert second.seen == 4.0
     second.train(0.0)
     second.sync_with_server()  # of 12: another 4
@@ -236,9 +236,9 @@ def test_backup_has_everything_after_a_sync_point(fleet: Any) -> None:
     second.sync_with_server(1.0)
     third.sync_with_server(10.0)
     first.sync_with_server(100.0)
-    assert meet([first, second, third], leaving=["w2"]) == []
+    assert run_sync_point([first, second, third], leaving=["w2"]) == []
     first.transport.close()
-    (event,) = meet([second])
+    (event,) = run_sync_point([second])
     assert event.values["missing"] == 0
     assert second.seen == 111.0
 
@@ -256,8 +256,8 @@ def test_pushes_that_died_with_their_workers_are_counted(fleet: Any) -> None:
     first.rounds.server_state.add = adds_after_the_third
     second.sync_with_server(8.0)
     first.transport.close()
-    (event,) = meet([second])
-    assert event.values == {"worker": 1, "visits": 1, "missing": 1}
+    (event,) = run_sync_point([second])
+    assert event.values == {"worker": 1, "version": 1, "visits": 1, "missing": 1}
 
 
 def test_handover_skips_an_unreachable_backup(fleet: Any) -> None:
@@ -272,7 +272,7 @@ def test_handover_skips_an_unreachable_backup(fleet: Any) -> None:
         fourth.sync_with_server()
     third.sync_with_server(10.0)  # it has the variable and can sync without a sync point
     assert third.seen == 120.0
-    assert meet([third, fourth]) == [], "nothing is lost"
+    assert run_sync_point([third, fourth]) == [], "nothing is lost"
     fourth.sync_with_server()
     assert fourth.weight == third.seen == 1120.0
 
@@ -283,14 +283,14 @@ def test_handover_during_a_sync_point_is_not_lost(fleet: Any) -> None:
     stale = notes_of([second, third])
     first.client.hand_over()
     with pytest.raises(ExchangeFailed, match="after sending its report"):
-        meet([second, third], notes=stale)
-    assert meet([second, third]) == []
+        run_sync_point([second, third], notes=stale)
+    assert run_sync_point([second, third]) == []
     assert second.seen == 100.0
 
 
 def test_push_of_a_worker_that_missed_a_sync_point_is_rejected(fleet: Any) -> None:
     first, second, third = fleet(3)
-    meet([first, second])
+    run_sync_point([first, second])
     with pytest.raises(ServerLost):
         third.sync_with_server(1.0)
     assert first.seen == 0.0
@@ -300,7 +300,7 @@ def test_demoted_primary_does_not_hand_over(fleet: Any) -> None:
     first, second, third = fleet(3)
     first.sync_with_server(100.0)
     third.sync_with_server(1.0)
-    meet([second, third])
+    run_sync_point([second, third])
     second.sync_with_server(10.0)
     first.client.hand_over()
     assert second.seen == 111.0 and second.rounds.server_state.is_primary
@@ -322,7 +322,7 @@ def test_interrupted_round_resumes(fleet: Any) -> None:
     with pytest.raises(ServerLost):
         second.sync_with_server()
     first.transport.close()
-    meet([second, third])
+    run_sync_point([second, third])
     second.sync_with_server()
     assert (second.weight, second.seen) == (5.0, 4.0)
 
@@ -331,7 +331,7 @@ def test_leaving_primary_hands_over(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.sync_with_server(1.0)
     first.sync_with_server(100.0)
-    assert meet([first, second, third], leaving=["w0"]) == []
+    assert run_sync_point([first, second, third], leaving=["w0"]) == []
     assert (
         second.seen == 101.0
         and second.rounds.server_state.is_primary
@@ -345,7 +345,7 @@ def test_leaving_primary_hands_over(fleet: Any) -> None:
 def test_demoted_primary_stops_serving(fleet: Any) -> None:
     first, second, third = fleet(3)
     second.sync_with_server(1.0)
-    meet([second, third])
+    run_sync_point([second, third])
     first.sync_with_server(100.0)
     first.status_store.others = {"w1": PostedRow(row={"term": 2}, age_seconds=0.0)}
     with pytest.raises(ServerLost, match="has become the primary"):
@@ -355,7 +355,7 @@ def test_demoted_primary_stops_serving(fleet: Any) -> None:
     first.train(1.0)
     assert first.client.flush(["w0", "w1"]) == (), "what it has is another worker's"
     first.flat.write(second.flat.x)
-    meet([first, second, third], joiners=["w0"])
+    run_sync_point([first, second, third], joiners=["w0"])
     assert first.seen == 1.0 and first.rounds.server_state.is_primary
     first.sync_with_server(100.0)
     assert first.seen == 101.0
@@ -412,5 +412,5 @@ def test_state_dict_includes_the_server(fleet: Any) -> None:
     for worker in (first, second, third):
         worker.rounds.load_state_dict(state)
     everyone = [first, second, third]
-    assert meet(everyone, joiners=["w0", "w1", "w2"]) == []
+    assert run_sync_point(everyone, joiners=["w0", "w1", "w2"]) == []
     assert first.seen == 101.0 and first.rounds.server_state.is_primary

@@ -86,12 +86,12 @@ class ThreadFleet:
         self.workers = [Worker(room, rank, model, rule) for rank, model in enumerate(models)]
         self._sync_count = 0
 
-    def meet(self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
+    def run_sync_point(self, act: Callable[[Worker, FleetExchange], T]) -> list[T]:
         """Call ``act`` on all workers at a sync point and return the results."""
         self._sync_count += 1
         names = tuple(worker.name for worker in self.workers)
         notes = {worker.name: worker.rounds.report().encode() for worker in self.workers}
-        key = f"meeting{self._sync_count}"
+        key = f"sync_point{self._sync_count}"
 
         def part(worker: Worker) -> T:
             here = Membership(names=names, ranks=(worker.rank,), token="t")

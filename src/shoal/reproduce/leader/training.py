@@ -108,12 +108,12 @@ def _leader_and_mean(
     """Return the last leader's row (or the best on the probe) and the mean of the finite workers."""
     losses = cluster.judge.losses(x, [cluster.probe] * len(x))
     try:
-        delivered = compute_output_weights(x, losses, cluster.exchange(), step=record.steps)
+        output = compute_output_weights(x, losses, cluster.exchange(), step=record.steps)
     except DivergedError:
         return 0, x.double().mean(dim=0).to(x.dtype)
     chosen = [event["leader"] for event in record.events if event["kind"] == "round"]
     row = cluster.rank(int(str(chosen[-1]))) if chosen else None
-    return delivered.leader_rank if row is None else row, delivered.mean[0]
+    return output.leader_rank if row is None else row, output.mean[0]
 
 
 def error_columns(trained: TrainedFleet) -> tuple[TableCell, ...]:

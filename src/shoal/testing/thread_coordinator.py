@@ -1,0 +1,249 @@
+"""The shared state behind :mod:`shoal.testing.threads`."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor
+
+from shoal.data.randomness import GlobalRandomState
+from shoal.distributed.base import Change, Position, StateHolder
+
+
+@dataclass(frozen=True, kw_only=True)
+class ThreadScript:
+    """Scripted events. Exchanges are numbered from 0 and include evaluation rounds.
+
+    Args:
+        failures: Maps an exchange to the workers that see it fail while the others succeed.
+        leaves: Maps a worker to the exchange in which it announces its leave.
+        kills: Maps a worker to the exchange in which it dies.
+        joins: Maps a late joiner to the first exchange that it may enter.
+    """
+
+    failures: Mapping[int, Collection[int]] = field(default_factory=dict[int, Collection[int]])
+    leaves: Mapping[int, int] = field(default_factory=dict[int, int])
+    kills: Mapping[int, int] = field(default_factory=dict[int, int])
+    joins: Mapping[int, int] = field(default_factory=dict[int, int])
+
+
+class Mismatch(AssertionError):
+    """The workers did not make the same reductions in the same order."""
+
+
+class Over(BaseException):
+    """Raised in a worker that is killed or that joins after all others have finished."""
+
+
+class Aborted(BaseException):
+    """Raised in a worker because another one failed."""
+
+
+class ThreadCoordinator:
+    """Schedules worker threads and implements their rendezvous, healing and reductions."""
+
+    def __init__(self, workers: int, script: ThreadScript, timeout_seconds: float) -> None:
+        self.script = script
+        self.turn = threading.Condition(threading.RLock())
+        self.deadline = time.monotonic() + timeout_seconds
+        self.error: BaseException | None = None
+        self.exchange = -1
+        self.members: tuple[int, ...] = ()
+        self.token = ""
+        self.gone: dict[int, str] = {}
+        self._started = 0
+        self._workers = workers
+        self._waiting: dict[int, bool] = {}
+        self._positions: dict[int, Position] = {}
+        self._snapshot: dict[str, Any] | None = None
+        self._donor: int | None = None
+        self._ready: set[int] = set()
+        self._changes: list[Change] = []
+        self._sums: dict[int, dict[int, Tensor]] = {}
+        self._torn: set[int] = set()
+
+    def take_turn(self, number: int) -> None:
+        """Wait for all threads to start, so that startup speed cannot affect their order."""
+        self._started += 1
+        self.turn.notify_all()
+        self.wait(lambda: self._started == self._workers, f"worker {number} waits for all to start")
+
+    def wait(self, ready: Callable[[], bool], what: str) -> None:
+        """Yield to other workers until ``ready`` returns true."""
+        state = GlobalRandomState()
+        while not ready():
+            self._check()
+            if not self.turn.wait(timeout=max(0.0, self.deadline - time.monotonic())):
+                self.abort(TimeoutError(f"Timed out: {what}."))
+        self._check()
+        state.restore()
+
+    def abort(self, error: BaseException) -> None:
+        """Stop all workers, keeping the first error."""
+        if self.error is None and not isinstance(error, Aborted):
+            self.error = error
+        self.turn.notify_all()
+
+    def _check(self) -> None:
+        if self.error is not None:
+            raise Aborted
+
+    def arrive(self, number: int, shrink_only: bool, holder: StateHolder) -> list[Change]:
+        """Wait for the next exchange's members, and heal this worker if it lags."""
+        before = self.exchange
+        self._waiting[number] = shrink_only
+        self._positions[number] = holder.position()
+        self.turn.notify_all()
+        self.wait(
+            lambda: self._is_admitted_or_over(number, before),
+            f"worker {number} waits for the others to start exchange {before + 1}",
+        )
+        if number not in self.members:
+            raise Over("late")
+        self._heal(number, holder)
+        return self._changes
+
+    def _is_admitted_or_over(self, number: int, before: int) -> bool:
+        """Return whether the worker is admitted or has no fleet left to join."""
+        self._form()
+        if number in self.members:
+            return self.exchange > before
+        return bool(self.members) and all(n in self.gone for n in self.members)
+
+    def _form(self) -> bool:
+        """Form the next membership if all required workers have arrived."""
+        following = self.exchange + 1
+        joins = self.script.joins
+        living = [n for n in range(self._workers) if n not in self.gone]
+        expected = [n for n in living if n in self.members or (not self.members and n not in joins)]
+        if not expected or any(n not in self._waiting for n in expected):
+            return False
+        closed = any(self._waiting[n] for n in expected)
+        new = [
+            n
+            for n in living
+            if n in self._waiting and n not in expected and joins.get(n, 0) <= following
+        ]
+        chosen = tuple(sorted(expected if closed else [*expected, *new]))
+        if chosen != self.members or not self.token:
+            self.token = f"threads-{following}"
+        self._changes = self._difference(chosen)
+        self.members = chosen
+        self.exchange = following
+        self._waiting = {n: mode for n, mode in self._waiting.items() if n not in chosen}
+        self._donor = self._elect()
+        self._snapshot, self._ready = None, set()
+        self._sums, self._torn = {}, set()
+        self.turn.notify_all()
+        return True
+
+    def _difference(self, chosen: tuple[int, ...]) -> list[Change]:
+        if not self.members:
+            return []
+        changes: list[Change] = []
+        workers = len(self.members)
+        for kind in ("leave", "kill"):
+            lost = [n for n in self.members if n not in chosen and self.gone.get(n) == kind]
+            if lost:
+                names = tuple(f"t{n}" for n in lost)
+                changes.append(Change(kind, workers, workers - len(lost), names))
+                workers -= len(lost)
+        fresh = [n for n in chosen if n not in self.members]
+        if fresh:
+            names = tuple(f"t{n}" for n in fresh)
+            changes.append(Change("join", workers, workers + len(fresh), names))
+        return changes
+
+    def _elect(self) -> int:
+        """Choose the worker with the most commits or, at startup, the newest checkpoint."""
+
+        def priority(number: int) -> tuple[int, int, int]:
+            at = self._positions[number]
+            return at.commits, at.offer if at.commits < 0 else 0, -number
+
+        return max(self.members, key=priority)
+
+    def _gave_up(self, number: int) -> bool:
+        return number in self.gone or number in self._waiting or number in self._torn
+
+    def tear(self, number: int) -> None:
+        """Mark the current exchange as failed for a worker."""
+        self._torn.add(number)
+        self.turn.notify_all()
+
+    def torn(self, number: int) -> bool:
+        """Return whether the current exchange has failed for a worker."""
+        return number in self._torn
+
+    def _heal(self, number: int, holder: StateHolder) -> None:
+        assert self._donor is not None
+        if number == self._donor:
+            if self._positions[number].commits < 0:
+                holder.bootstrap()
+            self._positions[number] = holder.position()
+            own = self._positions[number]
+            peers = [self._positions[n] for n in self.members]
+            if any((p.commits, p.lineage) != (own.commits, own.lineage) for p in peers):
+                self._snapshot = holder.snapshot()
+            self._ready.add(number)
+            self.turn.notify_all()
+            return
+        donor = self._donor
+        self.wait(
+            lambda: donor in self._ready or donor in self.gone,
+            f"worker {number} waits for the state of worker {donor}",
+        )
+        own, its = self._positions[number], self._positions[donor]
+        if self._snapshot is not None and (own.commits, own.lineage) != (its.commits, its.lineage):
+            holder.restore(_copied(self._snapshot))
+
+    def leave(self, number: int, how: str) -> None:
+        """Remove a worker."""
+        self.gone.setdefault(number, how)
+        self.turn.notify_all()
+
+    def contribute(self, number: int, place: int, tensor: Tensor) -> None:
+        """Submit a worker's tensor to reduction number ``place``."""
+        parts = self._sums.setdefault(place, {})
+        for other, part in parts.items():
+            if (part.shape, part.dtype) != (tensor.shape, tensor.dtype):
+                self.abort(
+                    Mismatch(
+                        f"exchange {self.exchange}, reduction {place}: worker {other} sends "
+                        f"{tuple(part.shape)} of {part.dtype}, worker {number} {tuple(tensor.shape)} "
+                        f"of {tensor.dtype}"
+                    )
+                )
+                raise Aborted
+        parts[number] = tensor.detach().clone()
+        self.turn.notify_all()
+
+    def total(self, number: int, place: int) -> Tensor | None:
+        """Return the sum in rank order, or None if a member will not contribute."""
+        exchange, members = self.exchange, self.members
+        parts = self._sums[place]
+        self.wait(
+            lambda: all(n in parts or self._gave_up(n) for n in members),
+            f"worker {number} waits in reduction {place} of exchange {exchange}",
+        )
+        if any(n not in parts for n in members):
+            return None
+        total = parts[members[0]].clone()
+        for n in members[1:]:
+            total += parts[n]
+        return total
+
+
+def _copied(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return value.clone()
+    if isinstance(value, Mapping):
+        return {key: _copied(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        items = [_copied(item) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
+    return value
