@@ -43,7 +43,8 @@ class SampleAccounts:
         if "ledger" in values:
             self.ledger = values["ledger"] and SampleLedger.from_state(values["ledger"])
         else:
-            progress, rounds = self._progress, self._rounds
+            progress = self._progress
+            rounds = self._rounds
             self.ledger = migrate_leases(values, samples=progress.samples, epoch=progress.epoch)
             rounds.coverage = self.ledger.accounted if self.ledger else EMPTY
             rounds.server_state.coverage = rounds.coverage
@@ -58,7 +59,8 @@ class SampleAccounts:
             shared: Positions that survive any departure: those of a round or a step inside this sync
                 point, or of the parameter server.
         """
-        rounds, samples = self._rounds, self._progress.samples
+        rounds = self._rounds
+        samples = self._progress.samples
         if samples is None:
             return None
         if self.ledger is None:  # fleet.epochs(start=) may have skipped the first epochs
@@ -80,7 +82,8 @@ class SampleAccounts:
 
     def publish(self, *, is_writer: bool, is_due: bool) -> None:
         """Copy the ledger's counts to the progress and the log. The totals are logged if ``is_due``."""
-        ledger, progress = self.ledger, self._progress
+        ledger = self.ledger
+        progress = self._progress
         assert ledger is not None
         # Positions that are written off fill the gaps in the coverage, which keeps reports short.
         self._rounds.coverage |= ledger.written_off if self._rounds.averages else ledger.accounted

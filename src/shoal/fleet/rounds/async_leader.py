@@ -2,8 +2,10 @@
 
 Workers never wait for each other. Each posts a :class:`LeaderStatus` to the supervisor, and reads its
 peers' from a cache. If a leader dies or replaces its snapshot during a download, that round is dropped.
-The supervisor's replies carry the coverage of every snapshot that they list, so a follower has merged it
-before the snapshot's weights arrive.
+A dead worker's status disappears from the cache, so the next round follows another.
+
+Invariant: the supervisor's replies carry the coverage of every snapshot that they list, so a follower has
+merged it before the snapshot's weights arrive.
 """
 
 from __future__ import annotations

@@ -132,9 +132,11 @@ class SyncDriver:
             return 1
         if period is None:
             return None
-        state, steps = self._state, 0
+        state = self._state
+        steps = 0
         while steps < period and not self.rule.is_due(state):
-            state, steps = self.rule.observe(state, Signals()), steps + 1
+            state = self.rule.observe(state, Signals())
+            steps = steps + 1
         return max(1, steps)
 
     @torch.no_grad()
@@ -164,7 +166,8 @@ class SyncDriver:
 
         Their part of the rule's state starts as at the beginning of a run, so this needs no peer.
         """
-        flat, old = self.flat, self.flat.indices
+        flat = self.flat
+        old = self.flat.indices
         if not (added := set(indices).difference(old)):
             return
         context = f"Parameter {flat.name_of(min(added))} was frozen at shoal.init. "
@@ -182,7 +185,8 @@ class SyncDriver:
 
         fresh = self.rule.init(flat.x, Stacked(1), flat.layout)
         for entry in fields(self._state):
-            value, initial = getattr(self._state, entry.name), getattr(fresh, entry.name)
+            value = getattr(self._state, entry.name)
+            initial = getattr(fresh, entry.name)
             if isinstance(value, Tensor) and value.shape[1:] == (sum(sizes),):
                 initial = flat.x if initial is None else initial  # an earlier copy of the weights
                 if initial.shape != value.shape:
@@ -297,7 +301,8 @@ class SyncDriver:
             self.coverage |= exchange.coverage
             return
         # Rank 0 serves the ranks in turn, so each of the others pulls only the pushes before its own.
-        (rank,), known = exchange.ranks, exchange.known
+        (rank,) = exchange.ranks
+        known = exchange.known
         earlier = [known[name].coverage for name in list(exchange.reports)[:rank] if name in known]
         served = [report.server_coverage for report in known.values()]
         self.coverage = Coverage.union([self.coverage, *earlier, *served])
@@ -435,7 +440,8 @@ class SyncDriver:
 
     def _move_to_device(self) -> None:
         """Move loaded tensors from the CPU to the weights' device where needed."""
-        device, size = self.flat.flat.device, self.flat.flat.numel()
+        device = self.flat.flat.device
+        size = self.flat.flat.numel()
         if self.server_state.value is not None:
             self.server_state.value = self.server_state.value.to(device)
         if self._state is not None and device.type != "cpu":

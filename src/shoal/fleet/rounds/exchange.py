@@ -1,4 +1,13 @@
-"""Implementations of the sync rules' ``Exchange`` for real worker processes."""
+"""Implementations of the sync rules' ``Exchange`` for real worker processes.
+
+Scores need no message, because the sync point's reports carry them. A leader's weights go through the
+transport, and everything else through the world's collectives.
+
+Invariant: an exchange changes no state of the worker before :meth:`FleetExchange.commit`. If a peer dies,
+a collective may fail on only some workers. So a round that used one ends with
+:meth:`FleetExchange.confirm`, one more all-reduce, which a worker that saw a failure never enters. If
+that in turn fails on only some, the next quorum heals them from the others.
+"""
 
 from __future__ import annotations
 
@@ -166,7 +175,8 @@ class FleetExchange:
             ranks = {source, *(rank for rank, asked in enumerate(sources) if asked == source)}
             if len(ranks) < 2:
                 continue
-            size, first = self._wired_size(x), self.members[source]
+            size = self._wired_size(x)
+            first = self.members[source]
             workers = tuple(self.members[rank] for rank in sorted(ranks))
             self._traffic.add(
                 TransferRecord(kind="broadcast", workers=workers, size=size, source=first)
@@ -191,7 +201,8 @@ class FleetExchange:
         for rank, target in enumerate(targets):
             ends = (self.members[rank], self.members[target])
             self._traffic.add(TransferRecord(kind="send", workers=ends, size=self._wired_size(x)))
-        target, source = targets[self._rank], list(targets).index(self._rank)
+        target = targets[self._rank]
+        source = list(targets).index(self._rank)
         if target == self._rank:
             return x
         self.needs_confirmation = True
@@ -238,7 +249,8 @@ class FleetExchange:
     def gather_text(self, own: str) -> list[str]:
         """All-gather a short text."""
         self.needs_confirmation = True
-        membership, device = self.sync_point.membership, torch.device("cpu")
+        membership = self.sync_point.membership
+        device = torch.device("cpu")
         gathered, _ = all_gather_bytes(self._world, membership, [own.encode()], device)
         return [one.decode() for one in gathered]
 

@@ -168,11 +168,9 @@ class FlatWeights:
                 self._aliased.append((parameter, view))
             else:
                 copied.append((parameter, view))
-        self._copied, self._copied_at, self.allows_in_place = (
-            copied,
-            self._flat._version,
-            not copied,
-        )
+        self._copied = copied
+        self._copied_at = self._flat._version
+        self.allows_in_place = not copied
 
 
 def copy_for_evaluation(model: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
@@ -194,7 +192,10 @@ class AuxiliaryStateView:
         norm: RunningStatistics,
         buffers: ModelBuffers | None = None,
     ) -> None:
-        self._flat, self._optimizer, self._norm, self._buffers = flat, optimizer, norm, buffers
+        self._flat = flat
+        self._optimizer = optimizer
+        self._norm = norm
+        self._buffers = buffers
         self._slow: Mapping[str, Tensor] = {}
         self._expected: frozenset[str] = frozenset()
 
@@ -386,7 +387,8 @@ class SnapshotWeights(FlatWeights):
     def __init__(
         self, tree: dict[str, Any], model: nn.Module, flat: FlatWeights, *, unknown: bool
     ) -> None:
-        self.parameters, self._indices = flat.parameters, flat._indices
+        self.parameters = flat.parameters
+        self._indices = flat._indices
         self._tree = tree
         self._names: list[list[str]] = [[] for _ in flat.parameters]
         numbers = {id(p): number for number, p in enumerate(flat.parameters)}
@@ -427,14 +429,16 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         optimizer: torch.optim.Optimizer,
         buffers: ModelBuffers | None = None,
     ) -> None:
-        self._device = device = flat.flat.device
+        device = flat.flat.device
+        self._device = device
         self._slow = {}
         self._optimizer = optimizer
         self._statistic_entries: list[tuple[str, dict[Any, Any], str]] = []
         self._parameters = flat.parameters
         held = [p for group in optimizer.param_groups for p in group["params"]]
         indices = {id(p): index for index, p in enumerate(held)}
-        self._all, self._groups = tree["optimizer"]["state"], tree["optimizer"]["param_groups"]
+        self._all = tree["optimizer"]["state"]
+        self._groups = tree["optimizer"]["param_groups"]
         self._indices = [indices.get(id(p), -1) for p in flat.parameters]
         self._states: list[dict[str, Any]] = [self._all.get(i, {}) for i in self._indices]
         for state in self._states:

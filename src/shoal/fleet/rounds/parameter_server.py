@@ -23,7 +23,8 @@ from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.sync.scoring import finite_rows
 from shoal.transfer.parameter_server import ParameterServerState, PrimaryChanged, Push
 
-_FETCH, _PUSH = 0, 1
+_FETCH = 0
+_PUSH = 1
 
 
 @dataclass
@@ -53,11 +54,7 @@ class ParameterServer:
     def view(self) -> ParameterServerState | None:
         """Return a consistent view of the current state."""
         with self._lock:
-            if self.value is None:
-                return None
-            return ParameterServerState(
-                value=self.value, version=self.version, counted=self.counted, coverage=self.coverage
-            )
+            return self._view()
 
     def take(self, view: ParameterServerState, *, is_primary: bool = False) -> None:
         """Replace the state, as a copy or as the primary."""
@@ -82,9 +79,7 @@ class ParameterServer:
             if not self.is_primary or self.value is None:
                 return None
             self.is_primary = False
-            return ParameterServerState(
-                value=self.value, version=self.version, counted=self.counted, coverage=self.coverage
-            )
+            return self._view()
 
     def accept_handover(self, view: ParameterServerState, term: int) -> None:
         """Accept a handover from the previous primary."""
@@ -131,6 +126,13 @@ class ParameterServer:
             self.counted = {str(k): int(n) for k, n in values.get("counted", {}).items()}
             self.is_primary = False
 
+    def _view(self) -> ParameterServerState | None:
+        if self.value is None:
+            return None
+        return ParameterServerState(
+            value=self.value, version=self.version, counted=self.counted, coverage=self.coverage
+        )
+
     def _set(self, view: ParameterServerState) -> None:
         self.value = view.value
         self.version = view.version
@@ -151,10 +153,13 @@ class SynchronousServerRound:
         server_state: ParameterServer,
         wired: Callable[[Tensor], Tensor],
     ) -> None:
-        self._world, self._server_state, self._wired = world, server_state, wired
+        self._world = world
+        self._server_state = server_state
+        self._wired = wired
         self._rank = sync_point.membership.ranks[0]
         self._workers = sync_point.membership.workers
-        self._value, self._version = server_state.value, server_state.version
+        self._value = server_state.value
+        self._version = server_state.version
         self._local_calls: set[int] = set()
 
     @property
@@ -196,7 +201,8 @@ class SynchronousServerRound:
         self._world.receive(reply, 0).wait()
         seen = torch.zeros(1, dtype=torch.int64)
         self._world.receive(seen, 0).wait()
-        self._value, self._version = reply.clone(), int(seen)
+        self._value = reply.clone()
+        self._version = int(seen)
         return reply
 
     def push(self, change: Tensor) -> None:
@@ -211,11 +217,13 @@ class SynchronousServerRound:
         self._send_request(_PUSH)
         self._world.send(change.contiguous(), 0).wait()
         assert self._value is not None
-        self._value, self._version = self._value + change, self._version + 1
+        self._value = self._value + change
+        self._version = self._version + 1
 
     def commit(self) -> None:
         """Apply the staged changes."""
-        self._server_state.value, self._server_state.version = self._value, self._version
+        self._server_state.value = self._value
+        self._server_state.version = self._version
 
     def _send_request(self, what: int) -> None:
         self._world.send(torch.tensor([what]), 0).wait()

@@ -76,7 +76,8 @@ class ParameterServerExchange(AsyncExchange):
         push: Callable[[Tensor], None],
     ) -> None:
         super().__init__(list(names).index(me), [worker_number(name) for name in names])
-        self._fetch, self._push = fetch, push
+        self._fetch = fetch
+        self._push = push
         self._answers: list[Tensor | None] = []
         self._asked = 0
 
@@ -144,14 +145,16 @@ class ParameterServerClient:
         self._is_open = False
         self._is_rejected = False
         self._pulled = EMPTY
-        self.fetched_at = self.pushed_as = 0
+        self.fetched_at = 0
+        self.pushed_as = 0
         """Server versions at the last pull and after the last push."""
         self.names: dict[int, str] = {}
         """Worker names by number."""
 
     def forget(self) -> None:
         """Drop pending work after loading another worker's state."""
-        self._pending_exchange = self._sent = None
+        self._pending_exchange = None
+        self._sent = None
         self._is_open = False
         self._is_rejected = False
         self._pulled = EMPTY
@@ -245,7 +248,8 @@ class ParameterServerClient:
 
     def _fetch(self) -> Tensor:
         view = self._connection.fetch(self._rounds.flat.x)
-        self.fetched_at = self._failover.known_version = view.version
+        self.fetched_at = view.version
+        self._failover.known_version = self.fetched_at
         self._server_state.cache_pull(view)
         self._pulled = view.coverage
         return view.value
@@ -261,7 +265,8 @@ class ParameterServerClient:
             coverage=self._rounds.coverage - self._server_state.coverage,
             term=self._server_state.term,
         )
-        self.pushed_as = self._failover.known_version = self._connection.push(self._sent)
+        self.pushed_as = self._connection.push(self._sent)
+        self._failover.known_version = self.pushed_as
         self._is_open = False
 
     def _push_again(self) -> None:
@@ -273,7 +278,8 @@ class ParameterServerClient:
                 version = self._connection.push(replace(self._sent, term=self._server_state.term))
         except (TransferError, PrimaryChanged) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
-        self.pushed_as = self._failover.known_version = version
+        self.pushed_as = version
+        self._failover.known_version = self.pushed_as
 
     @contextmanager
     def _connect(

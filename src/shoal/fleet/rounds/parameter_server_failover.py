@@ -8,6 +8,9 @@ their samples are trained again.
 
 Each agreement starts a new *term*. A primary that missed one sees the newer term in the supervisor's
 status rows and steps down, and the server rejects the pushes of a client that missed one.
+
+Invariant: a term has at most one primary at a time. The agreement follows from each member's
+``ServerReport`` alone, so if a peer dies during it, the others repeat it with new reports.
 """
 
 from __future__ import annotations
@@ -53,7 +56,8 @@ class ParameterServerFailover:
         self._name = name
         self._connect = connect
         self._push_again = push_again
-        self.primary = self.address = ""
+        self.primary = ""
+        self.address = ""
         self.known_version = 0
         self._backups: list[tuple[str, str]] = []
         self._agreed_in: FleetExchange | None = None
@@ -62,7 +66,8 @@ class ParameterServerFailover:
 
     def forget(self) -> None:
         """Reset after loading another worker's state."""
-        self.primary = self.address = ""
+        self.primary = ""
+        self.address = ""
         self._backups = []
         self._loss = ServerReport()
         self.known_version = 0
@@ -93,7 +98,8 @@ class ParameterServerFailover:
         if exchange is self._agreed_in:
             return ()
         sync_point = exchange.sync_point
-        names, reports = sync_point.membership.names, ServerReport.read_all(sync_point)
+        names = sync_point.membership.names
+        reports = ServerReport.read_all(sync_point)
         if self._server_state.is_primary and not reports[self._name].is_primary:
             raise ExchangeFailed("This worker became the primary after sending its report.")
         versions = {name: one.server_version for name, one in exchange.known.items()}

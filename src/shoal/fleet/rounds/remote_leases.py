@@ -4,6 +4,8 @@ At a sync point all workers derive the same list of free samples. The supervisor
 into that list, and a lease is what one increment passes over. The next sync point starts a new list and
 a new counter. If a worker dies, its leases stay untrained until then; the ledger then frees what the
 surviving weights lack. The supervisor's state is never checkpointed.
+
+Invariant: the counter only grows between two sync points, so no two leases of one list overlap.
 """
 
 from __future__ import annotations

@@ -18,7 +18,8 @@ class RoundReplica(Replica):
         """Copy the state, substituting the leader's weights and buffers if there is a leader."""
         with self.overlay.suspended():
             tree = super().snapshot(share_frozen=share_frozen)
-        rounds, model = self.rounds, self.executor.model
+        rounds = self.rounds
+        model = self.executor.model
         if rounds.leader_snapshot is None:
             return tree
         weights = SnapshotWeights(tree, model, rounds.flat, unknown=False)

@@ -39,7 +39,9 @@ class WorkerScore:
     def __init__(
         self, rule: SyncRule[Any], flat: FlatWeights, auxiliary: AuxiliaryStateView
     ) -> None:
-        self._rule, self._flat, self._auxiliary = rule, flat, auxiliary
+        self._rule = rule
+        self._flat = flat
+        self._auxiliary = auxiliary
         self.probe: ProbeScorer | None = None
         self.reported: float | None = None
         self.signals = Signals()
@@ -145,8 +147,12 @@ class ProbeScorer:
         except TypeError as error:
             raise UsageError(str(error)) from error
         self._dataset = dataset
-        self._model, self._flat, self._loss_fn = model, flat, loss_fn
-        self._local_batch, self._device, self._kept = local_batch, device, kept
+        self._model = model
+        self._flat = flat
+        self._loss_fn = loss_fn
+        self._local_batch = local_batch
+        self._device = device
+        self._kept = kept
 
     def warn_if_tested_on(self, dataset: Any) -> None:
         """Warn if ``dataset`` is the probe set."""
@@ -195,10 +201,12 @@ class ProbeScorer:
 
     @torch.no_grad()
     def _mean(self, model: nn.Module) -> float:
-        total = count = 0.0
+        total = 0.0
+        count = 0.0
         for batch in self._batches():
             added, units = self._loss_fn(model, batch)
-            total, count = total + float(added), count + float(units)
+            total = total + float(added)
+            count = count + float(units)
         return total / count if count else nan
 
     def _batches(self) -> Iterator[Any]:

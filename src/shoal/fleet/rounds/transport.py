@@ -1,4 +1,14 @@
-"""Broadcast weights along a chain of workers, over the process group or over HTTP."""
+"""Broadcast weights along a chain of workers, over the process group or over HTTP.
+
+Every member derives the same chain and key from the sync point's reports, so only the row is sent.
+Invariant: a broadcast returns the source's whole row or raises, and does not modify the row it is given.
+
+Over the process group, any death fails the whole sync point. Over HTTP:
+
+- If a follower dies, those behind it download from an earlier worker of the chain.
+- If the source dies after some follower has the whole row, the workers behind that one still get it.
+- Otherwise a follower raises :class:`LeaderLost`, and the round may go on with the next best worker.
+"""
 
 from __future__ import annotations
 
@@ -160,8 +170,10 @@ class HttpTransport:
     def __init__(self, host: str, token: str, *, idle_seconds: float) -> None:
         self.server = WeightServer(host, token, idle_seconds)
         """Serves all of this worker's weights, for asynchronous rounds too."""
-        self._token, self._idle = token, idle_seconds
-        self.received_bytes = self._pushed_bytes = 0
+        self._token = token
+        self._idle = idle_seconds
+        self.received_bytes = 0
+        self._pushed_bytes = 0
         self.shared_bytes = 0
         self._received = SocketBytes()
         self._passed: Tensor | None = None
@@ -191,7 +203,8 @@ class HttpTransport:
         """Withdraw the previous sync point's rows, which all current members have received."""
         for key in self._keys:
             self.server.withdraw(key)
-        self._keys, self._passed = [], None
+        self._keys = []
+        self._passed = None
         if self.server.shared_pool is not None:
             self.server.shared_pool.turn()
 

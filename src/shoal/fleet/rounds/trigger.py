@@ -2,6 +2,7 @@
 
 A trigger only says when to go to a sync point. Whether the round runs is decided there, from the
 reported step counts, so a late or lost message from the supervisor cannot make workers disagree.
+If a peer dies, its steps stop counting, and the others come at the end of their leases at the latest.
 """
 
 from __future__ import annotations
