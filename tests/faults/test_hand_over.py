@@ -2,9 +2,12 @@
 
 import contextlib
 import signal
+from pathlib import Path
 
 import pytest
 
+from shoal.control.client import ControlClient
+from shoal.launcher.rundir import find_control
 from tests.faults.cluster import Cluster, send
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -42,6 +45,34 @@ def test_each_supervisor_in_turn_hands_over(create, tmp_path, mode):
     assert len(cluster.events("hand_over")) == 2
     assert cluster.miscounted() == (0, 0)
     assert not list(cluster.run_dir.glob(".lease-*"))
+
+
+def test_a_starting_worker_does_not_delay_a_takeover(create):
+    cluster = create("all-reduce", "--lease-seconds=2", "--drain-seconds=3600")
+    cluster.start(0)
+    cluster.until_training(0)
+    pids = cluster.pids(0)
+    control = ControlClient(*find_control(str(cluster.run_dir)))
+    # The joiner gets as far as waiting for the frozen coordinator.
+    send(
+        [p for p in pids if "coordinator" in Path(f"/proc/{p}/cmdline").read_text()], signal.SIGSTOP
+    )
+    cluster.start(1)
+    with contextlib.closing(control):
+        cluster.until(lambda: [m for m in control.call("status")["members"][1:] if m["pid"]], "x1")
+    send(pids, signal.SIGKILL)
+    assert cluster.finish(1) == [0]
+    assert cluster.miscounted() == (0, 0)
+
+
+def test_a_join_that_can_never_work_is_refused_at_once(create):
+    cluster = create("all-reduce", "--lease-seconds=2", "--workers=1:2")
+    cluster.start_anywhere(0)
+    cluster.until_training(0)
+    for option, message in (("--workers=3", "at most 2"), ("--bind=198.18.0.9", "198.18.0.9")):
+        launcher = cluster.start_anywhere(1, option)
+        assert launcher.wait() == 2
+        assert message in launcher.log and "Cannot join yet" not in launcher.log
 
 
 def test_one_command_starts_joins_and_resumes(create, tmp_path):

@@ -9,6 +9,7 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from shoal.errors import ResumableStop
@@ -45,11 +46,18 @@ def check_supervisor() -> None:
         raise ResumableStop("This worker lost the supervisor. The run can be resumed.")
 
 
-def watch_supervisor() -> None:
-    """Listen for the node agent's report and keep checking the lease. Main thread only."""
+def watch_supervisor(is_starting: Callable[[], bool]) -> None:
+    """Listen for the node agent's report and keep checking the lease. Main thread only.
 
-    def record_loss(_signum: int, _frame: object) -> None:
+    A worker that ``is_starting`` ends at the report. It has nothing to checkpoint, and would delay
+    the takeover while it waits for the lost machine.
+    """
+
+    def record_loss(signum: int, _frame: object) -> None:
         global _is_supervisor_lost
+        if is_starting():
+            signal.signal(signum, signal.SIG_DFL)
+            signal.raise_signal(signum)
         _is_supervisor_lost = True
 
     def watch_lease() -> None:

@@ -62,6 +62,7 @@ class HttpSupervisorClient:
             client.close()
         self._state: dict[str, object] = reply
         self._signalled = False
+        self._is_starting = True
         self._latest: tuple[int, dict[str, object], float] | None = None
         self._reported = 0
         self._has_commits = False
@@ -167,6 +168,7 @@ class HttpSupervisorClient:
                         f"Worker {self._name} was asked to leave before it started training."
                     )
                 if reply["open"]:
+                    self._is_starting = False
                     return
         finally:
             client.close()
@@ -195,7 +197,7 @@ class HttpSupervisorClient:
         def request(_signum: int, _frame: object) -> None:
             self._signalled = True
 
-        watch_supervisor()
+        watch_supervisor(lambda: self._is_starting)
         signal.signal(signal.SIGTERM, request)
         signal.signal(signal.SIGUSR1, request)
 
