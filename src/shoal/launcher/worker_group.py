@@ -47,6 +47,7 @@ class WorkerGroup(Protocol):
     def terminate(self, name: str) -> None: ...
     def kill(self, name: str) -> bool: ...
     def exclude_node(self, name: str, training: Iterable[str]) -> bool: ...
+    def list_preempted(self) -> list[str]: ...
 
 
 class LocalWorkerGroup:
@@ -115,6 +116,10 @@ class LocalWorkerGroup:
     def exclude_node(self, name: str, training: Iterable[str]) -> bool:
         """Return False, because a refused worker cannot be placed on another node."""
         return False
+
+    def list_preempted(self) -> list[str]:
+        """Return the workers whose node is about to be removed. A notice for this one goes to the launcher."""
+        return []
 
 
 def threads_per_worker(config: LaunchConfig) -> int:

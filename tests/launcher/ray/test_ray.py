@@ -3,6 +3,7 @@
 import ctypes
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -137,6 +138,39 @@ def test_fleet_follows_nodes_without_restarting_survivors(tmp_path):
         for name in ("w1", "w2"):
             assert json.loads((site.shared / f"end-{name}").read_text()) == [EPOCHS] * SAMPLES
         assert json.loads((site.shared / "stdout").read_text())["exit_code"] == 0
+
+
+def test_a_submitted_job_awaits_a_gpu_node_and_leaves_it_when_it_drains(tmp_path, monkeypatch):
+    from ray._raylet import GcsClient
+    from ray.core.generated import autoscaler_pb2 as autoscaler
+
+    with Site(tmp_path) as site:
+        site.write_script(TRAIN.replace('1000.0 * (name != "w0")', "0.0"))
+        # What `ray job submit --working-dir` gives its command, and what the autoscaler reports.
+        archive = shutil.make_archive(tmp_path / "code", "zip", tmp_path, "code")
+        job = {"runtime_env": {"working_dir": f"file://{archive}"}, "metadata": {}}
+        group = {"name": "gpu", "resources": {"CPU": 1, "GPU": 1}, "max_count": 4}
+        control = GcsClient(address=site.cluster.address)
+        control.report_cluster_config(
+            autoscaler.ClusterConfig(node_group_configs=[group]).SerializeToString()
+        )
+        with monkeypatch.context() as patch:
+            patch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", json.dumps(job))
+            run = site.run("--checkpoint-every=3600", "train.py")
+        site.until(lambda: "room for 0" in str(site.events("note")))
+        first = site.cluster.add_node(num_cpus=2, num_gpus=1)
+        site.until_trains("w0", workers=1)
+        assert control.drain_node(first.node_id, autoscaler.DRAIN_NODE_REASON_PREEMPTION, "", 0)[0]
+        site.until_count("worker_exited", 1)
+        assert site.events("worker_exited")[0]["reason"] == "left"
+        (site.shared / "finish").touch()
+        second = site.cluster.add_node(num_gpus=1)
+        assert run.wait(SECONDS) == 0
+        placed = [row["node"] for row in site.events("worker_placed")]
+        assert placed == [first.node_id, second.node_id]
+        before, after = (read(site.out / "metrics" / f"w{index}.jsonl") for index in (0, 1))
+        assert after[0]["step"] == before[-1]["step"] + 1
+        assert json.loads((site.shared / "end-w1").read_text()) == [EPOCHS] * SAMPLES
 
 
 def test_bad_options_are_refused(tmp_path, capfd):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import math
 import os
@@ -14,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ray
+from ray._private.state import state as _ray_state
 from ray.exceptions import RayError
 
 from shoal.control.client import MAX_PORT
@@ -39,7 +41,12 @@ class RayCluster:
 
     @property
     def has_gpu(self) -> bool:
-        return "GPU" in ray.cluster_resources()
+        """Whether a node has a GPU, or the autoscaler can start one that has."""
+        return "GPU" in ray.cluster_resources() or any(n.get("GPU") for n in _list_node_types())
+
+    def list_draining(self) -> set[str]:
+        """Return the IDs of the nodes that Ray is about to remove. It has no public call for this."""
+        return set(_ray_state.get_draining_nodes())
 
     def locate(self, path: Path) -> Path:
         """Return the path under which processes on the nodes find a file of the user's code."""
@@ -47,10 +54,10 @@ class RayCluster:
         return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
 
     def count_free(self, resources: Mapping[str, float]) -> int:
-        """Estimate how many processes fit now, or raise ``UsageError`` if no node is large enough."""
+        """Estimate how many processes fit now, or raise ``UsageError`` if no node can be large enough."""
         nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
         total = sum(_count_fitting(resources, node) for node in nodes)
-        if total == 0:
+        if total == 0 and not any(_count_fitting(resources, n) for n in _list_node_types()):
             offers = {_format({name: node.get(name, 0) for name in resources}) for node in nodes}
             raise UsageError(
                 f"No Ray node has {_format(resources)} for one process. The nodes have "
@@ -84,7 +91,11 @@ def connect(address: str, directory: Path) -> Iterator[RayCluster]:
     _check_address(address)
     is_inside = directory.resolve().is_relative_to(Path.cwd())
     # Other runs' directories hold checkpoints and tokens.
-    code = {} if is_inside else {"working_dir": os.getcwd(), "excludes": [f"/{RUNS}/"]}
+    code = {"working_dir": os.getcwd(), "excludes": [f"/{RUNS}/"]}
+    # `ray job submit --working-dir` has shipped it already, and Ray refuses a second one.
+    job = json.loads(os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}"))
+    if is_inside or "working_dir" in (job.get("runtime_env") or {}):
+        code = {}
     try:
         try:
             ray.init(address, runtime_env=code, logging_level=logging.ERROR, log_to_driver=False)
@@ -116,6 +127,13 @@ def _check_address(address: str) -> None:
             return
         reason = " ".join(done.stderr.rpartition("Error: ")[2].split())
     raise UsageError(f"Cannot reach Ray at --ray {address} ({reason}). {advice}")
+
+
+def _list_node_types() -> list[Mapping[str, float]]:
+    """Return the resources of each kind of node that the autoscaler may start."""
+    config = _ray_state.get_cluster_config()
+    groups = config.node_group_configs if config else []
+    return [dict(group.resources) for group in groups if group.max_count]
 
 
 def _count_fitting(request: Mapping[str, float], offer: Mapping[str, float]) -> int:

@@ -27,6 +27,7 @@ from shoal.launcher.ray.cluster import RayCluster
 POLL_SECONDS = 0.2
 # The pause in requests after an actor failed to start.
 RETRY_SECONDS = 5.0
+DRAIN_POLL_SECONDS = 1.0
 
 
 @dataclass
@@ -74,6 +75,9 @@ class ActorPool:
 
     Args:
         files: The user's code, as returned by :meth:`RayCluster.locate`. Each node must have it.
+
+    Attributes:
+        draining: The IDs of the nodes that Ray is about to remove. No more processes start on them.
     """
 
     def __init__(
@@ -87,6 +91,8 @@ class ActorPool:
         self._slots: list[_Slot] = []
         self._refused_nodes: set[str] = set()
         self._updated_at = self._failed_at = -math.inf
+        self.draining: set[str] = set()
+        self._drains_read_at = -math.inf
 
     @property
     def capacity(self) -> int:
@@ -120,6 +126,13 @@ class ActorPool:
         if now - self._updated_at < POLL_SECONDS:
             return
         self._updated_at = now
+        if now - self._drains_read_at >= DRAIN_POLL_SECONDS:
+            self._drains_read_at = now
+            self.draining = self._cluster.list_draining()
+        for slot in list(self._slots):
+            # An actor keeps a draining node from ending.
+            if slot.state is _State.IDLE and slot.node.id in self.draining:
+                self._release(slot)
         calls = {slot.call: slot for slot in self._slots}
         for call in ray.wait(list(calls), num_returns=len(calls), timeout=0)[0]:
             self._handle_reply(calls[call], warn)
@@ -216,7 +229,7 @@ class ActorPool:
             slot.remove_marker()
             # This call only detects the loss of an idle actor.
             slot.state, slot.call = _State.IDLE, slot.actor.find_missing.remote([])
-            if slot.node.id in self._refused_nodes:
+            if slot.node.id in self._refused_nodes | self.draining:
                 self._release(slot)
 
     def _check_node(self, slot: _Slot) -> None:

@@ -44,6 +44,8 @@ def run_on_ray(
     rundir.check_writable(config.run_dir)
     # Ray prints node failures to standard output, which --json needs for the summary.
     with contextlib.redirect_stdout(stream), connect(address, config.run_dir) as cluster:
+        if "GPU" not in request and not cluster.has_gpu:
+            LiveDisplay(stream).print("The Ray cluster has no GPU, so the workers train on CPUs.")
         request.setdefault("GPU", int(cluster.has_gpu))
         if config.bind == LaunchConfig.bind:
             config = replace(config, bind=ray.util.get_node_ip_address())
@@ -137,6 +139,9 @@ class RayWorkerGroup:
             return False  # the script is the likelier cause
         self._pool.exclude(self._nodes[name])
         return True
+
+    def list_preempted(self) -> list[str]:
+        return [name for name in self.processes if self._nodes[name] in self._pool.draining]
 
     def _note(self, text: str) -> None:
         self._outputs.record("note", text=text)
