@@ -17,7 +17,7 @@ import random
 import signal
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
@@ -44,8 +44,28 @@ def die_with_parent() -> None:
         os._exit(1)
 
 
+@contextlib.contextmanager
+def pause_collection() -> Iterator[None]:
+    """Suspend the garbage collector, unless that is already the case."""
+    if not gc.isenabled():
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        if not gc.get_freeze_count():
+            # This moves the new objects to the oldest generation, without two passes over them.
+            gc.freeze()
+            gc.unfreeze()
+        gc.enable()
+
+
 class ImportWatcher:
-    """An import finder that calls ``callback(module)`` once the module ``name`` has been executed."""
+    """An import finder that calls ``callback(module)`` once the module ``name`` has been executed.
+
+    The garbage collector is paused meanwhile, because it would only slow the import down.
+    """
 
     def __init__(self, name: str, callback: Callable[[Any], object]) -> None:
         self._name = name
@@ -63,7 +83,8 @@ class ImportWatcher:
 
         # Libraries also look for a module without importing it, so the watch ends only here.
         def execute_and_call(module: ModuleType) -> None:
-            execute(module)
+            with pause_collection():
+                execute(module)
             if module.__name__ == name and (callback := self._callback) is not None:
                 self._callback = None
                 callback(module)
@@ -193,6 +214,9 @@ def main(script: str, arguments: list[str]) -> int:
     die_with_parent()
     ignore_output_errors()
     after_import("accelerate.state", hide_ranks_from_accelerate)
+    # These imports are most of a replacement's start-up, and a sixth of them is garbage collection.
+    for name in ("torch", "torch._dynamo", "shoal.fleet.init"):
+        after_import(name, lambda _module: None)
     if seed := os.environ.get(START_SEED_VARIABLE):
         seed_generators(int(seed))
     sys.argv = [script, *arguments]
