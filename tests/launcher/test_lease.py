@@ -53,6 +53,16 @@ def test_lease_expires_after_the_supervisor_and_all_agents(tmp_path, lease):
     assert poll(0) == (False, True, True)
 
 
+def test_a_killed_agent_is_no_successor(lease):
+    assert lease.has_agents() is False
+    agent = FileHeartbeat.for_agent(lease.path, SECONDS)
+    assert lease.has_agents()
+    (path,) = lease.path.glob("agent-*")
+    os.utime(path, (path.stat().st_mtime - SECONDS - 1,) * 2)
+    assert lease.has_agents() is False
+    agent.close()
+
+
 def test_unavailable_directory_revokes_nothing(tmp_path):
     assert not is_revoked(tmp_path / ".lease-0")
     assert not is_revoked(tmp_path / "missing" / ".lease-0")

@@ -151,7 +151,10 @@ Data = Annotated[Path | None, _option("For a recipe: the data set's directory.",
 Smoke = Annotated[bool, typer.Option("--smoke", help="For a recipe: train only a few steps.")]
 AdviceStudy = Annotated[
     Path | None,
-    _option("Take the learning rates and batch size from a study, and report its goal.", "STUDY"),
+    _option(
+        "Take the learning rates and batch size from a study or its URL, and report its goal.",
+        "STUDY",
+    ),
 ]
 Report = Annotated[bool, typer.Option("--report/--no-report", help="Write report.html at the end.")]
 AsJson = Annotated[
@@ -327,16 +330,20 @@ def _build_config(
 
 def _follow_advice(config: LaunchConfig, study: Path, *, is_joining: bool) -> LaunchConfig:
     from shoal.cli.advise import advise_script, apply_advice
+    from shoal.launcher.bucket.copy import fetch_study
 
     if config.runner is None:
         if is_joining or (config.resume and config.with_stored_fields().overrides.goal):
             return config  # The run keeps the overrides that it began with.
         command = [str(config.train_script), *config.arguments]
+        study = fetch_study(study)
         return replace(
             config, overrides=advise_script(study, command, config.start, config.overrides)
         )
     resumed = config.run_dir if config.resume or is_joining else None
-    arguments = apply_advice(study, str(config.train_script), config.arguments, resumed)
+    arguments = apply_advice(
+        fetch_study(study), str(config.train_script), config.arguments, resumed
+    )
     return replace(config, arguments=arguments)
 
 

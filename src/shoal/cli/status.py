@@ -9,6 +9,8 @@ from typing import Annotated
 
 import typer
 
+from shoal.errors import UsageError
+
 WATCH_SECONDS = 2.0
 
 
@@ -29,9 +31,16 @@ def status(
     from shoal.launcher.bucket.copy import open_run
     from shoal.launcher.status import format_status, read_status
 
+    found = None
     while True:
-        with open_run(run, keep=False) as directory:
-            found = read_status(directory)
+        try:
+            with open_run(run, keep=False) as directory:
+                found = read_status(directory)
+        except UsageError as error:
+            if found is None:
+                raise
+            # A bucket's outage does not end the run.
+            found |= {"state": "unreachable", "read_error": str(error)}
         if watch and not as_json:
             Console().clear()
         typer.echo(json.dumps(found) if as_json else format_status(found))

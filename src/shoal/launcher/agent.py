@@ -9,6 +9,7 @@ import signal
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Protocol, TextIO, cast
 
@@ -38,6 +39,10 @@ POLL_SECONDS = 1.0
 # Without a shared directory a partition looks like a lost supervisor, so wait for this many leases.
 UNSHARED_LEASES = 6
 RETRY_SECONDS = 0.5
+
+
+class JoinRefused(UsageError):
+    """This machine's version or options do not fit the run, so a later attempt would fail too."""
 
 
 class SupervisorObserver(Protocol):
@@ -115,6 +120,7 @@ class NodeAgent:
         previous: NodeAgent | None = None,
     ) -> None:
         self._address, self._group = address, config.machine_group
+        self.is_handed_over = False
         self._print = LiveDisplay(stream).print
         self._client = ControlClient(address, token)
         with contextlib.ExitStack() as undo:
@@ -128,7 +134,10 @@ class NodeAgent:
             rundir.check_writable(config.run_dir)
             own_address = config.explicit_address
             if own_address:
-                listen(own_address).close()
+                try:
+                    listen(own_address).close()
+                except UsageError as error:
+                    raise JoinRefused(str(error)) from None
             if previous and (observer or (previous._lease and not is_revoked(previous._lease))):
                 # The same supervisor has returned, and still counts the earlier workers.
                 for name, code in previous._unreported.items():
@@ -230,7 +239,8 @@ class NodeAgent:
         if not self._can_take_over or self._is_leaving:
             return False
         self._observer.poll()
-        return self._observer.is_handed_over or (self._is_lost and not self._stopping)
+        self.is_handed_over = self.is_handed_over or self._observer.is_handed_over
+        return self.is_handed_over or (self._is_lost and not self._stopping)
 
     @property
     def _awaits_supervisor(self) -> bool:
@@ -302,7 +312,8 @@ class NodeAgent:
         try:
             reply = self._client.call("join", body)
         except RequestRejected as error:
-            raise UsageError(f"The supervisor refused --join {self._address}: {error}") from None
+            kind = JoinRefused if error.status == HTTPStatus.CONFLICT else UsageError
+            raise kind(f"The supervisor refused --join {self._address}: {error}") from None
         except OSError as error:
             raise self._unreachable_error(error) from None
         names, groups = reply.get("names"), reply.get("groups")
@@ -374,6 +385,7 @@ class NodeAgent:
             return
         self._answered_at = now
         self._stopping = self._stopping or reply.get("stopping") is True
+        self.is_handed_over = "hand_over" in reply
         for name in self._local_names(reply, "kill"):
             self._workers.kill(name)
         for name in self._local_names(reply, "end"):
@@ -433,9 +445,11 @@ class NodeAgent:
     def _report_exit(self, name: str, code: int) -> bool | None:
         """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
         try:
-            return self._client.call("exited", {"name": name, "code": code}).get("rejoin") is True
+            reply = self._client.call("exited", {"name": name, "code": code})
         except (OSError, RequestRejected):
             return None
+        self.is_handed_over = "hand_over" in reply
+        return reply.get("rejoin") is True
 
     def _forward(self, name: str) -> None:
         if self._forwarder is not None:

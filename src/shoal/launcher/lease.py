@@ -88,6 +88,7 @@ class RunLease:
 
     def __init__(self, run_dir: Path, seconds: float, expired: Path | None) -> None:
         self.path = run_dir.resolve() / f"{_PREFIX}{secrets.token_hex(8)}"
+        self._seconds = seconds
         if expired is None:
             self.path.mkdir()
         else:
@@ -106,11 +107,19 @@ class RunLease:
         if not self.is_held:
             raise LeaseLost("Another machine has taken over the run.")
 
-    def hand_over(self) -> bool:
-        """Ask the node agents to take over once this launch ends. Return False if there are none."""
+    def has_agents(self) -> bool | None:
+        """Return whether a node agent still renews the lease, or None if that cannot be read."""
         try:
-            if not any(self.path.glob(f"{_AGENT}*")):
-                return False
+            # A killed agent leaves its file. All these times come from the file system's clock.
+            since_ns = (_read_stamp(self.path / _SUPERVISOR) or 0) - self._seconds * 1e9
+            stamps = [_read_stamp(path) for path in self.path.glob(f"{_AGENT}*")]
+        except OSError:
+            return None
+        return any(stamp is not None and stamp > since_ns for stamp in stamps)
+
+    def hand_over(self) -> bool:
+        """Ask the other launchers to take over once this launch ends. Return whether that worked."""
+        try:
             _hand_over_mark(self.path).touch()
         except OSError:
             return False

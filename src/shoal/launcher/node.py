@@ -18,7 +18,7 @@ from typing import TextIO
 from shoal._support.console import LiveDisplay
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
-from shoal.launcher.agent import NodeAgent
+from shoal.launcher.agent import JoinRefused, NodeAgent
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.lease import LeaseLost, LeaseObserver, RunLease, find_lease, has_standbys
 from shoal.launcher.notices import PreemptionNotices
@@ -174,6 +174,8 @@ class _Node:
                     notices=self._notices,
                     previous=self._agent,
                 )
+            except JoinRefused:
+                raise
             except UsageError as error:
                 if reason != str(error):
                     self.print(f"Cannot join yet: {error}")

@@ -189,6 +189,7 @@ class WorkerRegistry:
         self.store = CoordinationStore(clock)
         self.events, self.metrics = RowInbox(), RowInbox()
         self.stopping = False
+        self.is_handing_over = False  # the run stops so that another machine can take over
         self.finished = False
         self.ever_committed = False
         self.fleet = 0  # which of the fleets that the script creates in turn is the current one

@@ -205,9 +205,16 @@ class ControlHandlers:
 
     def _join(self, body: ConfigTable) -> Reply:
         self._check_versions(body)
+        count, most = body.require("workers", int), self._registry.maximum
+        if count > most:  # unlike a full fleet, this does not pass
+            raise HttpError(
+                409,
+                f"Cannot add {count} workers: the fleet allows at most {most}. Join with fewer, or "
+                "restart the fleet with a larger --workers.",
+            )
         host = _short_string(body, "host") or "unnamed"
         self._registry.machine_groups.setdefault(host, body.get("group", int, -1))
-        members = self._registry.admit(body.require("workers", int), host)
+        members = self._registry.admit(count, host)
         return {
             "names": [member.name for member in members],
             "groups": [member.group for member in members],
@@ -223,11 +230,16 @@ class ControlHandlers:
         rejoin = member.rebalancing or (
             code == DIVERGED and self._registry.another_group_trains(member)
         )
-        return {"rejoin": rejoin and not self._registry.stopping}
+        return {"rejoin": rejoin and not self._registry.stopping, **self._describe_hand_over()}
 
     def _orders(self, body: ConfigTable) -> Reply:
         kill, end = self._registry.remote_orders(body.list_of("names", str))
-        return {"kill": kill, "end": end, "stopping": self._registry.stopping}
+        stopping = self._registry.stopping
+        return {"kill": kill, "end": end, "stopping": stopping, **self._describe_hand_over()}
+
+    def _describe_hand_over(self) -> Reply:
+        """The lease says this too, but an agent cannot read it during a bucket's outage."""
+        return {"hand_over": True} if self._registry.is_handing_over else {}
 
     def _check_versions(self, body: ConfigTable) -> None:
         conflict = version_conflict(versions(), body.get("versions", dict, {}))

@@ -37,6 +37,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "remaining_seconds": None,
         "goodput": summary["goodput"],
         **_read_checkpoint(run_dir),
+        "read_error": None,
         "workers": [],
     }
     if live is not None:
@@ -118,7 +119,9 @@ def format_status(status: dict[str, Any]) -> str:
     if status["goodput"] is not None:
         parts.append(f"goodput {status['goodput']:.0%}")
     lines = [" · ".join(parts)]
-    if status["state"] == "unreachable":
+    if status["read_error"]:
+        lines.append(f"{status['read_error']} These are the last values that were read.")
+    elif status["state"] == "unreachable":
         lines.append("No supervisor answers. It was lost, or another machine is taking over.")
     if status["checkpoint_step"] is None:
         lines.append("No durable checkpoint yet.")

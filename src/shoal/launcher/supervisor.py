@@ -104,7 +104,7 @@ class RunResources:
         self._awaits_takeover = has_standbys(self._run_dir)
 
     def hand_over(self) -> bool:
-        """Leave the run to another launcher when this launch ends, if there is one."""
+        """Leave the run to another launcher when this launch ends. Return whether that worked."""
         self._awaits_takeover = self.lease.hand_over()
         return self._awaits_takeover
 
@@ -219,7 +219,7 @@ class Supervisor:
             self._outputs.record,
         )
         self._notices = notices
-        self.is_handing_over = False
+        self._started_at = time.monotonic()
         self._script = ScriptChangeWatcher(config.train_script)
         self._progress = RunStatusTracker(config.groups)
         self._last_status = self._progress.update([], 0.0)
@@ -281,8 +281,8 @@ class Supervisor:
             self._handle_remote_exits()
             self._log_early_finish()
             self._exits.on_last_exit()
-            if self.is_handing_over and self._shutdown.exit_code != RESUMABLE:
-                self.is_handing_over = False
+            if self.registry.is_handing_over and self._shutdown.exit_code != RESUMABLE:
+                self.registry.is_handing_over = False
                 self._resources.cancel_hand_over()
         except Exception:
             self._resources.allow_takeover()
@@ -308,6 +308,7 @@ class Supervisor:
         self._log_emptied_groups()
         self._restart_coordinators()
         self._handle_notice()
+        self._replace_preempted()
         self._watch_script(now)
         self._player.play()
         self._terminate_cancelled()
@@ -342,7 +343,7 @@ class Supervisor:
                 if (total := get_number(m.row, "total_samples", 0))
             ]
             self._outputs.finish(code, int(max(reports)[1]) if reports else None)
-            if self.is_handing_over:
+            if self.registry.is_handing_over:
                 self._outputs.print("Another machine takes over and continues it.")
             elif self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
@@ -369,12 +370,32 @@ class Supervisor:
         for name in names:
             self.registry.request_leave(name)
 
+    def _replace_preempted(self) -> None:
+        """Let the workers on a draining node leave gracefully, and request others."""
+        if self.registry.finished:
+            return
+        names = list(filter(self.registry.request_leave, self._workers.list_preempted()))
+        if names:
+            self.registry.grow(len(names))
+            self._outputs.record("notice", names=names)
+
     def _stop(self, *, hand_over: bool = False) -> None:
         # The agents must know of a hand-over before their workers exit.
-        if hand_over and not self.registry.finished and self._resources.hand_over():
-            self.is_handing_over = True
+        if hand_over and self._has_successor() and self._resources.hand_over():
+            self.registry.is_handing_over = True
             self._outputs.record("hand_over")
         self._exits.stop(RESUMABLE, self.config.drain_seconds)
+
+    def _has_successor(self) -> bool:
+        """Return whether there is training left, and another launcher that can take it over."""
+        if self.registry.finished:
+            return False
+        remote = [member for member in self.registry.members() if member.host]
+        is_new = time.monotonic() - self._started_at < self.config.lease_seconds
+        if self.config.takeover and is_new and not remote:
+            return True  # the other survivors may still be waiting to join
+        has_agents = self._resources.lease.has_agents()
+        return any(member.alive for member in remote) if has_agents is None else has_agents
 
     def _handle_events(self) -> None:
         for name, row in self.registry.events.drain():

@@ -4,15 +4,17 @@ import contextlib
 import hashlib
 import json
 import os
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from shoal._support.urls import parse_url
 from shoal.cli import main
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 from shoal.launcher.bucket import mirror
-from shoal.launcher.bucket.copy import name_directory
+from shoal.launcher.bucket.copy import fetch_study, name_directory
 from shoal.launcher.bucket.lease import (
     AgentHeartbeat,
     BucketLease,
@@ -21,6 +23,7 @@ from shoal.launcher.bucket.lease import (
 )
 from shoal.launcher.bucket.store import Bucket, BucketError, WriteConflict
 from shoal.launcher.lease import LeaseLost
+from shoal.launcher.status import format_status
 from tests.launcher.bucket.server import KEY_ID, SECRET
 
 pytestmark = pytest.mark.slow
@@ -37,10 +40,16 @@ def write_checkpoint(run_dir, step, **files):
     (path / "manifest.json").write_text(json.dumps({"format": 1, "files": entries}))
 
 
-def create_uploader(bucket, directory, check_lease=lambda: None, objects=None):
+def create_uploader(bucket, directory, check_lease=lambda: None, objects=None, **options):
     directory.mkdir(exist_ok=True)
     uploader = mirror.RunUploader(
-        bucket, directory, objects or {}, check_lease=check_lease, is_wanted=bool, on_error=print
+        bucket,
+        directory,
+        objects or {},
+        check_lease=check_lease,
+        is_wanted=bool,
+        on_error=print,
+        **options,
     )
     uploader.close()  # the test decides when it uploads
     return uploader
@@ -123,6 +132,33 @@ def test_an_outage_expires_no_lease(s3, url):
     assert not observer.is_supervisor_lost
 
 
+def test_a_killed_agent_is_no_successor_but_an_outage_proves_nothing(s3, url, monkeypatch):
+    bucket = Bucket(url)
+    lease = BucketLease(bucket, HOUR, None)
+    assert lease.has_agents() is False
+    with contextlib.closing(AgentHeartbeat(bucket, lease.record)):
+        assert lease.has_agents()
+        stale = {
+            key: replace(o, time=o.time - 2 * HOUR) for key, o in bucket.list("agents").items()
+        }
+        monkeypatch.setattr(bucket, "list", lambda _: stale)
+        assert lease.has_agents() is False
+        with s3.outage(), pytest.raises(BucketError):
+            lease.update()
+        assert lease.has_agents() is None
+    lease.close(None)
+
+
+def test_only_an_outage_is_awaited_at_the_start(s3, url, monkeypatch):
+    with s3.outage():
+        with pytest.raises(ResumableStop, match="Cannot reach"):
+            Bucket(url).check(0.01)
+        Bucket(url).check(HOUR, lambda _: setattr(s3, "is_down", False))
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "a-wrong-credential")
+    with pytest.raises(UsageError, match="Cannot use"):
+        Bucket(url).check(HOUR)
+
+
 def test_a_journal_is_uploaded_in_parts_and_restored_whole(url, tmp_path, monkeypatch):
     monkeypatch.setattr(mirror, "PART_BYTES", 8)
     bucket = Bucket(url)
@@ -176,6 +212,23 @@ def test_three_checkpoints_are_kept_and_a_damaged_one_is_skipped(url, tmp_path):
     assert download(bucket, tmp_path / "copy") == {"weights": b"4", "frozen-0": b"same"}
 
 
+@pytest.mark.parametrize("damage", [None, b"", b"sane"], ids=["deleted", "cut", "changed"])
+def test_a_damaged_file_is_uploaded_again(url, tmp_path, damage):
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    for step, frozen in enumerate((b"first", b"same")):
+        write_checkpoint(tmp_path / "run", step, **{"frozen-0": frozen})
+        assert uploader.flush(0) == ""
+    key = f"checkpoints/files/{hashlib.sha256(b'same').hexdigest()}"
+    bucket.delete(key) if damage is None else bucket.write(key, damage)
+    if damage:  # only a download can find this
+        damaged = mirror.download_checkpoints(bucket, bucket.list(), tmp_path / "next", print)
+        uploader = create_uploader(bucket, tmp_path / "run", damaged=damaged)
+    write_checkpoint(tmp_path / "run", 2, weights=b"2", **{"frozen-0": b"same"})
+    assert uploader.flush(0) == ""
+    assert download(bucket, tmp_path / "copy") == {"weights": b"2", "frozen-0": b"same"}
+
+
 def test_a_scripts_own_files_are_stored_whole_under_any_name(url, tmp_path, monkeypatch):
     monkeypatch.setattr(mirror, "PART_BYTES", 8)
     bucket = Bucket(url)
@@ -207,6 +260,41 @@ def test_a_resume_uploads_what_is_newer_here_and_downloads_the_rest(url, tmp_pat
 
 def test_similar_urls_have_different_local_directories():
     assert name_directory("s3://bucket/a/b") != name_directory("s3://bucket/a-b")
+
+
+def test_advice_takes_a_studys_url(url, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    command = ["run", "--advice", url, "train.py"]
+    assert main(command) == 2
+    assert f"{url} is empty" in capsys.readouterr().err
+
+    def advise_script(study, *_):
+        raise UsageError(f"Read {(study / 'searches/a.jsonl').read_text()}")
+
+    monkeypatch.setattr("shoal.cli.advise.advise_script", advise_script)
+    for content in ("first", "second"):
+        Bucket(url).write("searches/a.jsonl", content.encode())
+        assert main(command) == 2
+        assert f"Read {content}" in capsys.readouterr().err
+    assert fetch_study(Path(url)) == fetch_study(Path(url))
+
+
+def test_status_keeps_watching_through_an_outage(s3, url, monkeypatch, capsys):
+    bucket = Bucket(url)
+    bucket.write("events.jsonl", b'{"kind":"start","time":1}\n')
+
+    def toggle_outage(_seconds):
+        s3.is_down = not s3.is_down
+        if not s3.is_down:
+            bucket.write("events.jsonl", b'{"kind":"end","time":2,"exit_code":0}\n')
+
+    monkeypatch.setattr("shoal.cli.status.time", SimpleNamespace(sleep=toggle_outage))
+    assert main(["status", url, "--watch", "--json"]) == 0
+    shown = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [bool(status["read_error"]) for status in shown] == [False, True, False]
+    assert shown[-1]["state"] == "finished"
+    assert f"Cannot read {url}" in format_status(shown[1])
 
 
 def test_status_and_resize_leave_no_copy(url, tmp_path, monkeypatch, capsys):

@@ -1,4 +1,4 @@
-"""Let commands that read a run directory take a bucket's URL."""
+"""Let commands that read a run directory or a study take a bucket's URL."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from shoal._support.fs import write_json
+from shoal._support.fs import atomic_path, write_json
 from shoal._support.urls import parse_url
 from shoal.errors import UsageError
 from shoal.launcher import rundir
@@ -21,10 +22,10 @@ from shoal.launcher.bucket.lease import read_lease
 from shoal.launcher.bucket.store import Bucket, BucketError
 
 
-def name_directory(url: str) -> str:
+def name_directory(url: str, version: str = "") -> str:
     """Return a name that no other URL has, since a launcher may empty the directory."""
     readable = url.replace("://", "-").replace("/", "-")[:100]
-    return f"{readable}-{hashlib.sha256(url.encode()).hexdigest()[:8]}"
+    return f"{readable}-{hashlib.sha256((url + version).encode()).hexdigest()[:8]}"
 
 
 @contextlib.contextmanager
@@ -54,6 +55,33 @@ def open_run(
         stack.callback(rundir.remove_control, directory)
         _download_run(url, directory, files=files, checkpoints=checkpoints)
         yield directory
+
+
+def fetch_study(study: Path) -> Path:
+    """Return a local copy of a study that is given by its URL, and any other path unchanged."""
+    url = parse_url(study)
+    if url is None:
+        return study
+    bucket = Bucket(url)
+
+    def download(key: str) -> None:
+        if not (directory / key).exists():
+            with atomic_path(directory / key) as temporary, temporary.open("wb") as file:
+                file.writelines(bucket.download(key))
+
+    try:
+        objects = bucket.list()
+        if not objects:
+            raise UsageError(f"{url} is empty. Copy the study's directory there.")
+        # Each version has its own copy, so none changes while another launcher reads it.
+        directory = rundir.RUNS / ".copies" / name_directory(url, repr(sorted(objects.items())))
+        # Some tools store a directory as an empty object.
+        parents = {str(parent) for key in objects for parent in Path(key).parents}
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(download, objects.keys() - parents))
+    except BucketError as error:
+        raise UsageError(f"Cannot read {url}: {error}.") from None
+    return directory
 
 
 def _download_run(url: str, directory: Path, *, files: bool, checkpoints: bool) -> None:

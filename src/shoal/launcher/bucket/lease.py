@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import re
 import secrets
 import threading
@@ -114,6 +115,7 @@ class BucketLease:
         self.record = LeaseRecord(launch=secrets.token_hex(8), seconds=seconds)
         self.on_lost: Callable[[], None] = lambda: None
         self._lock = threading.Lock()
+        self._failed_at = -math.inf
         self._version = bucket.replace(LEASE_KEY, self._encode(), expired and expired.version)
         self._renewal = _Renewal(self.update, seconds)
 
@@ -130,16 +132,22 @@ class BucketLease:
                     return
                 # An earlier write succeeded, but its reply was lost.
                 self._version = self._bucket.replace(LEASE_KEY, self._encode(), found[1].version)
+            except BucketError:
+                self._failed_at = time.monotonic()
+                raise
 
-    def hand_over(self) -> bool:
-        """Ask the node agents to take over once this launch ends. Return False if there are none."""
+    def has_agents(self) -> bool | None:
+        """Return whether a node agent still writes, or None during and just after an outage."""
+        if time.monotonic() - self._failed_at < self.record.seconds:
+            return None
         try:
-            if not self._bucket.list(f"{AGENTS}/{self.record.launch}"):
-                return False
-            self.update(is_handed_over=True)
+            renewed = self._bucket.read(LEASE_KEY)
+            agents = self._bucket.list(f"{AGENTS}/{self.record.launch}")
         except BucketError:
-            return False
-        return True
+            return None
+        # A killed agent leaves its object. The store's times can be rounded to seconds.
+        since = (renewed[1].time if renewed else 0.0) - self.record.seconds - 1
+        return any(item.time > since for item in agents.values())
 
     def close(self, exit_code: int | None) -> None:
         """Release the lease with the launch's exit code. Without one, let it expire as after a kill."""

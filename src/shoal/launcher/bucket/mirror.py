@@ -99,13 +99,14 @@ def download_files(bucket: Bucket, objects: Mapping[str, StoredObject], director
 
 def download_checkpoints(
     bucket: Bucket, objects: Iterable[str], directory: Path, print_line: Callable[[str], None]
-) -> None:
-    """Download the newest intact checkpoint of the run, or of each group."""
+) -> set[str]:
+    """Download the newest intact checkpoint of the run, or of each group. Return the damaged files' keys."""
+    damaged: set[str] = set()
     for parent, keys in list_manifests(objects).items():
         for key in reversed(keys):
             target = (directory / key).parent
             try:
-                _download_checkpoint(bucket, key, target)
+                _download_checkpoint(bucket, key, target, damaged)
                 break
             except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError) as error:
                 print_line(
@@ -116,9 +117,10 @@ def download_checkpoints(
                 f"Cannot resume: no checkpoint in {bucket.url}/{parent} is readable. Restore one from "
                 "a copy, or choose a new --run-dir."
             )
+    return damaged
 
 
-def _download_checkpoint(bucket: Bucket, key: str, target: Path) -> None:
+def _download_checkpoint(bucket: Bucket, key: str, target: Path, damaged: set[str]) -> None:
     manifest = b"".join(bucket.download(key))
     with contextlib.suppress(FileNotFoundError):
         if (target / MANIFEST).read_bytes() == manifest and _has_all_bytes(target, manifest):
@@ -128,11 +130,13 @@ def _download_checkpoint(bucket: Bucket, key: str, target: Path) -> None:
     part.mkdir(parents=True)
     for name, entry in json.loads(manifest)["files"].items():
         digest = hashlib.sha256()
+        file_key = _file_key(PurePosixPath(key).parents[1], entry["sha256"])
         with (part / PurePosixPath(name).name).open("wb") as file:
-            for chunk in bucket.download(_file_key(PurePosixPath(key).parents[1], entry["sha256"])):
+            for chunk in bucket.download(file_key):
                 digest.update(chunk)
                 file.write(chunk)
         if digest.hexdigest() != entry["sha256"]:
+            damaged.add(file_key)
             raise ValueError(f"{name} has the wrong checksum")
     (part / MANIFEST).write_bytes(manifest)
     shutil.rmtree(target, ignore_errors=True)
@@ -158,6 +162,7 @@ class RunUploader:
         check_lease: Raises ``LeaseLost`` if this launch may no longer publish anything.
         is_wanted: Whether to upload a file now, given its path in the run.
         on_error: Receives the reason when uploads begin to fail, and "" when they work again.
+        damaged: The keys of checkpoint files that must be uploaded although they exist.
     """
 
     def __init__(
@@ -169,7 +174,9 @@ class RunUploader:
         check_lease: Callable[[], None],
         is_wanted: Callable[[str], bool],
         on_error: Callable[[str], None],
+        damaged: Iterable[str] = (),
     ) -> None:
+        self._damaged = set(damaged)
         self._bucket = bucket
         self._directory = directory
         self._check_lease = check_lease
@@ -285,26 +292,29 @@ class RunUploader:
     def _upload_checkpoint(self, key: str, manifest: bytes) -> None:
         parent = PurePosixPath(key).parents[1]
         local = (self._directory / key).parent
-        stored = self._read_manifests(parent)
+        objects = self._bucket.list(str(parent))
+        keys = list_manifests(objects).get(parent, [])
+        stored = {other: found[0] for other in keys if (found := self._bucket.read(other))}
+        # A file that no manifest names can be pruned at any time.
+        kept = (_list_referenced(parent, stored.values()) | self._sent_frozen) - self._damaged
+        sizes = {other: item.size_bytes for other, item in objects.items() if other in kept}
+        files = json.loads(manifest)["files"]
+        # The local checkpoint may be pruned meanwhile, but an open file stays readable. So the
+        # largest file comes last, and frozen weights count for the next checkpoint too.
+        for name in sorted(files, key=lambda n: (not n.startswith("frozen-"), files[n]["bytes"])):
+            file_key = _file_key(parent, files[name]["sha256"])
+            if sizes.get(file_key) == files[name]["bytes"]:
+                continue
+            try:
+                file = (local / name).open("rb")
+            except FileNotFoundError:
+                return
+            with file:
+                self._bucket.upload(file_key, file)
+            self._damaged.discard(file_key)
+            if name.startswith("frozen-"):
+                self._sent_frozen.add(file_key)
         if stored.get(key) != manifest:
-            present = _list_referenced(parent, stored.values()) | self._sent_frozen
-            files = json.loads(manifest)["files"]
-            # The local checkpoint may be pruned meanwhile, but an open file stays readable. So the
-            # largest file comes last, and frozen weights count for the next checkpoint too.
-            for name in sorted(
-                files, key=lambda n: (not n.startswith("frozen-"), files[n]["bytes"])
-            ):
-                file_key = _file_key(parent, files[name]["sha256"])
-                if file_key in present:
-                    continue
-                try:
-                    file = (local / name).open("rb")
-                except FileNotFoundError:
-                    return
-                with file:
-                    self._bucket.upload(file_key, file)
-                if name.startswith("frozen-"):
-                    self._sent_frozen.add(file_key)
             with contextlib.suppress(FileNotFoundError):
                 if (local / MANIFEST).read_bytes() != manifest:
                     return  # it was replaced, so the files may be those of its successor
@@ -314,10 +324,6 @@ class RunUploader:
             self._prune(parent, stored | {key: manifest})
         self._sent_manifests[key] = manifest
         self._checkpoint = {"step": parse_step(key), "time": time.time()}
-
-    def _read_manifests(self, parent: PurePosixPath) -> dict[str, bytes]:
-        keys = list_manifests(self._bucket.list(str(parent))).get(parent, [])
-        return {key: found[0] for key in keys if (found := self._bucket.read(key))}
 
     def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes]) -> None:
         """Delete old checkpoints, manifest first, and the files of uploads that died long ago."""

@@ -26,7 +26,7 @@ from typing import TextIO
 from shoal._support.console import LiveDisplay
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
-from shoal.launcher.agent import NodeAgent
+from shoal.launcher.agent import JoinRefused, NodeAgent
 from shoal.launcher.bucket import mirror
 from shoal.launcher.bucket.copy import name_directory
 from shoal.launcher.bucket.lease import (
@@ -66,7 +66,9 @@ def run_in_bucket(
         only_joins: Wait for another machine to start or resume the run.
     """
     bucket = Bucket(config.bucket_url)
-    bucket.check()
+    # A machine that a scheduler adds to the run must outlast an outage.
+    seconds = config.gather_seconds if only_joins or config.auto_resume else 0.0
+    bucket.check(seconds, LiveDisplay(stream).print)
     with _claim_directory(bucket.url) as directory, watch_notices(config, stream) as notices:
         node = _BucketNode(replace(config, run_dir=directory), bucket, stream, on_finish, notices)
         if not (only_joins or config.auto_resume):
@@ -99,8 +101,13 @@ class _LocalLease(RunLease):
         self._held = held
         held.on_lost = partial(shutil.rmtree, self.path, ignore_errors=True)
 
+    def has_agents(self) -> bool | None:
+        return self._held.has_agents()
+
     def hand_over(self) -> bool:
-        return self._held.hand_over()
+        with contextlib.suppress(BucketError):  # the next renewal writes it
+            self._held.update(is_handed_over=True)
+        return True
 
 
 class _BucketNode:
@@ -255,7 +262,7 @@ class _BucketNode:
             if HEARTBEAT_KEY.fullmatch(key):
                 bucket.delete(key)
         mirror.download_files(bucket, objects, directory)
-        mirror.download_checkpoints(bucket, objects, directory, self._print)
+        damaged = mirror.download_checkpoints(bucket, objects, directory, self._print)
         config = replace(self._config, resume=rundir.contains_run(directory)).with_stored_fields()
         self._print(f"This machine supervises {bucket.url}, and works in {directory}.")
         local = _LocalLease(directory, lease)
@@ -276,6 +283,7 @@ class _BucketNode:
             # A launch that is refused before its first step leaves nothing behind.
             is_wanted=lambda _: supervisor.registry.ever_committed or bool(supervisor.summary[1]),
             on_error=report_error,
+            damaged=damaged,
         )
         with contextlib.closing(uploader):
             address, token = rundir.find_control(str(directory))
@@ -288,7 +296,7 @@ class _BucketNode:
                 )
             code = supervisor.run()
             with contextlib.suppress(BucketError):
-                lease.update(is_handed_over=supervisor.is_handing_over)
+                lease.update(is_handed_over=supervisor.registry.is_handing_over)
             code = self._flush(uploader, code)
         if code == SUCCESS and supervisor.registry.ever_committed and supervisor.has_final_model:
             code = self._await_model({key: item.time for key, item in objects.items()})
@@ -336,6 +344,8 @@ class _BucketNode:
                     observer=self._observer,
                     previous=self._agents.get(record.launch),
                 )
+            except JoinRefused:
+                raise
             except UsageError as error:
                 raise _CannotJoin(error) from None
             self._print(f"Joined the supervisor at {record.address}.")
@@ -352,7 +362,7 @@ class _BucketNode:
             )
             with contextlib.closing(uploader):
                 code = agent.run()
-                is_orphaned = code is None and not self._observer.is_handed_over
+                is_orphaned = code is None and not agent.is_handed_over
                 with contextlib.suppress(LeaseLost):
                     flushed = self._flush(uploader, code or SUCCESS)
                     code = None if code is None else flushed

@@ -6,14 +6,17 @@ import contextlib
 import os
 import re
 import secrets
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, BinaryIO
 
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 
 _SECRET_VARIABLE = re.compile(r"KEY|SECRET|TOKEN|PASSWORD|CREDENTIAL")
+_OUTAGE = re.compile(r"error sending request|response body|status code: (5\d\d|429)")
+_RETRY_SECONDS = 0.5
 
 
 class BucketError(OSError):
@@ -22,6 +25,10 @@ class BucketError(OSError):
 
 class WriteConflict(BucketError):
     """A conditional write found another version of the object."""
+
+
+class BucketOutage(BucketError):
+    """The store did not answer, or reported a fault of its own."""
 
 
 @dataclass(frozen=True)
@@ -58,25 +65,43 @@ class Bucket:
         except BucketError as error:
             raise UsageError(f"Cannot open {url}: {error}") from None
 
-    def check(self) -> None:
-        """Raise ``UsageError`` unless the bucket can be written, and honors conditional writes."""
-        key = f"probes/{secrets.token_hex(8)}"
-        try:
-            first = self.replace(key, b"1", None)
+    def check(self, wait_seconds: float = 0.0, print_line: Callable[[str], None] = print) -> None:
+        """Raise ``UsageError`` unless the bucket can be written, and honors conditional writes.
+
+        With ``wait_seconds``, an outage is awaited for that long and then raises ``ResumableStop``.
+        """
+        deadline = time.monotonic() + wait_seconds
+        is_announced = False
+        while True:
             try:
-                self.list("probes")
-                self.replace(key, b"2", first)
-                for outdated in (None, first):
-                    with contextlib.suppress(WriteConflict):
-                        self.replace(key, b"3", outdated)
-                        raise BucketError("the store ignores conditional writes")
-            finally:
-                self.delete(key)
-        except BucketError as error:
-            raise UsageError(
-                f"Cannot use {self.url}: {error}. Check that the bucket exists, that your keys may "
-                "read, write, list and delete in it, and that the store has conditional writes."
-            ) from None
+                return self._probe()
+            except BucketError as error:
+                if not (wait_seconds and isinstance(error, BucketOutage)):
+                    raise UsageError(
+                        f"Cannot use {self.url}: {error}. Check that the bucket exists, that your keys "
+                        "may read, write, list and delete in it, and that the store has conditional writes."
+                    ) from None
+                if time.monotonic() > deadline:
+                    raise ResumableStop(
+                        f"Cannot reach {self.url}: {error}. Check the endpoint and your keys."
+                    ) from None
+                if not is_announced:
+                    print_line(f"Waiting up to {wait_seconds:g} s for {self.url} ({error}).")
+                    is_announced = True
+            time.sleep(_RETRY_SECONDS)
+
+    def _probe(self) -> None:
+        key = f"probes/{secrets.token_hex(8)}"
+        first = self.replace(key, b"1", None)
+        try:
+            self.list("probes")
+            self.replace(key, b"2", first)
+            for outdated in (None, first):
+                with contextlib.suppress(WriteConflict):
+                    self.replace(key, b"3", outdated)
+                    raise BucketError("the store ignores conditional writes")
+        finally:
+            self.delete(key)
 
     def list(self, prefix: str | None = None) -> dict[str, StoredObject]:
         with _translating_errors():
@@ -140,7 +165,8 @@ def _translating_errors() -> Iterator[None]:
     except FileNotFoundError as error:
         raise _MissingObject(_summarize(error)) from None
     except (exceptions.BaseError, NotImplementedError, OSError) as error:
-        raise BucketError(_summarize(error)) from None
+        kind = BucketOutage if _OUTAGE.search(str(error)) else BucketError
+        raise kind(_summarize(error)) from None
 
 
 def _summarize(error: Exception) -> str:
