@@ -1,8 +1,10 @@
 """Seeded fault scripts on three machines.
 
-Each script gets a network namespace per machine and a small tmpfs as its disk.
-A seed fixes the mode, the faults and their durations, but
-not how they interleave with training. Results are appended to ``OUT/results.jsonl``, and a failed
+Each script gets a network namespace per machine and a small tmpfs as its disk. The run directory of
+every fifth is in a bucket, on one S3 server for the whole campaign. A seed fixes the mode, the faults
+and their durations, but not how they interleave with training.
+
+Results are appended to ``OUT/results.jsonl``, and a failed
 script leaves its files in ``OUT/SEED``.
 """
 
@@ -13,6 +15,7 @@ import random
 import shutil
 import signal
 import subprocess
+import tempfile
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
@@ -20,10 +23,12 @@ from pathlib import Path
 
 from shoal._support.journal import Journal, read
 from shoal.fleet.checkpoint import Checkpointer
+from shoal.launcher.bucket import mirror
 from shoal.report.run import load_run
-from tests.faults.cluster import Cluster, send
+from tests.faults.cluster import BucketCluster, Cluster, enter_network, send
 from tests.faults.counting_worker import MODES
-from tests.launcher.test_multi_host import connected_hosts
+from tests.launcher.bucket.server import BUCKET, Proxy, serve_s3
+from tests.launcher.test_multi_host import connected_hosts, ip
 
 MACHINES = (0, 1, 2)
 FAULTS = (
@@ -34,17 +39,24 @@ FAULTS = (
     "kill_supervisor",
     "freeze_supervisor",
     "partition",
-    "fill_disk",
-    "truncate_checkpoint",
+    "notify_machine",
+    "notify_supervisor",
 )
+DISK_FAULTS = ("fill_disk", "truncate_checkpoint")
+BUCKET_FAULTS = ("outage", "notify_in_outage")
 # These cut workers off from their peers without ending them.
 ISOLATING = ("partition", "freeze_worker", "freeze_machine", "freeze_supervisor")
 OPTIONS = (
     *("--lease-seconds=2", "--hang-seconds=4", "--checkpoint-every=1", "--gather-seconds=30"),
-    *("--timeout=silent-peer=2", "--timeout=transfer-idle=2"),
+    *("--timeout=silent-peer=2", "--timeout=transfer-idle=2", "--sigterm-is-notice"),
 )
 # Below all of these timeouts, near the shorter ones, and above them.
 DURATIONS_SECONDS = (0.5, 2.5, 6.0)
+
+
+def is_in_bucket(seed):
+    """5 is coprime to the number of modes, so each mode runs in a bucket too."""
+    return seed % 5 == 0
 
 
 class FaultScript:
@@ -53,11 +65,16 @@ class FaultScript:
     def __init__(self, seed, directory, hosts):
         self.random = random.Random(seed)
         mode = list(MODES)[seed % len(MODES)]
-        self.faults = self.random.choices(FAULTS, k=3)
+        self.faults = self.choose_faults()
         options = OPTIONS + ("--groups=2", "--group-by=machine") * ("groups" in mode)
-        shared = self.random.random() < 0.8
-        self.cluster = Cluster(directory, mode, *options, epochs=4, shared=shared, hosts=hosts)
-        self.result = {"seed": seed, "mode": mode, "shared": shared, "faults": []}
+        self.cluster = self.create_cluster(directory, mode, *options, epochs=4, hosts=hosts)
+        self.result = {"seed": seed, "mode": mode, "shared": self.cluster.shared, "faults": []}
+
+    def choose_faults(self):
+        return self.random.choices(FAULTS + DISK_FAULTS, k=3)
+
+    def create_cluster(self, *arguments, **options):
+        return Cluster(*arguments, shared=self.random.random() < 0.75, **options)
 
     def run(self):
         cluster = self.cluster
@@ -94,8 +111,7 @@ class FaultScript:
 
     @property
     def succeeded(self):
-        cluster = self.cluster
-        return (cluster.run_dir / "summary.json").exists() and cluster.summary()["exit_code"] == 0
+        return (self.cluster.summary() or {}).get("exit_code") == 0
 
     @property
     def has_finished(self):
@@ -118,6 +134,17 @@ class FaultScript:
         before = len(self.cluster.steps())
         self.until(lambda: len(self.cluster.steps()) > before + 12, "progress")
 
+    def until_settled(self):
+        """Wait for new steps on each machine, so that no earlier fault is still taking effect."""
+        cluster = self.cluster
+        before = len(cluster.steps())
+
+        def have_trained():
+            new = [launcher for launcher, _ in cluster.steps()[before:]]
+            return all(new.count(cluster.launchers[machine].pid) > 1 for machine in MACHINES)
+
+        self.until(have_trained, "new steps on each machine")
+
     def find_supervisor(self):
         self.until(lambda: self.cluster.supervisor is not None, "a supervisor")
         return self.cluster.supervisor or 0
@@ -126,7 +153,7 @@ class FaultScript:
         # The first machine starts last, so that it does not train alone.
         for machine in sorted(MACHINES, key=lambda machine: machine == self.cluster.first):
             if machine not in self.cluster.alive and not self.has_finished:
-                self.cluster.start(machine)
+                self.cluster.start(machine, "--sigterm-is-notice")
 
     def kill_worker(self, machine, _seconds):
         for victim in MACHINES if self.variant and machine == 0 else [machine]:
@@ -169,6 +196,34 @@ class FaultScript:
         time.sleep(seconds)
         self.cluster.hosts[machine].cable("up")
 
+    def notify_machine(self, machine, seconds):
+        """Give a machine a notice, and in the variant end it after ``seconds`` as a cloud would."""
+        self.until_settled()
+        self.preempt(machine, seconds if self.variant else None)
+
+    def notify_supervisor(self, _machine, seconds):
+        self.until_settled()
+        self.preempt(self.find_supervisor(), seconds if self.variant else None)
+
+    def preempt(self, machine, kill_seconds, meanwhile=lambda: None):
+        cluster = self.cluster
+        launcher = cluster.launchers[machine]
+        stops_run = machine == self.find_supervisor() and not cluster.shared
+        if self.has_finished:
+            return
+        launcher.terminate()
+        meanwhile()
+        if kill_seconds is None or stops_run:
+            codes = [cluster.launchers[m].wait(90) for m in (MACHINES if stops_run else [machine])]
+            assert set(codes) <= {0, 75} or self.has_finished, codes
+        else:
+            kill_at = time.monotonic() + kill_seconds
+            cluster.until(lambda: not launcher.alive or time.monotonic() > kill_at, "the exit")
+            launcher.kill()
+        # Restarting the others would hide a notice that stopped them.
+        assert stops_run or len(cluster.alive) == len(MACHINES) - 1 or self.has_finished
+        self.restart_machines()
+
     def fill_disk(self, machine, seconds):
         """Fill the disk, and in the variant kill a worker meanwhile."""
         filler = self.cluster.disk / "filler"
@@ -204,12 +259,17 @@ class FaultScript:
         (newest / "truncated").touch()
         self.restart_machines()
 
+    def collect_run(self):
+        """Return the directory that has the run's stored files."""
+        return self.cluster.run_dir
+
     def check(self):
         cluster = self.cluster
+        run_dir = self.collect_run()
         for path in cluster.disk.rglob("*.jsonl"):
             read(path)
-        load_run(cluster.run_dir)
-        places = {path.parent for path in cluster.run_dir.glob("checkpoints/**/step-*")}
+        load_run(run_dir)
+        places = {path.parent for path in run_dir.glob("checkpoints/**/step-*")}
         assert places, "no checkpoint"
         for place in places:
             Checkpointer(place, every_seconds=1).load_newest()
@@ -234,14 +294,77 @@ class FaultScript:
             assert missed == discarded
 
 
-def run_script(seed, out):
+class BucketFaultScript(FaultScript):
+    """The machines share only a bucket, and one of the faults is its outage."""
+
+    def __init__(self, seed, directory, hosts, proxies):
+        self.storage = {"url": f"s3://{BUCKET}/{seed}-{time.time_ns()}", "proxies": proxies}
+        super().__init__(seed, directory, hosts)
+        self.result["bucket"] = True
+
+    def choose_faults(self):
+        faults = [self.random.choice(BUCKET_FAULTS), *self.random.choices(FAULTS, k=2)]
+        return self.random.sample(faults, k=3)
+
+    def create_cluster(self, *arguments, **options):
+        return BucketCluster(*arguments, **self.storage, **options)
+
+    def set_outage(self, machines):
+        for machine, proxy in enumerate(self.cluster.proxies):
+            proxy.is_down = machine in machines
+
+    def outage(self, machine, seconds):
+        """Cut all machines off from the bucket, or in the variant only one."""
+        self.set_outage([machine] if self.variant else MACHINES)
+        time.sleep(seconds)
+        self.set_outage([])
+
+    def notify_in_outage(self, _machine, seconds):
+        """Hand over during an outage. In the variant, the machine ends before it can upload."""
+        self.until_settled()
+        supervisor = self.find_supervisor()
+
+        def end_outage():
+            time.sleep(seconds)
+            if self.variant:
+                self.cluster.launchers[supervisor].kill()
+            self.set_outage([])
+
+        self.set_outage(MACHINES)
+        self.preempt(supervisor, 0.0 if self.variant else None, end_outage)
+        self.set_outage([])
+
+    def collect_run(self):
+        bucket = self.cluster.bucket
+        directory = self.cluster.directory / "downloaded"
+        objects = bucket.list()
+        assert "model.safetensors" in objects
+        mirror.download_files(bucket, objects, directory)
+        damage = []
+        mirror.download_checkpoints(bucket, objects, directory, damage.append)
+        assert not damage
+        return directory
+
+
+def create_proxy(host, s3):
+    """Return a proxy of the S3 server that listens on a machine's own loopback."""
+    # A socket stays in the namespace of the thread that created it.
+    with ThreadPoolExecutor(1, initializer=enter_network, initargs=[host.name]) as thread:
+        return thread.submit(Proxy, s3.target[1]).result()
+
+
+def run_script(seed, out, s3):
     directory, started = out / str(seed), time.monotonic()
     shutil.rmtree(directory, ignore_errors=True)
     disk = directory / "disk"
     disk.mkdir(parents=True)
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "none", disk], check=True)
-    with connected_hosts(f"seed{seed}") as hosts:
-        script = FaultScript(seed, directory, hosts)
+    with connected_hosts(f"seed{seed}") as hosts, contextlib.ExitStack() as stack:
+        if is_in_bucket(seed):
+            proxies = [stack.enter_context(create_proxy(host, s3).serving()) for host in hosts]
+            script = BucketFaultScript(seed, directory, hosts, proxies)
+        else:
+            script = FaultScript(seed, directory, hosts)
         try:
             with script.cluster.herd:
                 script.run()
@@ -260,10 +383,17 @@ def main():
     parser.add_argument("seeds", type=int, nargs="+")
     parser.add_argument("--jobs", type=int, default=6, help="scripts to run at once")
     arguments = parser.parse_args()
-    with Journal(arguments.out / "results.jsonl") as results:
+    with Journal(arguments.out / "results.jsonl") as results, contextlib.ExitStack() as stack:
+        s3 = None
+        if any(map(is_in_bucket, arguments.seeds)):
+            if not shutil.which("weed"):
+                parser.error("Seeds that are multiples of 5 need SeaweedFS's `weed` on the path.")
+            ip("link", "set", "lo", "up")
+            directory = stack.enter_context(tempfile.TemporaryDirectory())
+            s3 = stack.enter_context(serve_s3(Path(directory)))
 
         def passes(seed):
-            result = run_script(seed, arguments.out.resolve())
+            result = run_script(seed, arguments.out.resolve(), s3)
             results.append(result)
             return "error" not in result
 

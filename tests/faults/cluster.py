@@ -12,6 +12,8 @@ from pathlib import Path
 from safetensors.torch import load_file
 
 from shoal._support.journal import read
+from shoal.launcher.bucket.lease import read_lease
+from shoal.launcher.bucket.store import Bucket
 from shoal.launcher.rundir import read_control
 from shoal.launcher.supervisor import Supervisor
 from shoal.testing import forked
@@ -29,9 +31,21 @@ def launch(name, namespace, arguments):
     signal.signal(FAILURE_SIGNAL, lambda *_: setattr(Supervisor, "_tick", None))
     platform.node = lambda: name
     if namespace:
-        with open(f"/run/netns/{namespace}") as file:
-            assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
+        enter_network(namespace)
     forked.main(arguments)
+
+
+def launch_on_empty_disk(disk, environment, *arguments):
+    disk.mkdir(parents=True)
+    os.chdir(disk)
+    os.environ.update(environment)
+    launch(*arguments)
+
+
+def enter_network(namespace):
+    """Move the calling thread into a network namespace."""
+    with open(f"/run/netns/{namespace}") as file:
+        assert ctypes.CDLL(None).setns(file.fileno(), 0) == 0
 
 
 def send(pids, signum):
@@ -150,7 +164,8 @@ class Cluster:
         return [self.launchers[machine].wait(SECONDS) for machine in machines]
 
     def summary(self):
-        return json.loads((self.run_dir / "summary.json").read_text())
+        path = self.run_dir / "summary.json"
+        return json.loads(path.read_text()) if path.exists() else None
 
     def miscounted(self):
         """Return the numbers of samples that the final weights lack and have more than once.
@@ -165,3 +180,47 @@ class Cluster:
         if self.mode.startswith("leader"):
             missed = self.samples - len(set((self.directory / "reported").read_text().split()))
         return missed, int(repeated.sum())
+
+
+class BucketCluster(Cluster):
+    """Every start is a new machine with an empty disk. Each reaches the bucket through its proxy."""
+
+    def __init__(self, directory, mode, *options, url, proxies, epochs, hosts=None):
+        super().__init__(directory, mode, *options, epochs=epochs, hosts=hosts)
+        self.run_dir = url
+        self.bucket = Bucket(url)
+        self.proxies = proxies
+
+    def start(self, machine, *options):
+        return self.start_anywhere(machine, *options)
+
+    def _launch(self, machine, arguments):
+        name = f"machine{machine}-{len(self.herd.children)}"
+        self.launchers[machine] = self.herd.start(
+            *(launch_on_empty_disk, self.disk / name, self.proxies[machine].environment),
+            *(name, self.hosts and self.hosts[machine].name, ["run", "--no-report", *arguments]),
+            name=name,
+        )
+
+    @property
+    def supervisor(self):
+        """Needs ``hosts``, since it goes by the lease's address."""
+        lease = read_lease(self.bucket)
+        host = lease and lease[0].address.rpartition(":")[0]
+        return next((machine for machine in self.alive if self._address(machine) == host), None)
+
+    def events(self, kind):
+        """The events on the launchers' disks, where those of earlier launches can be repeated."""
+        found = []
+        for machine in list(self.disk.iterdir()):
+            with contextlib.suppress(FileNotFoundError):  # a launcher has emptied its directory
+                paths = machine.glob("runs/s3-*/events.jsonl")
+                found += [row for path in paths for row in read(path) if row["kind"] == kind]
+        return sorted({row["time"]: row for row in found}.values(), key=lambda row: row["time"])
+
+    def summary(self):
+        found = self.bucket.read("summary.json")
+        return found and json.loads(found[0])
+
+    def count_checkpoints(self):
+        return sum(key.endswith("manifest.json") for key in self.bucket.list())

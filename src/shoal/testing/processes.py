@@ -56,6 +56,11 @@ _OPTIONAL_PRELOAD = (
     "torch.distributed.checkpoint",
     "shoal.cli.run",
     "shoal.launcher.node",
+    # Each launcher and each writer of a checkpoint would import these on use.
+    "typer._adapters",
+    "torch.distributed.checkpoint._fsspec_filesystem",
+    "encodings.idna",
+    "numpy.ctypeslib",
 )
 
 _pipe: Connection | None = None

@@ -24,15 +24,26 @@ BUCKET = "runs"
 
 class Proxy(socketserver.ThreadingTCPServer):
     daemon_threads = True
+    request_queue_size = 64
 
     def __init__(self, target_port):
         super().__init__(("127.0.0.1", 0), None)
         self.target = ("127.0.0.1", target_port)
         self.is_down = False
 
+    @contextlib.contextmanager
+    def serving(self):
+        with self:
+            threading.Thread(target=self.serve_forever, daemon=True).start()
+            try:
+                yield self
+            finally:
+                self.shutdown()
+
     def finish_request(self, request, _):
         def copy(source, target):
             with contextlib.suppress(OSError):
+                target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 while (data := source.recv(1 << 20)) and not self.is_down:
                     target.sendall(data)
             for end in (source, target):
@@ -91,9 +102,7 @@ def serve_s3(directory):
             subprocess.Popen(command, preexec_fn=die_with_parent, **output)
         )
         stack.callback(server.kill)
-        proxy = stack.enter_context(Proxy(ports["s3.port"]))
-        threading.Thread(target=proxy.serve_forever, daemon=True).start()
-        stack.callback(proxy.shutdown)
+        proxy = stack.enter_context(Proxy(ports["s3.port"]).serving())
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         for name, value in proxy.environment.items():
             patch.setenv(name, value)

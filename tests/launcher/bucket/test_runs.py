@@ -1,50 +1,16 @@
 """Whole runs on machines that share only a bucket."""
 
 import json
-import os
 import signal
 
 import pytest
 
 from shoal.cli import main
 from shoal.launcher.bucket.lease import read_lease
-from shoal.launcher.bucket.store import Bucket
-from tests.faults.cluster import Cluster, launch, send
+from tests.faults.cluster import BucketCluster, send
 from tests.launcher.bucket.server import KEY_ID, SECRET
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
-
-
-def launch_on_empty_disk(disk, environment, *arguments):
-    disk.mkdir(parents=True)
-    os.chdir(disk)
-    os.environ.update(environment)
-    launch(*arguments)
-
-
-class BucketCluster(Cluster):
-    """Every start is a new machine with an empty disk, and all have the same command."""
-
-    def __init__(self, directory, mode, *options, url, environment, epochs):
-        options = ("--lease-seconds=3", "--sigterm-is-notice", *options)
-        super().__init__(directory, mode, *options, epochs=epochs)
-        self.run_dir = url
-        self.bucket = Bucket(url)
-        self._environment = environment
-
-    def _launch(self, machine, arguments):
-        name = f"machine{machine}-{len(self.herd.children)}"
-        self.launchers[machine] = self.herd.start(
-            *(launch_on_empty_disk, self.disk / name, self._environment),
-            *(name, None, ["run", "--no-report", *arguments]),
-            name=name,
-        )
-
-    def summary(self):
-        return json.loads(self.bucket.read("summary.json")[0])
-
-    def count_checkpoints(self):
-        return sum(key.endswith("manifest.json") for key in self.bucket.list())
 
 
 @pytest.fixture
@@ -53,9 +19,8 @@ def create(tmp_path, s3, url, monkeypatch):
     clusters = []
 
     def create(mode, *options, machines, epochs, script=None):
-        cluster = BucketCluster(
-            tmp_path, mode, *options, url=url, environment=s3.environment, epochs=epochs
-        )
+        options = ("--lease-seconds=3", "--sigterm-is-notice", *options)
+        cluster = BucketCluster(tmp_path, mode, *options, url=url, proxies=[s3] * 3, epochs=epochs)
         clusters.append(cluster)
         if script is not None:
             (tmp_path / "train.py").write_text(script)
