@@ -26,6 +26,7 @@ from shoal.fleet.evaluation import Evaluator, gather_in_step, gather_values, red
 from shoal.fleet.fingerprint import DataCheck
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.metrics import warn_about_local_metrics
+from shoal.fleet.optimizer_proxy import OptimizerProxy
 from shoal.fleet.plain_values import make_stateful
 from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
 from shoal.fleet.rounds.output_model import Which, check_which
@@ -33,6 +34,7 @@ from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.shard_source import ShardSource
 from shoal.fleet.source import BatchSource, EpochBatches
+from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.trackers import ExperimentTrackers, to_scalars
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -73,6 +75,7 @@ class Fleet:
         self._data_check = DataCheck(self._progress, is_needed=not is_private)
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
+        self._index_in_epoch = -1
         self._closed = False
         _OPEN_FLEETS.add(self)
         self._overrides = RunOverrides.from_environment()
@@ -94,7 +97,7 @@ class Fleet:
 
     @property
     def epoch(self) -> int:
-        """The current epoch, counted from 0."""
+        """The epoch of the next step, counted from 0. It advances with an epoch's last step."""
         return self._progress.epoch
 
     @property
@@ -149,6 +152,17 @@ class Fleet:
     def seconds_by_phase(self) -> dict[str, float]:
         """This worker's time in ``compute``, ``exchange``, ``quorum``, ``evaluate`` and ``user`` code."""
         return dict(self._session.recorder.seconds_by_phase)
+
+    @property
+    def optimizer(self) -> Any:
+        """Takes the optimizer's place in a function that trains, which then needs no fleet.
+
+        Its ``backward(loss)`` and ``step()`` are :meth:`backward` and :meth:`step`. Everything else is
+        the optimizer's. The code after ``step()`` need not check the result: if the step was aborted, shoal
+        undoes what the rest of the loop body does to the model, the optimizer and registered objects.
+        That code does run after each micro-batch.
+        """
+        return OptimizerProxy(self._session.executor.optimizer, self.backward, self._step_or_undo)
 
     # Training
 
@@ -222,6 +236,9 @@ class Fleet:
 
         ``len()`` of the result is what ``len(loader)`` is under DDP: the batches per worker in a whole
         epoch, rounded up, for the present workers. After a join or a resume, fewer may be left.
+        Its ``index`` is what ``enumerate(loader)`` gives under DDP: it continues after a join or resume,
+        and repeats when a step is retried. Under a sync rule without groups it counts this loop's batches.
+        Other attributes, such as ``dataset``, are the loader's.
 
         Raises:
             UsageError: called twice in one epoch, or after :meth:`epochs` has ended.
@@ -234,7 +251,12 @@ class Fleet:
             collate=collate,
             **options,
         )
-        return EpochBatches(self._batches(source), lambda: source.count_batches(self.workers))
+        return EpochBatches(
+            self._batches(source),
+            dataset,
+            count=lambda: source.count_batches(self.workers),
+            index=lambda: self._index_in_epoch,
+        )
 
     def _batches(self, source: BatchSource) -> Generator[Any]:
         if self._batch_index is not None:
@@ -242,10 +264,13 @@ class Fleet:
                 "fleet.batches() was called twice in one epoch. Finish the first loop."
             )
         restarts = self._loop.restarts
+        self._index_in_epoch = -1
         try:
             while (step := self.begin_step(source)) is not None:
+                first = self._count_earlier_batches(source, step.plan.membership.workers)
                 for index, batch in enumerate(step.micro_batches):
                     self._batch_index = index
+                    self._index_in_epoch = first + index
                     yield batch
                     if self._batch_index is not None:
                         self._batch_index = None
@@ -261,6 +286,14 @@ class Fleet:
                 self._batch_index = None
                 self._loop.break_epoch()
             raise
+
+    def _count_earlier_batches(self, source: BatchSource, workers: int) -> int:
+        if isinstance(
+            self._session.executor, LocalStepExecutor
+        ):  # Only sync points count its steps.
+            return self._index_in_epoch + 1
+        steps = self._progress.step - self._progress.epoch_start_step
+        return steps * -(-source.batching.count_micro_batches(workers) // workers)
 
     def steps(
         self,
@@ -326,6 +359,11 @@ class Fleet:
         step = self._current_step("step", after_backward=True)
         self._batch_index = None
         return step.state is StepState.REDUCED and step.commit()
+
+    def _step_or_undo(self) -> bool:
+        if not (is_committed := self.step()):
+            self._loop.undo_rest_of_step()
+        return is_committed
 
     def skip(self) -> bool:
         """Skip the current batch, in place of :meth:`backward` and :meth:`step`. Its samples count as seen.

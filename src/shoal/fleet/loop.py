@@ -132,6 +132,13 @@ class TrainingLoop:
         if is_behind and self._has_body and not self._in_epoch:
             self._prepare_to_undo(epoch)
 
+    def undo_rest_of_step(self) -> None:
+        """After an aborted step, copy the state, to restore it when the script asks for the next batch."""
+        session = self.session
+        if self.step is not None and self.step.state is StepState.ENDED:
+            with session.recorder.busy():
+                self._before_repeat = session.progress.step, session.replica.save_script_state()
+
     def restart(self) -> bool:
         """Prepare a new loop after Ctrl-C, an error or ``break``, and return whether there was one.
 
@@ -194,6 +201,7 @@ class TrainingLoop:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
             self.step = None
             session.exit_step()
+            self._undo_repeat()
             self._rates.place = "between_steps"
             strategy.end_step(checkpoint=True)
         if not self._in_epoch and not self._start_epoch(source):

@@ -270,11 +270,29 @@ class BatchSource:
 
 
 class EpochBatches(Iterator[Any]):
-    """One worker's micro-batches of an epoch. :meth:`shoal.Fleet.batches` returns it."""
+    """One worker's micro-batches of an epoch. :meth:`shoal.Fleet.batches` returns it.
 
-    def __init__(self, batches: Generator[Any], count: Callable[[], int | None]) -> None:
-        self._batches = batches
-        self._count = count
+    It takes the loader's place in the script, so it reads and writes the loader's other attributes.
+    """
+
+    _batches: Generator[Any]
+    _loader: object
+    _count: Callable[[], int | None]
+    _index: Callable[[], int]
+
+    def __init__(
+        self,
+        batches: Generator[Any],
+        loader: object,
+        count: Callable[[], int | None],
+        index: Callable[[], int],
+    ) -> None:
+        vars(self).update(_batches=batches, _loader=loader, _count=count, _index=index)
+
+    @property
+    def index(self) -> int:
+        """The number of the latest batch in its epoch, counted from 0."""
+        return self._index()
 
     def __iter__(self) -> Iterator[Any]:
         return self._batches
@@ -283,7 +301,12 @@ class EpochBatches(Iterator[Any]):
         return next(self._batches)
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._batches, name)  # close(), send() and throw()
+        # Libraries probe for special methods, and a tensor's would bypass the fleet.
+        is_own = name.startswith("_") or hasattr(self._batches, name)  # close(), send() and throw()
+        return getattr(self._batches if is_own else self._loader, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._loader, name, value)
 
     def __bool__(self) -> bool:
         return True
