@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import queue
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 
@@ -78,3 +80,15 @@ def test_exchange_monitor_asks_one_peer_at_a_time(monkeypatch: pytest.MonkeyPatc
     assert silent.get(timeout=30) == "w2"
     monitor.close()
     assert asked[:2] == ["0", "1"] and set(asked[2:]) == {"2"}
+
+
+@pytest.mark.slow
+def test_peers_can_be_asked_at_interpreter_exit() -> None:
+    script = (
+        "import atexit, concurrent.futures.thread; from shoal.distributed.elastic.peers import ask_all;"
+        "atexit.register(lambda: print(ask_all(abs, [-1, -2])))"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=100
+    )
+    assert done.stdout == "[1, 2]\n", done.stderr

@@ -6,13 +6,17 @@ import itertools
 import random
 import threading
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future
 from dataclasses import dataclass
 from time import monotonic
+from typing import TypeVar
 
 from shoal.distributed.elastic.state_server import fetch_status
 from shoal.distributed.elastic.timeouts import ElasticTimeouts, fleet_scale
 from shoal.errors import ShoalError
+
+PeerT = TypeVar("PeerT")
+AnswerT = TypeVar("AnswerT")
 
 _POLL_SECONDS = 0.1
 # Each worker polls only a few peers. One that finds a failure gives up, which the others notice.
@@ -81,10 +85,26 @@ def first_alive(
         status = fetch_status(member.state, secret, answer_seconds)
         return status is not None and "left" not in status and not (busy and "waiting" in status)
 
-    # Poll in parallel, because each worker of a lost host takes the full timeout.
-    with ThreadPoolExecutor(len(members)) as threads:
-        found = zip(members, threads.map(is_there, members), strict=True)
-        return next((member.name for member, there in found if there), "")
+    found = zip(members, ask_all(is_there, members), strict=True)
+    return next((member.name for member, there in found if there), "")
+
+
+def ask_all(ask: Callable[[PeerT], AnswerT], peers: Sequence[PeerT]) -> list[AnswerT]:
+    """Ask the peers in parallel, because each worker of a lost host takes the full timeout.
+
+    ThreadPoolExecutor refuses work at interpreter exit, where a fleet may still have a sync point.
+    """
+    answers: list[Future[AnswerT]] = [Future() for _ in peers]
+
+    def run(peer: PeerT, answer: Future[AnswerT]) -> None:
+        try:
+            answer.set_result(ask(peer))
+        except BaseException as error:
+            answer.set_exception(error)
+
+    for arguments in zip(peers, answers, strict=True):
+        threading.Thread(target=run, args=arguments, name="shoal-ask", daemon=True).start()
+    return [answer.result() for answer in answers]
 
 
 class PeerMonitor:

@@ -6,7 +6,6 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Mapping, Set
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
 from time import monotonic, sleep
@@ -27,7 +26,13 @@ from shoal.distributed.elastic.membership import (
     rejection_reason,
     select_members,
 )
-from shoal.distributed.elastic.peers import PeerInfo, RendezvousError, first_alive, has_new_request
+from shoal.distributed.elastic.peers import (
+    PeerInfo,
+    RendezvousError,
+    ask_all,
+    first_alive,
+    has_new_request,
+)
 from shoal.distributed.elastic.process_group import (
     ElasticProcessGroup,
     GroupResources,
@@ -575,11 +580,7 @@ class ConnectivityCheck:
             for peer in peers.values()
             if _admission_order(peer) < mine and split_address(peer.state)[0] != host
         ]
-        if not far:
-            return ""
-        with ThreadPoolExecutor(len(far)) as threads:
-            found = threads.map(self._probe, far)
-            return next((text for text in found if text), "")
+        return next((text for text in ask_all(self._probe, far) if text), "")
 
     def _probe(self, peer: QuorumRequest) -> str:
         answer = reaches(peer.state, self._address, self._secret, _REACH_SECONDS)
