@@ -29,12 +29,14 @@ def create(tmp_path):
 
 @pytest.mark.parametrize("mode", ["all-reduce", "local-sgd"])
 def test_each_supervisor_in_turn_hands_over(create, tmp_path, mode):
-    cluster = create(mode, *OPTIONS, "--notice-file", str(tmp_path / "notice"))
+    notice = tmp_path / "notice"
+    option = f"--notice-file={notice}" if mode == "all-reduce" else f"--notice-command=ls {notice}"
+    cluster = create(mode, *OPTIONS, option)
     cluster.start(0)
     for machine in (1, 2):
         cluster.start(machine, "--sigterm-is-notice")
     cluster.until_training(0, 1, 2)
-    (tmp_path / "notice").touch()
+    notice.touch()
     assert cluster.launchers[0].wait() == 75
     cluster.until(lambda: cluster.events("takeover"), "the hand-over")
     cluster.until_training(1, 2)

@@ -1,11 +1,14 @@
 """Naming, locking and finding run directories."""
 
 import errno
+import os
 
 import pytest
 
 from shoal._support.journal import Journal
+from shoal.cli import main
 from shoal.errors import UsageError
+from shoal.launcher.lease import RunLease
 from shoal.launcher.rundir import (
     RunLock,
     check_fresh,
@@ -14,6 +17,7 @@ from shoal.launcher.rundir import (
     find_control,
     is_shared,
     latest_dir,
+    write_control,
 )
 
 
@@ -82,3 +86,31 @@ def test_file_system_without_locks_falls_back_to_the_control_file(tmp_path, monk
     (tmp_path / "control.json").touch()
     with pytest.raises(UsageError, match=r"delete .*control\.json"):
         RunLock(tmp_path)
+
+
+def test_a_directory_that_cannot_rename_is_refused(tmp_path, monkeypatch, capsys):
+    def refuse(*_):
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(os, "replace", refuse)
+    assert main(["run", "--run-dir", str(tmp_path / "run"), __file__]) == 2
+    assert "cannot rename directories" in capsys.readouterr().err
+    assert not os.listdir(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_alive", [True, False], ids=["hidden lock", "dead machine's lock"])
+def test_another_machines_lease_decides_a_resume_and_its_lock_does_not(tmp_path, is_alive):
+    run = tmp_path / "run"
+    lock = RunLock(run)
+    with Journal(run / "events.jsonl") as events:
+        events.append({"kind": "start", "time": 0})
+    seconds = 10.0 if is_alive else 0.2
+    lease = RunLease(run, seconds, None)
+    held = {"lease": lease.path.name, "lease_seconds": seconds, "node": "another machine"}
+    write_control(run, "127.0.0.1", 1, "token", [], **held)
+    (lock.release if is_alive else lease.abandon)()
+    (tmp_path / "train.py").touch()
+    code = main(["run", "--resume", "--no-report", f"--run-dir={run}", str(tmp_path / "train.py")])
+    assert (code, lease.is_held) == ((2, True) if is_alive else (0, False))
+    (lease.release if is_alive else lock.release)()

@@ -60,7 +60,8 @@ def test_torch_is_seeded_when_the_script_imports_it(tmp_path):
         "import importlib.util, os, sys\n"
         "assert importlib.util.find_spec('torch') and not {'torch', 'numpy'} & set(sys.modules)\n"
         "os.environ['OMP_NUM_THREADS'] = '1'\n"
-        "import torch, numpy\n"
+        "import gc, torch, numpy\n"
+        "assert gc.isenabled()\n"
         "print(torch.get_num_threads(), torch.rand(()).item(), numpy.random.rand())\n"
     )
     variables = {
