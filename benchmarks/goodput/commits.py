@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import NamedTuple
 
 
@@ -31,14 +32,26 @@ def read_commits(out: Path) -> list[Commit]:
 
 
 def summarize(
-    commits: Sequence[Commit], start: float, first_kill: float, end: float
+    commits: Sequence[Commit], bounds: Sequence[float], calm_seconds: float
 ) -> dict[str, float]:
-    """Return the samples per second before and after the first kill, and the longest stall."""
+    """Return the samples per second with and without kills, and where the time went.
+
+    ``bounds`` are the times of the kills and of the end. A period's failure-free rate is the mean of
+    the rates in the ``calm_seconds`` before its two bounds, because the machine's speed drifts.
+    ``stall_seconds`` is the longest time without a step, and ``replace_seconds`` the mean time from
+    a kill to a new process's first step.
+    """
 
     def samples_at(moment: float) -> int:
         return max(commit for commit in commits if commit.time <= moment).samples
 
-    failure_free_rate = (samples_at(first_kill) - samples_at(start)) / (first_kill - start)
+    def time_replacement(kill: float) -> float:
+        old = {commit.pid for commit in commits if commit.time <= kill}
+        return min(commit.time for commit in commits if commit.pid not in old) - kill
+
+    first_kill, end = bounds[0], bounds[-1]
+    calm = [(samples_at(at) - samples_at(at - calm_seconds)) / calm_seconds for at in bounds]
+    failure_free_rate = fmean(map(fmean, itertools.pairwise(calm)))
     rate = (samples_at(end) - samples_at(first_kill)) / (end - first_kill)
     times = [first_kill, *(c.time for c in commits if first_kill < c.time < end), end]
     return {
@@ -46,4 +59,5 @@ def summarize(
         "rate": rate,
         "failure_free_rate": failure_free_rate,
         "stall_seconds": max(b - a for a, b in itertools.pairwise(times)),
+        "replace_seconds": fmean(map(time_replacement, bounds[:-1])),
     }

@@ -21,7 +21,8 @@ from shoal.launcher.worker_group import MALLOC_TUNABLES
 WORKERS = 2
 START_TIMEOUT_SECONDS = 120
 WARM_UP_SECONDS = 3
-FAILURE_FREE_SECONDS = 20
+# Every system has replaced its worker this long before the next kill.
+FAILURE_FREE_SECONDS = 15
 KILL_PERIOD_SECONDS = 30
 VARIABLES = {
     # The baselines get the allocator settings of shoal's workers.
@@ -85,7 +86,7 @@ def main(system: str, out: Path, kills: int) -> None:
             sys.exit(f"{system} has {len(pids)} workers after {kill} kills. See {out}/log.")
         if kill < kills:
             os.kill(pids[kill % WORKERS], signal.SIGKILL)
-    result = summarize(read_commits(out), start, times[0], times[-1])
+    result = summarize(read_commits(out), times, FAILURE_FREE_SECONDS)
     (out / "result.json").write_text(json.dumps(result))
 
 
