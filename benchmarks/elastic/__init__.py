@@ -15,6 +15,7 @@ from benchmarks.elastic.large import MODELS, checkpoint_rows, large_model_rows
 from benchmarks.elastic.membership import coordinator_rows, kill_and_join_rows, leave_rows
 from benchmarks.elastic.scale import scale_rows, start_rows
 from benchmarks.elastic.takeover import takeover_rows
+from benchmarks.elastic.upload import upload_rows
 from benchmarks.launch import have_workers_succeeded, shoal_run
 from benchmarks.order import run as order_rows
 from benchmarks.pairing import Row, paired
@@ -26,6 +27,7 @@ GROUPS = (
     "memory",
     *MODELS,
     "checkpoint",
+    "upload",
     "kill",
     "leave",
     "join",
@@ -107,6 +109,8 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
                 results += large_model_rows(out, model, pairs=12 if quick else 30)
         if "checkpoint" in groups:
             results += checkpoint_rows(out, checkpoints=2 if quick else 3)
+        if "upload" in groups:
+            results += upload_rows(out, pairs=2 if quick else 5)
         if "kill" in groups or "join" in groups:
             results += kill_and_join_rows(out, kills=6 if quick else 24, pairs=1 if quick else 4)
         if "leave" in groups:
@@ -118,7 +122,7 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
         if "start" in groups:
             results += start_rows(out, workers=8 if quick else 64)
         if "takeover" in groups:
-            results += takeover_rows(out, times=1 if quick else 3)
+            results += takeover_rows(out, pairs=1 if quick else 3)
         if "check" in groups:
             results += check_rows(out, times=1 if quick else 3)
         rows += [row.as_dict() for row in results]

@@ -11,7 +11,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -31,9 +31,18 @@ Steps = list[dict[str, float]]
 
 @contextmanager
 def start_job(
-    side: str, model: str, directory: Path, checkpoint_seconds: float = 1e9
+    side: str,
+    model: str,
+    directory: Path,
+    checkpoint_seconds: float = 1e9,
+    *,
+    count: int = 2,
+    variables: Mapping[str, str] | None = None,
 ) -> Iterator[Callable[[int], Steps]]:
-    """Start two workers. Yield a function that runs steps and returns the larger of their costs."""
+    """Start workers. Yield a function that runs steps and returns the largest of their costs.
+
+    ``count`` and ``variables`` are for shoal's side. DDP has two workers.
+    """
     with ExitStack() as stack:
         address = f"{stack.enter_context(tempfile.TemporaryDirectory())}/socket"
         server = stack.enter_context(socket.create_server(address, family=socket.AF_UNIX))
@@ -41,7 +50,11 @@ def start_job(
         arguments = (WORKER, side, model, address)
         if side == "shoal":
             options = ("--no-report", "--checkpoint-every", str(checkpoint_seconds))
-            processes = [shoal_run(*options, *arguments, directory=directory, workers=2)]
+            processes = [
+                shoal_run(
+                    *options, *arguments, directory=directory, workers=count, variables=variables
+                )
+            ]
         else:
             variables = {"DDP_STORE": f"{address}.store", "GLOO_SOCKET_IFNAME": "lo"}
             if side == "tuned_ddp":
@@ -53,7 +66,7 @@ def start_job(
         for process in processes:
             stack.callback(stop_process, process)
         workers: list[Connection] = []
-        while len(workers) < 2:
+        while len(workers) < count:
             if any(process.poll() is not None for process in processes):
                 raise RuntimeError(f"The {side} workers of {model} did not start.")
             with suppress(TimeoutError):
@@ -62,8 +75,8 @@ def start_job(
         def train(steps: int) -> Steps:
             for worker in workers:
                 worker.send(steps)
-            both = zip(*(worker.recv() for worker in workers), strict=True)
-            return [{key: max(a[key], b[key]) for key in a} for a, b in both]
+            found = zip(*(worker.recv() for worker in workers), strict=True)
+            return [{key: max(one[key] for one in step) for key in step[0]} for step in found]
 
         try:
             yield train
