@@ -22,6 +22,7 @@ import shoal
 from shoal import sync
 from shoal.control.coordination_client import CoordinationClient
 from shoal.control.supervisor_client import HttpSupervisorClient
+from shoal.data.reading import SpanReader
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
 
@@ -52,6 +53,9 @@ VARIANTS = {
     "groups-sync-norm": {**MODES["groups"], "batch_norm": "sync"},
     "local-sgd-shards": {**MODES["local-sgd"], "shards": "fixed"},
     "distant-rounds": {"sync": sync.LocalSGD(sync_every=10_000)},
+    "distant-groups": {"sync": sync.LocalSGD(sync_every=10_000)},
+    "distant-groups-total": {"sync": sync.LocalSGD(sync_every=10_000), "trigger": "total-count"},
+    "leader-distant-groups": {"sync": sync.Leader(sync_every=10_000), "trigger": "background"},
 }
 LIMIT_STEPS = 9
 
@@ -74,6 +78,7 @@ def list_batches(fleet, kind):
         "stream": lambda: DataLoader(Stream(), LOCAL_BATCH),
         "batch-sampler": lambda: DataLoader(numbers, batch_sampler=uneven),
         "unsized": lambda: DataLoader(numbers, LOCAL_BATCH, sampler=UnsizedSampler()),
+        "sampler": lambda: DataLoader(numbers, LOCAL_BATCH, sampler=range(SAMPLES - 1, -1, -1)),
         "drop-last": lambda: DataLoader(numbers, 7, shuffle=True, drop_last=True),
     }
     if kind in data:
@@ -93,6 +98,21 @@ def log_before(owner, method, unreported, path):
         return original(*arguments, **options)
 
     setattr(owner, method, logged)
+
+
+def watch_epochs():
+    """Return a list that holds the epoch from whose order the last batch was read.
+
+    That is an earlier one than ``fleet.epoch`` for samples that are trained late.
+    """
+    epochs, read = [], SpanReader.read
+
+    def watched(reader, span):
+        epochs[:] = [span[0] // SAMPLES if isinstance(span, tuple) else span.epoch]
+        return read(reader, span)
+
+    SpanReader.read = watched
+    return epochs
 
 
 class Counter(nn.Module):
@@ -135,13 +155,15 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     log_before(SyncDriver, "report", unreported, directory / "reported")
     log_before(Replica, "snapshot", unreported, directory / "reported")
     log_before(CoordinationClient, "record_trained", unreported, directory / "reported")
+    read_epochs = watch_epochs()
     with (directory / "steps").open("a", buffering=1) as log:
         for _ in fleet.epochs(epochs):
             for batch in list_batches(fleet, data):
                 time.sleep(0.0 if (directory / "hurry").exists() else float(step_seconds))
                 if stop.exists() and fleet.is_primary and fleet.epoch >= int(stop.read_text() or 0):
                     fleet.stop()
-                fleet.backward(model(batch + fleet.epoch * SAMPLES))
+                epoch = read_epochs[0] if read_epochs else fleet.epoch
+                fleet.backward(model(batch + epoch * SAMPLES))
                 if fleet.step():
                     log.write(f"{os.getppid()} {os.getpid()}\n")
     which = "center" if mode == "parameter-server" else None

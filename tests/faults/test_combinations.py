@@ -5,17 +5,19 @@ import signal
 import pytest
 
 from tests.faults.cluster import Cluster, send
-from tests.faults.counting_worker import LIMIT_STEPS, LOCAL_BATCH, SAMPLES
+from tests.faults.counting_worker import LIMIT_STEPS, LOCAL_BATCH, PERIOD, SAMPLES
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 EPOCHS = 2
+UNEVEN = "[[event]]\nat_step = 1\nleave = 1\nname = 'w3'\n"
+SLOWER_DIES = UNEVEN + "[[event]]\nat_step = {}\nkill = 1\nname = 'w1'\n"
 
 
-def start(directory, mode, data="tensor", *, workers=2, event="", step_seconds=0.02):
+def start(directory, mode, data="tensor", *, workers=2, event="", script="", step_seconds=0.02):
     options = [f"--workers=1:{workers}", *["--groups=2"] * ("groups" in mode)]
-    if event:
-        (directory / "events.toml").write_text(f"[[event]]\nat_step = 6\n{event} = 1\n")
+    if script := script or (event and f"[[event]]\nat_step = 6\n{event} = 1\n"):
+        (directory / "events.toml").write_text(script)
         options += ["--script", str(directory / "events.toml")]
     cluster = Cluster(directory, mode, *options, epochs=EPOCHS, data=(data, str(step_seconds)))
     cluster.start(0)
@@ -67,6 +69,44 @@ def test_every_sample_is_trained_once(tmp_path, mode, data, workers, event):
 @pytest.mark.parametrize(
     ("mode", "data", "per_epoch"),
     [
+        ("groups", "tensor", SAMPLES),
+        ("groups", "stream", SAMPLES),
+        nightly("groups", "drop-last", SAMPLES // 14 * 14),
+        nightly("groups", "batch-sampler", SAMPLES),
+        nightly("leader-groups", "tensor", SAMPLES),
+        nightly("leader-groups-background", "tensor", SAMPLES),
+    ],
+)
+def test_the_slower_of_two_uneven_groups_dies(tmp_path, mode, data, per_epoch):
+    """The larger group needs half as many steps for its part, so it is past that of the first epoch."""
+    script = SLOWER_DIES.format(9 if data == "drop-last" else 17)
+    cluster = run(tmp_path, mode, data, workers=4, script=script, step_seconds=0.05)
+    summary = cluster.summary()
+    assert cluster.events("group_empty")
+    assert cluster.miscounted() == (EPOCHS * (SAMPLES - per_epoch), 0)
+    assert (summary["samples_used"], summary["samples_discarded"]) == (EPOCHS * per_epoch, 0)
+    assert summary["samples_missed"] == 0 and "samples_approximate" not in summary
+
+
+@pytest.mark.nightly
+def test_a_sampler_s_earlier_epoch_is_discarded_with_a_warning(tmp_path):
+    script = SLOWER_DIES.format(17)
+    cluster = run(tmp_path, "groups", "sampler", workers=4, script=script, step_seconds=0.1)
+    discarded = cluster.summary()["samples_discarded"]
+    assert discarded and cluster.miscounted() == (discarded, 0)
+    assert f"The updates of {discarded} samples were lost" in cluster.launchers[0].log
+
+
+def test_background_groups_sync_only_once_in_a_period_while_one_waits(tmp_path):
+    cluster = run(tmp_path, "leader-groups-background", workers=4, script=UNEVEN)
+    synchronous = [row for row in cluster.events("round") if not row.get("own")]
+    assert 0 < len(synchronous) <= EPOCHS * SAMPLES // 2 // LOCAL_BATCH // PERIOD
+    assert cluster.miscounted() == (0, 0)
+
+
+@pytest.mark.parametrize(
+    ("mode", "data", "per_epoch"),
+    [
         ("groups", "limit", 2 * LIMIT_STEPS * LOCAL_BATCH),
         ("parameter-server", "limit", 2 * LIMIT_STEPS * LOCAL_BATCH),
         nightly("local-sgd-shards", "limit", 2 * LIMIT_STEPS * LOCAL_BATCH),
@@ -86,10 +126,21 @@ def test_discarded_samples_are_those_that_the_weights_lack(tmp_path, mode):
     assert cluster.miscounted() == (cluster.summary()["samples_discarded"], 0)
 
 
-@pytest.mark.parametrize("how", ["sigterm", "stop"])
-def test_a_stop_does_not_wait_for_a_distant_round(tmp_path, how):
+@pytest.mark.parametrize(
+    ("mode", "how"),
+    [
+        ("distant-rounds", "sigterm"),
+        ("distant-rounds", "stop"),
+        ("distant-groups", "sigterm"),
+        ("distant-groups", "stop"),
+        nightly("distant-groups-total", "stop"),
+        nightly("leader-distant-groups", "stop"),
+        nightly("leader-distant-groups", "sigterm"),
+    ],
+)
+def test_a_stop_does_not_wait_for_a_distant_round(tmp_path, mode, how):
     """Without the early round, the workers would go on to the end of the epoch."""
-    cluster = start(tmp_path, "distant-rounds", step_seconds=0.4)
+    cluster = start(tmp_path, mode, step_seconds=0.4)
     with cluster.herd:
         cluster.until_training(0, steps=4)
         if how == "stop":
@@ -97,7 +148,13 @@ def test_a_stop_does_not_wait_for_a_distant_round(tmp_path, how):
         else:
             send([cluster.launchers[0].pid], signal.SIGTERM)
         assert cluster.launchers[0].wait(120) == (0 if how == "stop" else 75)
-        assert len(cluster.steps()) * LOCAL_BATCH < SAMPLES
+        trained = len(cluster.steps()) * LOCAL_BATCH
+        assert trained < SAMPLES
+        if "groups" in mode:
+            assert trained < SAMPLES // 2  # the part of the group that did not stop
+            summary = cluster.summary()
+            assert summary["samples_used"] == trained
+            assert summary["samples_expected"] == EPOCHS * SAMPLES
         (tmp_path / "stop").unlink(missing_ok=True)
         cluster.start(0)
         assert cluster.finish(0) == [0]

@@ -109,6 +109,13 @@ class HttpSupervisorClient:
         return tuple(sizes)
 
     @property
+    def trained_groups(self) -> tuple[int, ...]:
+        """The groups with a connected worker that holds their state."""
+        groups = self._state["trained_groups"]
+        assert isinstance(groups, list)
+        return tuple(groups)
+
+    @property
     def name(self) -> str:
         return self._name
 

@@ -74,6 +74,11 @@ class EpochReader(ABC):
         """A batch sampler's batch offsets, followed by the epoch's length."""
         return None
 
+    @property
+    def rereads(self) -> bool:
+        """Whether negative offsets can be fetched. They count back into the earlier epochs."""
+        return False
+
     @abstractmethod
     def available(self, stop: int) -> int:
         """Return ``stop``, or the epoch's length if that is less."""
@@ -224,6 +229,10 @@ class DatasetReader(EpochReader):
     def boundaries(self) -> list[int] | None:
         sampled = self._enter_epoch()
         return sampled.boundaries if sampled else None
+
+    @property
+    def rereads(self) -> bool:
+        return self.settings.sampler is None and not self.progress.sets_differ
 
     def available(self, stop: int) -> int:
         sampled = self._enter_epoch()

@@ -121,10 +121,16 @@ class BatchSource:
 
     def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
         """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
-        shift = -self._epoch_start
         return self.reader.fetch(
-            start + shift, stop + shift, lambda: ((a + shift, b + shift) for a, b in upcoming())
+            *self._to_offsets((start, stop)), lambda: map(self._to_offsets, upcoming())
         )
+
+    def _to_offsets(self, span: Span) -> Span:
+        """Convert positions to the reader's offsets, which are negative for an earlier epoch."""
+        start, stop = span
+        epoch, offset = divmod(start, self.epoch_size)
+        offset += (epoch - self._progress.epoch) * self.reader.size
+        return offset, offset + stop - start
 
     @property
     def epoch_size(self) -> int:

@@ -416,6 +416,8 @@ class WorkerRegistry:
             if member is not None:
                 member.closed = True
                 self.store.record_disconnect(name)
+                if self.groups is not None:  # other groups may be waiting for this worker's
+                    self._notify()
 
     def add_events(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
         if self.get(name) is not None:
@@ -614,6 +616,9 @@ class WorkerRegistry:
                 "fleet_coordinator": self.coordinator,
                 "group": group or 0,
                 "group_sizes": self.sizes(),
+                "trained_groups": sorted(
+                    {m.group or 0 for m in self.active() if m.commits > 0 and not m.closed}
+                ),
                 "fleet_trained": self.finished or any(self._is_trained(m) for m in all_others),
                 # Groups have no minimum. The supervisor enforces the fleet's.
                 "min_workers": self.minimum if self.groups is None else 1,

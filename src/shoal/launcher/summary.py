@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 
 from shoal._support.journal import read
+from shoal.data.coverage import Coverage
 from shoal.launcher.goal import check_goal
 from shoal.launcher.noise_scale import summarize_noise
 from shoal.launcher.pauses import summarize_pauses
@@ -49,7 +51,7 @@ def build_summary(
     account = _sample_totals(events, since)
     groups = _summarize_groups(events, by_worker, since, expected)
     if account and groups:  # the workers' totals are those of one group's part
-        expected = account["used"] + account["discarded"]
+        expected = account["planned"] or account["used"] + account["discarded"]
     if account and expected is not None:
         used, repeated, missed = account["used"], 0, max(0, expected - account["used"])
     unlogged_steps, unlogged_samples = _count_unlogged(chain)
@@ -172,10 +174,19 @@ def _expected_samples(events: list[dict[str, object]]) -> int | None:
 
 def _sample_totals(events: list[dict[str, object]], since: float) -> dict[str, int]:
     """Return the last reported sample totals. Under sync rules no metrics row covers all samples."""
-    for event in reversed(events):
-        if event.get("kind") == "account" and get_number(event, "time", 0) >= since:
-            return {key: int(get_number(event, key, 0)) for key in ("used", "discarded")}
-    return {}
+    rows = [e for e in events if e.get("kind") == "account" and get_number(e, "time", 0) >= since]
+    if not rows:
+        return {}
+    # Groups that are preempted do not sync again, so each adds a row with its own coverage. One that has
+    # missed a sync will take the others' state when the run is resumed.
+    preempted = list(takewhile(lambda row: "coverage" in row, reversed(rows)))
+    syncs = max((get_number(row, "syncs", 0) for row in preempted), default=0)
+    current = [row for row in preempted if get_number(row, "syncs", 0) == syncs]
+    last = current[0] if current else rows[-1]
+    totals = {key: int(get_number(last, key, 0)) for key in ("used", "discarded", "planned")}
+    if current:
+        totals["used"] = Coverage.union(Coverage.decode(str(r["coverage"])) for r in current).size
+    return totals
 
 
 def _membership(event: Row) -> dict[str, object]:

@@ -140,7 +140,7 @@ CONFLICTS = (
     ),
     Conflict(
         _F.UNFREEZING,
-        (_F.PARTITIONED_RULE, _F.BACKGROUND, _F.GROUPS),
+        (_F.PARTITIONED_RULE, _F.BACKGROUND),
         "the exchanged parameters are fixed at shoal.init",
         "Freeze it just after shoal.init instead of before.",
         is_inherent=False,

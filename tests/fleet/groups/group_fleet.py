@@ -40,6 +40,15 @@ class GroupBoardLink(BoardLink):
             for board in self._boards
         )
 
+    @property
+    def trained_groups(self) -> tuple[int, ...]:
+        """The groups with a live worker that has reported commits."""
+        return tuple(
+            group
+            for group, board in enumerate(self._boards)
+            if any(board.commits(s) > 0 and not board.get(s, 2) for s in range(board.workers))
+        )
+
     def fleet_trained(self) -> bool:
         """Whether another worker of any group has reported commits and is not dead."""
         return any(

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 import shoal
+from shoal.data.coverage import Coverage
 from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
@@ -20,9 +21,9 @@ from shoal.fleet.groups.broadcast import deserialize_result, poll_operation, ser
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
 from shoal.fleet.groups.link import InterGroupLink, group_link, group_number
 from shoal.fleet.groups.messages import GroupReport, OperationResult
+from shoal.fleet.groups.plan import InterGroupPlan
 from shoal.fleet.groups.representative import (
     ConnectionMeter,
-    InterGroupPlan,
     InterGroupTraffic,
 )
 from shoal.fleet.rounds.flat import (
@@ -72,7 +73,7 @@ def plan(*reports: dict[str, Any]) -> InterGroupPlan:
     alive = tuple(report["group"] for report in reports)
     notes = {
         f"g{report['group']:04d}.w{i}.1": GroupReport(
-            **{"step": 10, "alive": alive, "is_patient": True, **report}
+            **{"step": 10, "awaited": alive, **report}
         ).encode()
         for i, report in enumerate(reports)
     }
@@ -94,17 +95,19 @@ def test_plan_follows_from_the_reports() -> None:
 
 def test_a_round_waits_for_a_group_that_only_ends_its_epoch() -> None:
     assert not plan({"group": 0}, {"group": 1, "operation": "epoch"}).has_round
-    assert plan({"group": 0}, {"group": 1, "operation": "epoch", "waits": True}).has_round
+    waits = {"group": 1, "operation": "epoch", "waits": True}
+    assert plan({"group": 0}, waits | {"trainable": Coverage.of([(0, 8)])}).has_round
+    assert not plan({"group": 0}, waits).has_round  # nothing is left to wait for
 
 
 def test_start_and_epoch_end_wait_for_live_groups_until_a_timeout() -> None:
     assert not plan({"group": 0, **NEW}, {"group": 1, **NEW}).waits_for_more
-    first = {"group": 0, "alive": (0, 1, 2)}
+    first = {"group": 0, "awaited": (0, 1, 2)}
     assert plan(first | NEW, {"group": 1, **NEW}).waits_for_more
-    assert not plan(first | NEW, {"group": 1, "is_patient": False, **NEW}).waits_for_more
+    assert not plan(first | NEW, {"group": 1, "awaited": (), **NEW}).waits_for_more
     assert not plan(first | NEW, {"group": 1}).waits_for_more
     assert plan(first | {"operation": "epoch"}).waits_for_more
-    assert not plan(first | {"operation": "epoch", "is_patient": False}).waits_for_more
+    assert not plan(first | {"operation": "epoch", "awaited": ()}).waits_for_more
 
 
 def test_group_that_missed_a_shared_state_round_is_healed() -> None:
@@ -305,3 +308,13 @@ def test_only_one_part_of_a_split_group_counts() -> None:
     assert plan(behind, ahead).is_duplicate and not plan(ahead, behind).is_duplicate
     assert plan(ahead, behind).is_split and not plan(ahead, {"group": 1}).is_split
     assert plan(ahead, {**behind, "syncs": 1, "history": "newer"}).is_duplicate
+
+
+def test_only_training_apart_counts_as_a_partition() -> None:
+    stalled = {"group": 0, "members": ("w0", "w2")}
+    assert not plan(stalled, {"group": 0, "members": ("w2",)}).is_split
+    first = {"group": 0, "trained": Coverage.of([(0, 8)])}
+    assert not plan(first, {"group": 1, "trained": Coverage.of([(8, 12)])}).is_split
+    repeats = {"group": 1, "trained": Coverage.of([(6, 12)])}
+    assert plan(first, repeats).is_split
+    assert not plan(first | {"syncs": 1}, repeats).is_split  # the second takes the first's state

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -254,11 +255,28 @@ def test_a_group_that_was_lost_comes_back_with_the_leaders_weights(groups: Any) 
     for leader, follower in pairs:
         assert follower["after"] == pulled(follower, leader["before"])
     assert max(found[back]["weights"]) <= 1.0
-    # From the epoch in which it enters, the two groups train every sample once.
-    for epoch in range(found[back]["drawn"][0][0], 8):
-        drawn = [n for r in found.values() for e, ns in r["drawn"] if e == epoch for n in ns]
-        assert len(drawn) == len(set(drawn))
-    assert len(drawn) == SAMPLES
+    # The lost group had reported two rounds of 8 samples. All others are trained once, some of them late.
+    drawn = Counter(n for r in found.values() for _, ns in r["drawn"] for n in ns)
+    assert drawn.total() in (8 * SAMPLES - 16, 8 * SAMPLES - 20, 8 * SAMPLES - 24)
+    assert set(drawn.values()) <= {6, 7, 8}
+
+
+@pytest.mark.nightly
+def test_a_slow_group_that_is_not_connected_keeps_its_samples(groups: Any) -> None:
+    """Its rank 0 dies in a period, and the successor is silent until long after the other's part ends."""
+    run = groups()
+    settings = {"epochs": 1, "sync": shoal.sync.Leader(sync_every=100)}
+    fast = run.start(0, **settings)
+    doomed = run.start(1, hold_at=2, **settings)
+    slow = run.start(1, hold_at=2, **settings)
+    run.open()
+    run.until(doomed, 2)
+    run.kill(doomed)
+    time.sleep(30.0)  # Injected delay: longer than any timeout of a sync.
+    found = run.finish()
+    assert sum(len(numbers) for _, numbers in found[fast]["drawn"]) == SAMPLES // 2
+    drawn = [n for which in (fast, slow) for _, ns in found[which]["drawn"] for n in ns]
+    assert len(drawn) == len(set(drawn)) == SAMPLES - 4  # without the dead worker's two batches
 
 
 def test_a_mean_of_groups_and_a_run_that_is_resumed(groups: Any, tmp_path: Path) -> None:

@@ -21,7 +21,9 @@ def test_claims_are_not_split_again_while_a_live_group_is_missing():
         source.select_group(0, 3)
 
         def sync(present, alive):
-            samples.reconcile([GroupReport(group=group, alive=alive) for group in present], EMPTY)
+            epoch = Coverage.of([(0, 24)])
+            reports = [GroupReport(group=g, alive=alive, trainable=epoch) for g in present]
+            samples.reconcile(reports, EMPTY, epoch_size=24)
             return samples.list_next(source, 2) - Coverage.of([(0, 8)])
 
         assert not sync((0, 1, 2), alive=(0, 1, 2))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import signal
 from collections.abc import Iterator
@@ -9,7 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from torch import nn
 
+from shoal.data.order import Order
 from tests.launcher.supervised import Run, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
@@ -154,3 +158,66 @@ def test_groups_need_a_sync_rule(run: Any) -> None:
     one = run(script, "--groups", "2", "--workers", "2")
     assert one.wait(60.0) == 2
     assert "--groups needs a sync rule" in one.out + one.err
+
+
+SHORT = """
+import os, torch, shoal
+from safetensors.torch import save_file
+
+name, group = os.environ["SHOAL_WORKER"], int(os.environ["SHOAL_GROUP"])
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 1))
+model[0].requires_grad_(False)
+data = torch.randn(48, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+fleet = shoal.init(model, optimizer, seed=0, sync=shoal.sync.LocalSGD(sync_every=3))
+for epoch in fleet.epochs(2):
+    for batch in fleet.batches(data, local_batch=2):
+        fleet.backward(model(batch).square().mean())
+        fleet.step()
+        # after a step
+save_file(dict(model.state_dict()), os.path.join(os.path.dirname(__file__), name))
+"""
+
+
+def test_groups_refuse_different_data(run: Any) -> None:
+    script = SHORT.replace("randn(48, 2)", "randn(48, 2) + group")
+    one = run(script, "--groups", "2", "--workers", "2")
+    assert one.wait(120.0) == 2
+    assert "The data set of group 1 differs from that of group 0" in one.out + one.err
+
+
+@pytest.mark.nightly
+def test_a_group_compares_its_replicas_after_the_last_step(run: Any) -> None:
+    drift = "model[1].bias.data += name == 'w2' and fleet.step_count == 11"
+    script = SHORT.replace("# after a step", drift).replace("sync_every=3", "sync_every=100")
+    one = run(script, "--groups", "2", "--workers", "4")
+    one.wait(120.0)
+    assert "'1.bias' differs" in one.out + one.err
+
+
+def test_groups_unfreeze_a_parameter_at_different_steps(run: Any, tmp_path: Path) -> None:
+    from safetensors.torch import load_file
+
+    unfreeze = "model[0].requires_grad_(fleet.step_count >= 1 + 6 * group)"
+    one = run(SHORT.replace("# after a step", unfreeze), "--groups", "2", "--workers", "2")
+    assert one.wait(120.0) == 0, one.out + one.err
+    # The same training in plain PyTorch.
+    torch.manual_seed(0)
+    first = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1))
+    data = torch.randn(48, 2)
+    models = [first, copy.deepcopy(first)]
+    for step in range(24):
+        order = Order(n=48, seed=0, epoch=step // 12)
+        for group, model in enumerate(models):
+            start = 24 * group + 2 * (step % 12)
+            model.zero_grad()
+            model[0].requires_grad_(step >= 1 + 6 * group)
+            model(data[order.take(start, start + 2)]).square().mean().backward()
+            torch.optim.SGD(model.parameters(), lr=0.1).step()
+        if step % 3 == 2:
+            for left, right in zip(*(model.parameters() for model in models), strict=True):
+                left.data = (left.data + right.data) / 2
+                right.data = left.data.clone()
+    for name in ("w0", "w1"):
+        torch.testing.assert_close(load_file(tmp_path / name), dict(first.state_dict()))

@@ -1,4 +1,9 @@
-"""Poll the pending inter-group sync and, once it finishes, broadcast its result within the group."""
+"""Poll the pending inter-group sync and, once it finishes, broadcast its result within the group.
+
+A poll sums who runs the operation and the size of its result, passes the result along a chain, and ends in
+a barrier. If a member dies before the barrier, the poll fails and is repeated, since the representative
+keeps its result. A member that alone sees the barrier fail is healed with the state after the result.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,8 @@ def poll_operation(
     Raises:
         ExchangeFailed: A member failed.
     """
-    workers, rank = membership.workers, membership.ranks[0]
+    workers = membership.workers
+    rank = membership.ranks[0]
     flags = torch.zeros(world.flag_slots)
     world.write_flags(flags)
     head = torch.zeros(2 * workers + len(flags), dtype=torch.float64)

@@ -52,6 +52,8 @@ class GroupSyncDriver(SyncDriver):
         # The copy counts traffic separately. Members adopt its counts with the result.
         staged._count_from(self._counted())
         staged._state = self._state
+        staged._initial_indices = self._initial_indices
+        staged._initial_size = self._initial_size
         staged.coverage = self.coverage
         staged.shards = self.shards
         staged.score.signals = self.score.signals
@@ -64,6 +66,13 @@ class GroupSyncDriver(SyncDriver):
         super().load_state_dict(values)
         self._count_from(values["traffic"])
         self.score.reported = inf
+
+    def add_parameters(self, indices: Iterable[int]) -> None:
+        """Also accept parameters before the group's entry, when the rule has no state yet."""
+        if self._state is None:
+            self.flat.select(sorted({*self.flat.indices, *indices}))
+        else:
+            super().add_parameters(indices)
 
     @property
     def is_due(self) -> bool:
@@ -119,7 +128,8 @@ class StagedWeights(FlatWeights):
     allows_in_place = False
 
     def __init__(self, flat: FlatWeights) -> None:
-        self.parameters, self._indices = flat.parameters, flat._indices
+        self.parameters = flat.parameters
+        self._indices = flat._indices
         self.flat = flat.x[0]
         self.is_written = False
 
@@ -131,7 +141,8 @@ class StagedWeights(FlatWeights):
     def write(self, x: Tensor) -> None:
         """Stage ``[1, d]`` weights."""
         if x.data_ptr() != self.flat.data_ptr():
-            self.flat, self.is_written = x[0], True
+            self.flat = x[0]
+            self.is_written = True
 
 
 class StagedAuxiliaryView(AuxiliaryStateView):

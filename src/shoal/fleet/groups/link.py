@@ -32,6 +32,11 @@ class GroupLink(SupervisorClient, Protocol):
         """The number of staying workers in each group."""
         ...
 
+    @property
+    def trained_groups(self) -> tuple[int, ...]:
+        """The groups with a connected worker that holds their state."""
+        ...
+
     def fleet_trained(self) -> bool:
         """Return whether any group has another live worker with committed steps."""
         ...

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from shoal.data.coverage import EMPTY, Coverage
 from shoal.fleet.rounds.messages import Message
 
 InterGroupOp = Literal["entry", "round", "epoch", "end"]
@@ -19,11 +20,15 @@ class GroupReport(Message):
         operation: The :data:`InterGroupOp` that it came for.
         entered: It has synced with the other groups before.
         ended: It has left its loop over the epochs.
-        waits: It has finished its part of the last epoch, and stays in case another group fails.
-        takes_over: It can train other groups' samples in its epoch.
+        waits: It has finished its part, and stays in the epoch until ``trainable`` is covered.
+        trainable: The positions that it could take over: those of its epoch, and of earlier epochs if it
+            can read them again.
+        trained: The positions that it has trained itself since a sync with all groups.
+        members: The workers of its last step.
+        data_fingerprint: That of its data set, at the first sync after a step.
         syncs, history: The number of inter-group syncs in its state, and a hash that identifies them.
         alive: The groups that have workers, according to the supervisor.
-        is_patient: It is willing to wait for those that are missing.
+        awaited: The groups that it will wait for if they are missing.
         attempts: The representative's quorums so far.
     """
 
@@ -32,20 +37,27 @@ class GroupReport(Message):
     entered: bool = True
     ended: bool = False
     waits: bool = False
-    takes_over: bool = True
+    trainable: Coverage = EMPTY
+    trained: Coverage = EMPTY
+    members: tuple[str, ...] = ()
+    data_fingerprint: str = ""
     stopped: bool = False
     step: int = 0
     epoch: int = 0
     syncs: int = 0
     history: str = ""
     alive: tuple[int, ...] = ()
-    is_patient: bool = False
+    awaited: tuple[int, ...] = ()
     attempts: int = 0
 
     @property
     def is_new(self) -> bool:
         """Whether the group is new and must copy another group's state."""
         return not self.entered and self.step == 0
+
+    def is_waiting(self, surviving: Coverage) -> bool:
+        """Return whether the group stays in its epoch, given the coverage of all groups."""
+        return self.waits and bool(self.trainable - surviving)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +70,9 @@ class OperationResult:
         rounds, weights, auxiliary: Otherwise the driver's new state, and what it has changed.
         reports: The encoded reports of the groups at the sync. Empty after a background round.
         surviving: The encoded coverage of those groups.
-        is_split: Whether two parts of one group were present.
+        is_split: Whether two groups, or two parts of one, have trained the same samples apart.
+        unfrozen: Parameters that another group exchanges and this one does not. Nothing else has
+            happened, and the operation remains due.
         is_last: Whether all groups have ended. ``served`` then holds the output models.
     """
 
@@ -70,6 +84,7 @@ class OperationResult:
     reports: Sequence[Mapping[str, Any]] = ()
     surviving: str = ""
     is_split: bool = False
+    unfrozen: Sequence[int] = ()
     is_last: bool = False
     served: Mapping[str, Any] = field(default_factory=dict[str, Any])
     key: str = ""

@@ -59,7 +59,8 @@ class GroupReplica(Replica):
         An existing group keeps its progress. A new one starts in the other's epoch, at the same point
         of its schedules.
         """
-        progress, theirs = self.progress.state_dict(), tree["progress"]
+        progress = self.progress.state_dict()
+        theirs = tree["progress"]
         shared = tree["extra"][GROUP_STATE]
         if is_new:
             copied = ("seed", "step", "epoch_start_step", "bodies", "row", "fingerprint", "samples")

@@ -3,10 +3,20 @@
 The representative waits for slower groups in a thread, so that its own group can keep handling membership
 changes. The result is staged and then broadcast within the group.
 
-An inter-group sync is a sync point whose members are the representatives. If one dies before the exchange,
-the others go on without its group. If it dies later, its group never gets the result, while the others
-may have merged its weights. That group's count of syncs is then behind, and under an averaging rule it
-takes the others' state, and coverage, at the next sync. Under a leader rule it keeps its own.
+An inter-group sync is a sync point whose members are the representatives. Each sends a ``GroupReport`` and a
+``ReplicaReport``, from which all derive one :class:`~shoal.fleet.groups.plan.InterGroupPlan`.
+
+Invariant: the thread changes nothing of its group's state, which moves only when the members commit the
+``OperationResult``. If a representative dies
+
+- before the exchange, the others go on without its group;
+- during the exchange, they discard what they have staged and repeat the sync;
+- after it, its group never gets the result, while the others may have merged its weights. That group's
+  count of syncs is then behind, and under an averaging rule it takes the others' state, and coverage, at
+  the next sync. Under a leader rule it keeps its own.
+
+A background round has no sync point. It posts the group's score and coverage to the supervisor, and applies
+a finished download (:mod:`shoal.fleet.rounds.async_leader`).
 """
 
 from __future__ import annotations
@@ -23,16 +33,16 @@ from torch import Tensor
 
 from shoal.control.coordination_client import CoordinationClient
 from shoal.data.coverage import Coverage
-from shoal.distributed.base import Position, SyncPoint, Tree
+from shoal.distributed.base import Position, Tree
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.distributed.election import elect
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
 from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
 from shoal.fleet.groups.messages import GroupReport, OperationResult
+from shoal.fleet.groups.plan import InterGroupPlan, position_of
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.progress import extend_lineage
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
@@ -52,16 +62,9 @@ START_SECONDS = 60.0
 
 # Wait for a slow group as long as it lives. The supervisor kills workers that hang.
 _TIMEOUT_SECONDS = 3600.0
-# How long a group that ends an epoch, or reconnects for the final sync, waits for other live groups.
+# How long the final sync waits for a group that has workers and is not connected.
 _REGROUP_SECONDS = 25.0
 _RETRY_SECONDS = 0.1
-
-
-def position_of(report: GroupReport, *, independent: bool) -> Position:
-    """Return a position that is behind if the group is new or missed an update of shared state."""
-    if report.is_new:
-        return Position(-1, "")
-    return Position(0, "groups") if independent else Position(report.syncs, report.history)
 
 
 class GroupStateHolder:
@@ -190,20 +193,17 @@ class GroupRepresentative:
 
     def start(self, report: GroupReport, lineage: str) -> PendingOperation:
         """Start the report's operation in a thread, connecting first if needed."""
-        attempt = self.present = PendingOperation(report.operation, lineage)
-        # Groups that stop early disconnect first, so the quorum would not wait for them.
-        is_regrouping = report.operation == "end" and self._connection is None
-        patience = _REGROUP_SECONDS if is_regrouping or report.operation == "epoch" else 0.0
+        attempt = PendingOperation(report.operation, lineage)
+        self.present = attempt
         if self._connection is None:
             self._connections += 1
             self._connection = InterGroupConnection(
                 self.link, self._connections, self._device, self._holder, self._sent
             )
         self._holder.report = report
-        deadline = time.monotonic() + (patience if report.entered else START_SECONDS)
         threading.Thread(
             target=self._run,
-            args=(attempt, self._connection, report, deadline),
+            args=(attempt, self._connection, report),
             name="shoal-groups",
             daemon=True,
         ).start()
@@ -215,7 +215,9 @@ class GroupRepresentative:
 
     def close(self) -> None:
         """Disconnect from the other groups. Safe to call twice."""
-        connection, self._connection, self.present = self._connection, None, None
+        connection = self._connection
+        self._connection = None
+        self.present = None
         if connection is not None:
             connection.close()
 
@@ -224,13 +226,12 @@ class GroupRepresentative:
         attempt: PendingOperation,
         connection: InterGroupConnection,
         report: GroupReport,
-        deadline: float,
     ) -> None:
         try:
             if report.operation == "round" and self._can_skip_sync(connection):
                 result = self._run_background_round(connection)
             else:
-                result = self._sync_until_done(connection, report, deadline)
+                result = self._sync_until_done(connection, report)
         except Exception as error:
             if connection.link.closing:
                 return
@@ -259,18 +260,23 @@ class GroupRepresentative:
         """Whether rounds run in the background, and no other group needs this one at a sync."""
         if self._store is None or self._rounds.rule.period is None or not connection.groups:
             return False
+        if not self._rounds.is_due:  # a download has arrived in the middle of a period
+            return True
         return set(self._alive) == set(connection.groups) and not connection.world.is_awaited()
 
     def _run_background_round(self, connection: InterGroupConnection) -> OperationResult:
         """Apply a download that has arrived, and post the score if the period is over."""
-        own, store, transport = self._stage(connection), self._store, connection.transport
+        own = self._stage(connection)
+        store = self._store
+        transport = connection.transport
         assert store is not None
         if (follower := connection.follower) is None:
             idle_seconds = connection.world.timing.transfer_idle_seconds
             fetcher = BackgroundFetcher(self.link.token, idle_seconds=idle_seconds)
-            follower = connection.follower = AsyncLeaderFollower(
+            follower = AsyncLeaderFollower(
                 own, store, transport.server, fetcher, self.link.name, transport.count
             )
+            connection.follower = follower
         follower.rounds = own
         before = dict(own.traffic.payload_bytes)
         with self._replica.lock if own.verifies else contextlib.nullcontext():
@@ -287,15 +293,23 @@ class GroupRepresentative:
         ]
         return replace(self._outcome(own, None, before), events=rows)
 
+    def _list_awaited(self, report: GroupReport, waited_seconds: float) -> tuple[int, ...]:
+        """Return the groups to wait for. The quorum itself waits only for connected ones."""
+        if report.operation == "entry":
+            return self._alive if waited_seconds < START_SECONDS else ()
+        # Such a group may be training its samples, however slowly. If it is dead, hung or cut off, the
+        # supervisor takes it off the list.
+        limit = {"epoch": _TIMEOUT_SECONDS, "end": _REGROUP_SECONDS}.get(report.operation, 0.0)
+        return self.link.trained_groups if waited_seconds < limit else ()
+
     def _sync_until_done(
-        self, connection: InterGroupConnection, report: GroupReport, deadline: float
+        self, connection: InterGroupConnection, report: GroupReport
     ) -> OperationResult:
+        missing_since = inf
         while True:
             self._attempts += 1
-            is_patient = time.monotonic() < deadline
-            report = replace(
-                report, alive=self._alive, is_patient=is_patient, attempts=self._attempts
-            )
+            awaited = self._list_awaited(report, time.monotonic() - missing_since)
+            report = replace(report, alive=self._alive, awaited=awaited, attempts=self._attempts)
             try:
                 result = self._try_sync(connection, report)
             except ExchangeFailed:
@@ -308,6 +322,7 @@ class GroupRepresentative:
             connection.meter.look()
             if result is not None:
                 return result
+            missing_since = min(missing_since, time.monotonic())
             time.sleep(_RETRY_SECONDS)
 
     def _try_sync(
@@ -323,8 +338,12 @@ class GroupRepresentative:
             replica = replace(replica, score=inf)
         sync_point = connection.world.start_sync_point(replica.encode() | report.encode())
         plan = InterGroupPlan(sync_point, independent=self._holder.independent)
-        result = None if plan.waits_for_more else self._execute(plan, connection, report, own)
+        plan.check_data()
+        is_ready = not (plan.waits_for_more or plan.unfrozen)
+        result = self._execute(plan, connection, report, own) if is_ready else None
         connection.world.finish_sync_point()
+        if not set(own.flat.indices).issuperset(plan.unfrozen):
+            return OperationResult(unfrozen=plan.unfrozen)
         if result is not None:
             connection.groups = [one.group for one in plan.reports.values()]
             self._surviving = Coverage.decode(result.surviving)
@@ -339,7 +358,9 @@ class GroupRepresentative:
         report: GroupReport,
         own: GroupSyncDriver,
     ) -> OperationResult:
-        rule, tree, membership = self._rounds.rule, self._holder.tree, plan.sync_point.membership
+        rule = self._rounds.rule
+        tree = self._holder.tree
+        membership = plan.sync_point.membership
         # With a center, a newcomer may be a stale group whose reported score must be ignored.
         replaces = rule.capabilities.replaces_nonfinite and plan.has_round and not rule.center_at
         if tree is not None:
@@ -392,7 +413,8 @@ class GroupRepresentative:
     def _as_joiner(
         self, tree: dict[str, Any], connection: InterGroupConnection, *, unknown: bool
     ) -> GroupSyncDriver:
-        executor, flat = self._replica.executor, self._rounds.flat
+        executor = self._replica.executor
+        flat = self._rounds.flat
         found = self._rounds.stage(
             flat=SnapshotWeights(tree, executor.model, flat, unknown=unknown),
             auxiliary=SnapshotAuxiliaryView(
@@ -409,7 +431,8 @@ class GroupRepresentative:
         own: GroupSyncDriver, tree: dict[str, Any] | None, before: dict[Any, int]
     ) -> OperationResult:
         """Collect what the staged driver has changed. ``before`` holds its earlier payload."""
-        flat, auxiliary = own.flat, own.auxiliary
+        flat = own.flat
+        auxiliary = own.auxiliary
         payload = {str(link): n - before[link] for link, n in own.traffic.payload_bytes.items()}
         if tree is not None:
             assert isinstance(flat, SnapshotWeights)
@@ -438,56 +461,13 @@ def _event_row(event: Event, connections: Sequence[str]) -> dict[str, Any]:
     return {"kind": event.kind, "step": event.step, **row}
 
 
-class InterGroupPlan:
-    """What an inter-group sync will do. All representatives derive the same plan from the reports.
-
-    Attributes:
-        position: That of the state which the joiners load.
-        is_duplicate: Whether this is the lesser part of a group that a partition has split.
-    """
-
-    def __init__(self, sync_point: SyncPoint, *, independent: bool = False) -> None:
-        self.sync_point = sync_point
-        self.reports = reports = GroupReport.read_all(sync_point)
-        positions = {n: position_of(one, independent=independent) for n, one in reports.items()}
-        verdict = elect(positions)
-        self.joiners = frozenset(verdict.sources)
-        first = positions[verdict.owner]
-        self.position = Position(max(0, first.commits), first.lineage)
-        ranked = sorted(reports, key=lambda name: (name not in self.joiners, reports[name].step))
-        chosen = {reports[name].group: name for name in ranked}
-        self.is_split = len(chosen) < len(reports)
-        membership = sync_point.membership
-        self.is_duplicate = membership.names[membership.ranks[0]] not in chosen.values()
-        known = [one for name, one in reports.items() if name not in self.joiners]
-        # A group that only ends its epoch is in the middle of a period. The round waits for the rest.
-        is_early = any(one.operation == "epoch" and not one.waits for one in known)
-        self.has_round = not is_early and any(one.operation == "round" for one in known)
-        self.is_last = all(one.operation == "end" for one in reports.values())
-
-    @property
-    def waits_for_more(self) -> bool:
-        """Whether to retry because a group with workers is missing at the start or at an end."""
-        reports = self.reports.values()
-        if not {group for one in reports for group in one.alive} - {one.group for one in reports}:
-            return False
-        if not any(one.entered for one in reports):
-            return all(one.is_patient for one in reports)
-        return any(one.is_patient and (self.is_last or one.operation == "epoch") for one in reports)
-
-    @property
-    def key(self) -> str:
-        """A unique name for this sync."""
-        count = sum(one.attempts for one in self.reports.values())
-        return f"{self.sync_point.membership.token}.{count}"
-
-
 class InterGroupTraffic(ChainTransport):
     """A placeholder transport that totals the bytes of all inter-group connections."""
 
     def __init__(self) -> None:
         super().__init__(SingleWorld())
-        self._socket_bytes = self._shared_bytes = 0
+        self._socket_bytes = 0
+        self._shared_bytes = 0
 
     @property
     def shared_bytes(self) -> int:
@@ -513,7 +493,9 @@ class ConnectionMeter:
     def __init__(
         self, world: ElasticWorld, transport: BroadcastTransport, total: InterGroupTraffic
     ) -> None:
-        self._sockets, self._transport, self._total = SocketMeter(world, None), transport, total
+        self._sockets = SocketMeter(world, None)
+        self._transport = transport
+        self._total = total
         self._reported = (0, 0, 0, 0)
 
     def look(self) -> None:

@@ -2,9 +2,15 @@
 
 Each group owns a part of every epoch, and goes through the epochs at its own pace. It trains what no
 surviving weights cover of its own part and of its *claims*. Every inter-group sync computes the claims
-anew: what an empty, ended or advanced group has left of an epoch is split between the groups that are in
-that epoch. A group therefore syncs before it ends an epoch. What is lost after every group has ended its
-epoch counts as discarded.
+anew, from the reports alone, so no claim has to be undone when a group dies:
+
+- What an empty, ended or advanced group has left of an epoch is split between the groups in that epoch. A
+  group therefore syncs before it ends an epoch.
+- What is missing from epochs that all groups have ended is split between all of them, and trained late.
+  That needs an order that can be read again, which a sampler's or a stream's is not. There it is discarded.
+
+Invariant: between two syncs, at most one group has a given uncovered position. A group that is missing from
+a sync but has workers still has its old claims, so the others keep theirs too.
 
 A group's cursor, which drives its schedules, advances by the size of its part in each epoch. While it has
 claims, the cursor advances by less than the samples that it trains.
@@ -86,6 +92,8 @@ class GroupSamples:
     Attributes:
         surviving: The coverage of the groups at the last sync.
         planned: The positions that the run was to train, as far as this group has come.
+        trained: The positions that it has trained itself since a sync with all groups.
+        lost: The positions whose updates were lost and that no group had claimed at the last sync.
     """
 
     def __init__(
@@ -105,18 +113,25 @@ class GroupSamples:
         self.status = EpochStatus.TRAINING
         self.surviving = EMPTY
         self.planned = EMPTY
+        self.trained = EMPTY
+        self.lost = EMPTY
         self._parts: EpochParts | None = None
         self._unit = 0  # fixed for the run, since all groups must cut the same stripes
         self._claims = EMPTY
         self._is_limited = False
+        self._rereads = False  # whether the data's earlier epochs can be read again
         self._is_full = False  # the cursor is at the epoch's end, which `skipped` holds back
 
     @property
-    def takes_over(self) -> bool:
-        """Whether this group can train other groups' samples in its epoch."""
-        has_length = self._parts is not None and self._parts.length < MAX_SAMPLES
-        is_shared = self._rounds.shards == "shared"
-        return self._retrains and is_shared and has_length and self.status != EpochStatus.AT_LIMIT
+    def trainable(self) -> Coverage:
+        """The positions that this group could take over from others."""
+        parts = self._parts
+        if parts is None or parts.length == MAX_SAMPLES or self.status == EpochStatus.AT_LIMIT:
+            return EMPTY
+        if not self._retrains or self._rounds.shards != "shared":
+            return EMPTY
+        earlier = self.planned.within((0, parts.first)) if self._rereads else EMPTY
+        return earlier | Coverage.of([(parts.first, parts.first + parts.length)])
 
     def _untrained(self, ahead: int = 0) -> Coverage:
         """Return the positions to train. Those of a stream include at least ``ahead`` more."""
@@ -134,15 +149,18 @@ class GroupSamples:
 
     def list_next(self, source: BatchSource, wanted: int) -> Coverage:
         """Return the positions to train, having read the first ``wanted`` of them from a stream."""
-        reader, parts = source.reader, self._parts or self._divide(source)
+        reader = source.reader
+        parts = self._parts or self._divide(source)
         self._parts = parts
         self._is_limited = source.limit_steps is not None
+        self._rereads = reader.rereads and not self._is_limited
         if not source.steps_left:
             return EMPTY
         untrained = self._untrained(wanted)
         if not untrained:
             return EMPTY
-        start, stop = untrained.spans[0][0], untrained.slice(0, wanted).spans[-1][1]
+        start = untrained.spans[0][0]
+        stop = untrained.slice(0, wanted).spans[-1][1]
         if not parts.cuts:
             if self._progress.data.get("offset", 0) > start - parts.first:
                 self._progress.data = {}  # replay the stream for samples that it has passed
@@ -154,16 +172,19 @@ class GroupSamples:
         return untrained
 
     def _divide(self, source: BatchSource) -> EpochParts:
-        reader, groups = source.reader, self._groups
+        reader = source.reader
+        groups = self._groups
         first = self._progress.epoch * source.epoch_size
         self._unit = self._unit or source.batching.micro_batch
         if reader.settings.is_stream:
             if not self._progress.offset and source.is_exhausted(1):
                 raise source.empty_error()
             return EpochParts(first=first, length=MAX_SAMPLES, cuts=(), unit=self._unit)
-        length, unit = source.epoch_size, self._unit
+        length = source.epoch_size
+        unit = self._unit
         if (boundaries := reader.boundaries) is not None:
-            count, unit = len(boundaries) - 1, 0
+            count = len(boundaries) - 1
+            unit = 0
             cuts = [boundaries[count * group // groups] for group in range(groups + 1)]
         elif self._rounds.shards == "fixed":
             cuts = [0, *(shard_span(group, n=length, parts=groups)[1] for group in range(groups))]
@@ -186,6 +207,7 @@ class GroupSamples:
         if progress.samples < MAX_SAMPLES and not self._is_limited:
             advance = room * positions.size // self._untrained().size
         self._rounds.coverage |= positions
+        self.trained |= positions
         progress.cursor += advance
         if advance == room and not self._is_full:
             self._is_full = True
@@ -193,33 +215,52 @@ class GroupSamples:
 
     # Inter-group syncs
 
-    def reconcile(self, reports: Sequence[GroupReport], surviving: Coverage) -> bool:
+    def reconcile(
+        self, reports: Sequence[GroupReport], surviving: Coverage, *, epoch_size: int
+    ) -> bool:
         """Take this group's claims after a sync, and return whether it has samples left."""
-        rounds, parts = self._rounds, self._parts
+        rounds = self._rounds
         self.planned |= surviving
         self.surviving = surviving if self._retrains else self.surviving | surviving
         if not rounds.averages:
             rounds.coverage |= surviving
-        earlier = self._claims
-        self._claims = EMPTY
-        epoch = self._progress.epoch
-        takers = sorted({r.group for r in reports if r.takes_over and r.epoch == epoch})
-        if parts is not None and self._group in takers:
-            # A new group starts in the epoch of the group that it copies.
-            busy = {r.group for r in reports if r.is_new or (r.epoch <= epoch and not r.ended)}
-            # A missing group that has workers will probably be back before its samples are needed.
-            missing = {group for r in reports for group in r.alive} - {r.group for r in reports}
-            if any(r.operation == "epoch" and r.epoch == epoch for r in reports):
-                missing = set[int]()
-            left = [
-                parts.part(group, self._groups) - surviving
-                for group in range(self._groups)
-                if group not in busy | missing
-            ]
-            self._claims = _share(left, takers.index(self._group), len(takers), parts.unit)
-            if missing:  # it may be training its share of the last split, so do not split again
-                self._claims = earlier - (earlier - Coverage.union(left))
+        if len({one.group for one in reports}) == self._groups:
+            self.trained = EMPTY
+        # After a stop, a slower group can still train its part of an epoch that this one has ended.
+        known = [one for one in reports if not one.is_new]
+        epochs = [one.epoch for one in known if not one.ended] or [one.epoch for one in known]
+        closed = (0, min(epochs, default=0) * epoch_size)
+        late = Coverage.union(one.trainable for one in reports).within(closed) - surviving
+        self.lost = (self.planned.within(closed) | self.surviving) - surviving - late
+        self._claims = self._split(reports, late, epoch_size)
         return self.status != EpochStatus.AT_LIMIT and bool(self._untrained())
+
+    def _split(self, reports: Sequence[GroupReport], late: Coverage, epoch_size: int) -> Coverage:
+        """Return this group's share of what its epoch lacks an owner for, and of the ``late`` positions."""
+        parts = self._parts
+        epoch = self._progress.epoch
+        takers = sorted({one.group for one in reports if one.trainable and one.epoch == epoch})
+        if parts is None or self._group not in takers:
+            return EMPTY
+        # A new group starts in the epoch of the group that it copies.
+        busy = {r.group for r in reports if r.is_new or (r.epoch <= epoch and not r.ended)}
+        missing = {group for r in reports for group in r.alive} - {r.group for r in reports}
+        if any(one.operation == "epoch" for one in reports):
+            missing = set[int]()  # that sync has waited for every group that has a state
+        left = [
+            parts.part(group, self._groups) - self.surviving
+            for group in range(self._groups)
+            if group not in busy | missing
+        ]
+        if missing:  # it may be training its share of the last split, so do not split again
+            return self._claims - (self._claims - Coverage.union([*left, late]))
+        claims = _share(left, takers.index(self._group), len(takers), parts.unit)
+        rereaders = sorted(
+            {one.group for one in reports if one.trainable.within((0, one.epoch * epoch_size))}
+        )
+        if self._group in rereaders:
+            claims |= _share([late], rereaders.index(self._group), len(rereaders), parts.unit)
+        return claims
 
     def drop_claims(self) -> None:
         """Give up the claims after missing a sync, at which others may have taken them."""
@@ -227,7 +268,8 @@ class GroupSamples:
 
     def end_epoch(self) -> None:
         """Move the cursor to the next epoch."""
-        progress, parts = self._progress, self._parts
+        progress = self._progress
+        parts = self._parts
         assert progress.samples is not None and parts is not None
         end = (progress.epoch + 1) * progress.samples
         if not self._is_limited:
@@ -251,10 +293,13 @@ class GroupSamples:
             "status": int(self.status),
             "surviving": self.surviving.encode(),
             "planned": self.planned.encode(),
+            "trained": self.trained.encode(),
+            "lost": self.lost.encode(),
             "claims": self._claims.encode(),
             "parts": self._parts and asdict(self._parts),
             "unit": self._unit,
             "is_limited": self._is_limited,
+            "rereads": self._rereads,
             "is_full": self._is_full,
         }
 
@@ -262,18 +307,23 @@ class GroupSamples:
         self.status = EpochStatus(values["status"])
         self.surviving = Coverage.decode(values["surviving"])
         self.planned = Coverage.decode(values["planned"])
+        self.trained = Coverage.decode(values["trained"])
+        self.lost = Coverage.decode(values["lost"])
         self._claims = Coverage.decode(values["claims"])
         self._parts = values["parts"] and EpochParts(**values["parts"])
         self._unit = values["unit"]
         self._is_limited = values["is_limited"]
+        self._rereads = values["rereads"]
         self._is_full = values["is_full"]
 
     def migrate_cursors(self, cursors: Mapping[int, int], samples: int | None) -> None:
         """Convert the state of 0.2.0 or earlier, which has a cursor into each group's part."""
         self.enter_epoch()
         covered = EMPTY if samples is None else Coverage.of(self._list_spans(cursors, samples))
-        self._rounds.coverage = self._rounds.server_state.coverage = covered
-        self.surviving = self.planned = covered
+        self._rounds.coverage = covered
+        self._rounds.server_state.coverage = covered
+        self.surviving = covered
+        self.planned = covered | Coverage.of([(0, self._progress.epoch * (samples or 0))])
 
     def _list_spans(self, cursors: Mapping[int, int], samples: int) -> Iterator[Span]:
         for group, cursor in cursors.items():

@@ -183,6 +183,7 @@ class StrategyFactory:
         from shoal.fleet.groups.replica import GroupReplica
         from shoal.fleet.groups.representative import GroupRepresentative, InterGroupTraffic
         from shoal.fleet.groups.samples import GroupSamples
+        from shoal.fleet.groups.trigger import GroupTrigger
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 
         flat = FlatWeights(self.model)
@@ -195,11 +196,12 @@ class StrategyFactory:
         rounds.shards = self.options.shards
         rounds.features.add(Feature.GROUPS)
         trigger = self.options.trigger
-        store = None if trigger == "fixed" else cast("ElasticWorld", self.world).coordination
+        store = None
+        if trigger == "background":
+            rounds.features.add(Feature.BACKGROUND)
+            store = cast("ElasticWorld", self.world).coordination
         device = str(flat.flat.device)
-        representative = GroupRepresentative(
-            link, rounds, replica, device, sent, store if trigger == "background" else None
-        )
+        representative = GroupRepresentative(link, rounds, replica, device, sent, store)
         retrains = self.options.lost == "again"
         samples = GroupSamples(
             rounds, self.progress, group=link.group, groups=link.groups, retrains=retrains
@@ -211,8 +213,7 @@ class StrategyFactory:
             representative=representative,
             link=link,
             samples=samples,
-            trigger_name=trigger,
-            counter=store if trigger == "total-count" else None,
+            trigger=GroupTrigger(trigger, rounds, lambda: getattr(link, "coordination", None)),
         )
 
 

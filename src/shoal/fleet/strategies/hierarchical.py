@@ -1,14 +1,21 @@
 """All-reduce inside each group of workers, and a sync rule between the groups.
 
 A group has four inter-group operations: an entry before its first step, a round whenever the trigger asks
-for one, a sync before it ends an epoch (:mod:`shoal.fleet.groups.samples`), and a final exchange. The
-state that its members share determines which one is due. Rank 0
-runs it in a thread. Meanwhile the group polls it in short collectives, so that nothing times out and
-membership changes are handled. One more collective broadcasts and commits the result.
+for one, a sync before it ends an epoch (:mod:`shoal.fleet.groups.samples`), and a final exchange.
 
-If rank 0 dies during a round, the group skips it. Its successor repeats any other operation. If another
-member dies, the poll is repeated. Only rank 0 hears of the other groups' steps or of a finished download.
-It tells the members in a step's all-reduce, so that they all see the round as due after the same step.
+Invariant: the state that a group's members share determines which operation is due, and changes only in a
+committed collective. Rank 0 runs the operation in a thread (:mod:`shoal.fleet.groups.representative`).
+Meanwhile the group polls it in short collectives, so that nothing times out and membership changes are
+handled. The last poll broadcasts and commits the result (:mod:`shoal.fleet.groups.broadcast`).
+
+- If rank 0 dies during a round, the group skips it. Its successor repeats any other operation.
+- If rank 0 dies between operations, its successor connects at the next one. Other groups' rounds go on
+  without this group until then, but they do not end an epoch.
+- If another member dies, the poll is repeated.
+- If all members die, the other groups claim at their next sync whatever their own weights do not cover.
+
+Only rank 0 hears of the other groups' steps, of their stop, or of a finished download. It tells the members
+in a step's all-reduce, so that they all react after the same step.
 """
 
 from __future__ import annotations
@@ -17,14 +24,15 @@ import logging
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any, cast
 
 import torch
 from torch import nn
 
 from shoal.data.allocator import Span
-from shoal.data.coverage import Coverage
+from shoal.data.coverage import EMPTY, Coverage
+from shoal.data.order import MAX_SAMPLES
 from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
@@ -34,6 +42,7 @@ from shoal.fleet.groups.messages import GroupReport, InterGroupOp, OperationResu
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.representative import GroupRepresentative
 from shoal.fleet.groups.samples import EpochStatus, GroupSamples
+from shoal.fleet.groups.trigger import GroupTrigger
 from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
 from shoal.fleet.rounds.output_model import (
@@ -42,7 +51,6 @@ from shoal.fleet.rounds.output_model import (
     Which,
     load_output_model,
 )
-from shoal.fleet.rounds.trigger import SharedStepCounter
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.socket_meter import SocketMeter
 from shoal.fleet.source import BatchSource
@@ -63,11 +71,7 @@ _ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}
 
 
 class HierarchicalStrategy(AllReduceStrategy):
-    """Train one member of a group. To the sync rule, each group is one worker.
-
-    Args:
-        counter: Counts all groups' steps under ``trigger="total-count"``.
-    """
+    """Train one member of a group. To the sync rule, each group is one worker."""
 
     def __init__(
         self,
@@ -77,8 +81,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         representative: GroupRepresentative,
         link: GroupLink,
         samples: GroupSamples,
-        trigger_name: str = "fixed",
-        counter: SharedStepCounter | None = None,
+        trigger: GroupTrigger,
     ) -> None:
         super().__init__(session)
         assert isinstance(session.replica, GroupReplica)
@@ -89,9 +92,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._selector = LocalModelSelector(self.served, rounds, session.executor.model)
         self._representative = representative
         self._link = link
-        self._trigger_name = trigger_name
-        self._counter = counter if rounds.rule.period else None
-        self._counted_period = ""
+        self._trigger = trigger
+        self._has_compared_data = False
         self._meter = SocketMeter(session.world, rounds)
         self._step_positions = Coverage()  # of all members, in the step that was planned last
         self._untrained = Coverage()  # before that step
@@ -99,14 +101,16 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._epoch_size: int | None = None
         self._entered = False
         self.session.mark_run_over(False)
-        self._waits = False  # at the end of the last epoch
+        self._waits = False  # at the end of its part, in case another group fails
+        self._has_compared_replicas = False  # after the last step
         self._is_round_signaled = False
         self._groups: list[int] = []
         self._training_groups = 1
         self._syncs = 0
         self._history = ""
         # The lineages at which a poll last found that a peer runs the operation, or that none does.
-        self._running_at = self._no_representative_at = ""
+        self._running_at = ""
+        self._no_representative_at = ""
         self.replica.register(GROUP_STATE, self)
         self.replica.started = self._reset_entry
 
@@ -121,6 +125,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             "present": list(self._groups),
             "training": self._training_groups,
             "waits": self._waits,
+            "compared": self._has_compared_replicas,
             "signaled": self._is_round_signaled,
             "accounts": self.samples.state_dict(),
             "held": self._syncs,
@@ -141,6 +146,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._groups = [int(group) for group in state_dict["present"]]
         self._training_groups = state_dict.get("training", groups)
         self._waits = state_dict.get("waits", False)
+        self._has_compared_replicas = state_dict.get("compared", False)
         self._is_round_signaled = state_dict.get("signaled", False)
         self._syncs = int(state_dict["held"])
         self._history = str(state_dict["history"])
@@ -156,6 +162,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         # The resumed script may have more epochs, so the loop decides again whether this one is over.
         self.samples.status = EpochStatus.TRAINING
         self._waits = False
+        self._has_compared_replicas = False
+        # Another group may have trained these again since the checkpoint, without any partition.
+        self.samples.trained = EMPTY
 
     @property
     def is_primary(self) -> bool:
@@ -191,6 +200,9 @@ class HierarchicalStrategy(AllReduceStrategy):
                 return
 
     def next_step(self) -> StepPlan | None:
+        self._trigger.begin(self._history, self._training_groups)
+        if self.session.is_writer and self._trigger.has_heard_stop:
+            self.session.request_stop()
         while (plan := super().next_step()) is None:
             if self.session.is_epoch_over or self.progress.stopped:
                 return None
@@ -203,7 +215,8 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _plan_step(self) -> StepPlan:
         self._untrained = self._list_untrained()
         plan, self._step_positions = self._cut(self._untrained, self.membership)
-        start, size = self.progress.cursor, self._step_positions.size
+        start = self.progress.cursor
+        size = self._step_positions.size
         checksum = self._source.reader.checksum[1]
         return replace(plan, start=start, stop=start + size, checksum=checksum)
 
@@ -214,7 +227,8 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _cut(self, untrained: Coverage, membership: Membership) -> tuple[StepPlan, Coverage]:
         """Plan a step over the lowest positions. Also return those of all members."""
-        source, batching = self._source, self._source.batching
+        source = self._source
+        batching = source.batching
         if source.reader.settings.samples_batches:
             count = batching.count_micro_batches(membership.workers)
             batches = list(islice(source.sampled_batches(untrained.spans), count))
@@ -223,7 +237,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         if plan.stop and self._needs_even_split(plan):
             plan = batching.split_evenly(plan, 0)
         spans = tuple(
-            span for piece in plan.micro_batches for span in untrained.slice(*piece).spans
+            span
+            for piece in plan.micro_batches
+            for span in _split_epochs(untrained.slice(*piece), source.epoch_size)
         )
         plan = replace(plan, micro_batches=spans, shares=(len(spans),))
         return plan, untrained.slice(0, plan.stop)
@@ -241,14 +257,18 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _skip_empty_step(self) -> None:
         is_at_limit = not self._source.steps_left
         self.samples.status = EpochStatus.AT_LIMIT if is_at_limit else EpochStatus.EXHAUSTED
-        self._waits = not is_at_limit and self.progress.epoch + 1 == self.session.max_epochs
+        is_last = self.progress.epoch + 1 == self.session.max_epochs
+        # Data without a length cannot be trained late, so its groups end every epoch together.
+        is_final = self._source.epoch_size == MAX_SAMPLES and self.session.max_steps is None
+        self._waits = not is_at_limit and (is_last or is_final)
 
     def _record_step(self, step: CommittedStep) -> None:
         self.samples.record_step(self._step_positions, cursor=step.plan.start)
         self.session.record_step(step, samples=self.progress.cursor)
 
     def commit_step(self) -> bool:
-        session, rounds = self.session, self.rounds
+        session = self.session
+        rounds = self.rounds
         is_first = session.last_step is None
         if not super().commit_step():
             return False
@@ -259,6 +279,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
         session.mark_run_over(False)
+        self._has_compared_replicas = False
         self._is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
         if not self._is_round_due:
             rounds.rest()
@@ -273,26 +294,32 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     @property
     def _is_round_due(self) -> bool:
-        return self._is_round_signaled or (self._counter is None and self.rounds.is_due)
+        return self._is_round_signaled or (self.rounds.is_due and not self._trigger.counts_steps)
 
     def _should_signal_round(self) -> bool:
         """On rank 0, return whether a round must follow the step that begins now."""
-        if (counter := self._counter) is None:
-            return self._representative.has_download
-        if self._counted_period != self._history:
-            self._counted_period = self._history
-            counter.begin_round(
-                self._history, (self.rounds.rule.period or 1) * self._training_groups
-            )
-        counter.count(self.rounds.since + 1)
-        return counter.is_due
+        self._trigger.begin(self._history, self._training_groups)
+        return self._trigger.count_step() or self._representative.has_download
 
     # Ending
 
+    def stop(self, point: StopPoint) -> None:
+        # All groups reach a limit on steps by themselves.
+        if self.session.stop_requested:
+            self._trigger.begin(self._history, self._training_groups)
+            self._trigger.announce_stop()
+        super().stop(point)
+
     def finalize(self) -> None:
+        """Compare the group's replicas, and then exchange the output models with the other groups."""
+        session = self.session
+        while not (self._has_compared_replicas or session.world.left):
+            self.begin("end")
+            if not self._has_compared_replicas:  # healing may have set it
+                self._has_compared_replicas = session.is_alone or self._final_barrier()
         self._run_operations("end")
-        if self.session.world.left:
-            self.session.exit()
+        if session.world.left:
+            session.exit()
 
     def _leave(self, *, mid_step: bool = False) -> None:
         super()._leave(mid_step=mid_step)
@@ -331,7 +358,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             return "round"
         if self.samples.status != EpochStatus.TRAINING and not self.progress.stopped:
             return "epoch"
-        is_ending = self.session.lifecycle is Lifecycle.FINISHED
+        is_ending = self.session.lifecycle is Lifecycle.FINISHED and self._has_compared_replicas
         return "end" if is_ending and not self.session.is_run_over else None
 
     def _run_operations(self, next_kind: Collective) -> None:
@@ -344,7 +371,8 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _poll(self, membership: Membership, operation: InterGroupOp) -> None:
         """Start the operation or ask how far it is, in one collective of the group."""
-        session, lineage = self.session, self.progress.lineage
+        session = self.session
+        lineage = self.progress.lineage
         attempt = self._representative.find_running(operation, lineage)
         was_started = lineage in (self._running_at, self.replica.healed_at)
         may_start = not was_started or (
@@ -394,13 +422,20 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _report(self, operation: InterGroupOp) -> GroupReport:
         ended = self.session.lifecycle in (Lifecycle.FINISHED, Lifecycle.LEFT)
+        # Later on, the script may have changed its data in one group and not yet in another.
+        is_first_epoch = self.progress.step and not self.progress.epoch_start_step
+        source = self.session.source if is_first_epoch and not self._has_compared_data else None
+        last = self.session.last_step
         return GroupReport(
             group=self._link.group,
             operation=operation,
             entered=self._entered,
             ended=ended,
             waits=self._waits and operation == "epoch",
-            takes_over=self.samples.takes_over and not ended,
+            trainable=EMPTY if ended else self.samples.trainable,
+            trained=self.samples.trained,
+            members=(last.plan.membership if last else self.membership).names,
+            data_fingerprint=source.check.own if source else "",
             stopped=bool(self.progress.stopped),
             step=self.progress.step,
             epoch=self.progress.epoch,
@@ -413,6 +448,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         if result.error:
             kind, text = result.error
             raise _ERRORS[kind](text)
+        if result.unfrozen:
+            self.rounds.add_parameters(result.unfrozen)
+            return
         operation = self._due_operation()
         is_new = not self._entered and not self.progress.step
         if result.tree is not None:
@@ -420,14 +458,11 @@ class HierarchicalStrategy(AllReduceStrategy):
         else:
             self._load_round(result)
         # A sync at which another group ended its epoch has no round, which then remains due.
-        self._is_round_signaled &= self._counter is not None and self.rounds.since > 0
+        self._is_round_signaled &= self._trigger.counts_steps and self.rounds.since > 0
         if reports := [GroupReport.decode(values) for values in result.reports]:
             self._apply_sync(result, reports, ends_epoch=operation == "epoch")
-        if (
-            result.tree is not None
-            and self.session.is_writer
-            and (self.progress.cursor or not is_new)
-        ):
+        is_replaced = result.tree is not None and (self.progress.cursor or not is_new)
+        if is_replaced and self.session.is_writer:
             self._log_replacement(is_new=is_new)
         for row in result.events:
             self._record(row, dict(result.payload_by_link))
@@ -438,8 +473,11 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _apply_sync(
         self, result: OperationResult, reports: Sequence[GroupReport], *, ends_epoch: bool
     ) -> None:
-        recorder, progress, samples = self.session.recorder, self.progress, self.samples
+        recorder = self.session.recorder
+        progress = self.progress
+        samples = self.samples
         self._entered = True
+        self._has_compared_data |= any(one.data_fingerprint for one in reports)
         self._syncs = result.syncs
         self._history = result.history
         if any(one.stopped for one in reports) and not progress.stopped:
@@ -448,38 +486,60 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._groups = [one.group for one in reports]
         if groups_before != len(reports) and self.is_primary:
             log_degenerate(recorder, self.rounds, len(reports), progress.step, unit="group")
-        training = [one for one in reports if not (one.ended or one.waits)]
+        surviving = Coverage.decode(result.surviving)
+        waiting = {one.group for one in reports if one.is_waiting(surviving)}
+        training = {one.group for one in reports if not one.ended} - waiting
         self._training_groups = max(1, len(training))
-        has_samples = samples.reconcile(reports, Coverage.decode(result.surviving))
-        # A group that has workers and is still missing may be training the same samples.
-        is_missing = not set(self._groups).issuperset(g for one in reports for g in one.alive)
-        is_unsure = has_samples and ends_epoch and is_missing and not self.rounds.averages
-        if (result.is_split or is_unsure) and self.session.is_writer:
-            recorder.event({"kind": "partition", "group": self._link.group, "step": progress.step})
+        has_samples = samples.reconcile(reports, surviving, epoch_size=self._epoch_size or 0)
+        if result.is_split:
+            samples.trained = EMPTY
+            if self.session.is_writer:
+                recorder.event(
+                    {"kind": "partition", "group": self._link.group, "step": progress.step}
+                )
         if has_samples:
             samples.status = EpochStatus.TRAINING
-        elif ends_epoch and not (self._waits and training and not progress.stopped):
+        elif ends_epoch and (progress.stopped or self._link.group not in waiting):
             samples.end_epoch()
             self.session.end_epoch()
+            if self.session.is_writer and self._is_first_group:
+                self._log_samples(samples.surviving - samples.lost)
 
     def _apply_end(self, result: OperationResult) -> None:
-        recorder, step = self.session.recorder, self.progress.step
+        recorder = self.session.recorder
+        step = self.progress.step
         self.session.mark_run_over(True)
         for which, state in result.served.items():
             model = self.session.executor.model
             self.served[which] = load_output_model(cast(Which, which), step, state, model)
-        log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger_name)
+        log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
         if self.session.is_writer and self._is_first_group:
-            # After a stop, a slower group can still train its part of an epoch that this one has ended.
-            epoch = min(GroupReport.decode(values).epoch for values in result.reports)
-            closed = self.samples.planned.within((0, epoch * (self._epoch_size or 0)))
-            used = Coverage.decode(result.surviving)
-            lost = ((closed | self.samples.surviving) - used).size
-            recorder.account(step=step, used=used.size, discarded=lost, lost=lost, is_due=True)
+            self._log_samples(Coverage.decode(result.surviving))
+            if lost := self.samples.lost.size:
+                _log.warning(
+                    "The updates of %d samples were lost with a group, and were not trained again.",
+                    lost,
+                )
+                used = Coverage.decode(result.surviving).size
+                recorder.account(step=step, used=used, discarded=lost, lost=lost, is_due=False)
+
+    def _log_samples(self, used: Coverage, **more: object) -> None:
+        """Record the whole run's sample counts, as far as this group knows them."""
+        session = self.session
+        size = self._epoch_size or MAX_SAMPLES
+        discarded = self.samples.lost.size
+        totals = {"drawn": used.size + discarded, "used": used.size, "discarded": discarded}
+        is_limited = session.max_steps or session.max_samples
+        is_limited = is_limited or session.source is None or session.source.limit_steps
+        if session.max_epochs and size < MAX_SAMPLES and not is_limited:
+            rest = Coverage.of([(self.progress.epoch * size, session.max_epochs * size)])
+            totals["planned"] = (self.samples.planned | rest).size
+        session.recorder.event({"kind": "account", "step": self.progress.step, **totals, **more})
 
     @torch.no_grad()
     def _load_round(self, result: OperationResult) -> None:
-        rounds, auxiliary = self.rounds, result.auxiliary
+        rounds = self.rounds
+        auxiliary = result.auxiliary
         device = rounds.flat.flat.device
         # A rule may score by the last step's loss, and another sync can follow before the next step.
         signals = rounds.score.signals
@@ -497,7 +557,9 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _load_other_group(self, tree: dict[str, Any], *, is_new: bool) -> None:
         """Take another group's weights and coverage, but not its place in the data."""
-        own, waits = self.samples.state_dict(), self._waits
+        own = self.samples.state_dict()
+        waits = self._waits
+        has_compared = self._has_compared_replicas
         self.replica.adopt(tree, group=self._link.group, is_new=is_new)
         planned = self.samples.planned
         if is_new:
@@ -505,12 +567,15 @@ class HierarchicalStrategy(AllReduceStrategy):
         else:
             self.samples.load_state_dict(own)
             self.samples.planned |= planned
+        self.samples.trained = EMPTY
         self._waits = waits
+        self._has_compared_replicas = has_compared
         self.session.notify_state_loaded()
 
     def _log_replacement(self, *, is_new: bool) -> None:
-        progress, size = self.progress, self._epoch_size or 0
-        # Earlier epochs' samples that no weights have. A slower group may still train them.
+        progress = self.progress
+        size = self._epoch_size or 0
+        # Earlier epochs' samples that no weights have. Some group may still train them.
         missing = (self.samples.planned - self.samples.surviving).within((0, progress.epoch * size))
         self.session.recorder.event(
             {
@@ -547,5 +612,18 @@ class HierarchicalStrategy(AllReduceStrategy):
         return self.served[which].model
 
     def close(self) -> None:
+        session = self.session
+        is_preempted = session.has_left and self._link.leave_requested() and not session.is_run_over
+        if is_preempted and session.is_writer and self._entered:
+            # No sync follows, so the launcher merges the coverage of the groups' last checkpoints.
+            used = (self.samples.surviving | self.rounds.coverage) - self.samples.lost
+            self._log_samples(used, coverage=used.encode(), syncs=self._syncs)
         super().close()
         self._representative.close()
+
+
+def _split_epochs(positions: Coverage, epoch_size: int) -> Iterator[Span]:
+    """Yield the spans, cut where an epoch ends: a micro-batch is read from one epoch's order."""
+    for start, stop in positions.spans:
+        ends = range(start - start % epoch_size + epoch_size, stop, epoch_size)
+        yield from pairwise([start, *ends, stop])
