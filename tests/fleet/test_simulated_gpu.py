@@ -16,9 +16,9 @@ ROOT = Path(__file__).parents[2]
 def test_the_gpu_suite_passes_on_simulated_gpus(tmp_path: Path) -> None:
     recipe = (ROOT / "Makefile").read_text().partition("test-gpu: install\n")[2].splitlines()[0]
     command = [sys.executable, *recipe.split()[1:], f"--basetemp={tmp_path / 'gpu'}"]
-    environment = {**os.environ, "SIMULATED_GPUS": "3"}
+    environment = {**os.environ, "SIMULATED_GPUS": "4"}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout[-10_000:] + done.stderr[-2000:]
     summary = done.stdout.partition("GPU summary")[2]
-    assert "GPUs: 3 x Simulated GPU" in summary and re.search(r"\d+ passed, 0 failed", summary)
+    assert "GPUs: 4 x Simulated GPU" in summary and re.search(r"\d+ passed, 0 failed", summary)
     assert re.findall(r"\d+ skipped: (.*)", summary) == ["not simulated"]

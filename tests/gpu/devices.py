@@ -13,8 +13,11 @@ IS_SIMULATED = bool(int(os.environ.get("SIMULATED_GPUS", "0")))
 ON_GPU = [
     pytest.mark.gpu,
     pytest.mark.timeout(300),
+    # Drivers and CUDA libraries have warnings of their own.
+    pytest.mark.filterwarnings("error" if IS_SIMULATED else "default"),
     pytest.mark.skipif(not GPUS, reason="torch finds no GPU"),
 ]
 needs_two = pytest.mark.skipif(GPUS < 2, reason="needs 2 GPUs")
 needs_three = pytest.mark.skipif(GPUS < 3, reason="needs 3 GPUs")
+needs_four = pytest.mark.skipif(GPUS < 4, reason="needs 4 GPUs")
 needs_real_gpu = pytest.mark.skipif(IS_SIMULATED, reason="not simulated")

@@ -99,7 +99,7 @@ def count_waits() -> dict[str, list[list[str]]]:
 
 
 def survive(scenario: str, workers: int, directory: Path) -> dict[str, Any]:
-    """Kill w1 in backward, and train until its replacement has joined or has been refused."""
+    """End w1 in backward, and train until its replacement has joined or has been refused."""
     killed = directory / "killed"
     is_replacement = killed.exists()
     connected: list[int] = []
@@ -112,6 +112,9 @@ def survive(scenario: str, workers: int, directory: Path) -> dict[str, Any]:
 
     def die(gradient: Tensor) -> None:
         killed.touch()
+        if scenario == "device-error":
+            sys.modules["tests.gpu.simulation.device"].state.error = "CUDA error: uncorrectable ECC"
+            return
         os.kill(os.getpid(), signal.SIGKILL)
 
     watch(NcclCommunicator, "initialize", connect)
@@ -119,12 +122,20 @@ def survive(scenario: str, workers: int, directory: Path) -> dict[str, Any]:
     options: dict[str, Any] = {"sync": BUCKETS, "batch_policy": f"constant:{GLOBAL_BATCH}"}
     if scenario == "shared-gpu":
         options = {"sync": Leader(sync_every=2), "device": "cuda:0"}
+    elif scenario == "background":
+        options = {"sync": Leader(sync_every=2), "trigger": "background"}
+    elif scenario in ("diloco", "groups"):
+        options = {"sync": DiLoCo(sync_every=2)}
     fleet = shoal.init(model, make_optimizer(model), **options)
     data, pause_seconds, last = make_data(), 0.0, None
     for _ in fleet.epochs(10_000):
         for x, y in fleet.batches(data, local_batch=GLOBAL_BATCH // workers):
             hidden = model[:2](x)
-            if os.environ["SHOAL_WORKER"] == "w1" and fleet.step_count == KILL_STEP:
+            if (
+                os.environ["SHOAL_WORKER"] == "w1"
+                and fleet.step_count >= KILL_STEP
+                and not is_replacement
+            ):
                 hidden.register_hook(die)  # The later layers' buckets have left by then.
             fleet.backward(nn.functional.cross_entropy(model[2:](hidden), y))
             if fleet.step():

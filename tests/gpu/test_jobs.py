@@ -17,17 +17,25 @@ from shoal.testing.fleets import check_in_fleets, train_in_turn
 from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.fleet.small_fleet import classifier, plain, train
 from tests.gpu import job
-from tests.gpu.devices import GPUS, ON_GPU, needs_real_gpu, needs_three, needs_two
+from tests.gpu.devices import (
+    GPUS,
+    IS_SIMULATED,
+    ON_GPU,
+    needs_four,
+    needs_real_gpu,
+    needs_three,
+    needs_two,
+)
 
 pytestmark = ON_GPU
 # With three, two survivors abort their reductions at different times.
 WORKERS = min(GPUS, 3)
 
 
-def run_job(directory: Path, scenario: str, workers: int) -> dict[str, Any]:
+def run_job(directory: Path, scenario: str, workers: int, *options: str) -> dict[str, Any]:
     """Return the results of the workers that finished, by name."""
     command = ["run", "--workers", str(workers), "--run-dir", str(directory / "run"), "--no-report"]
-    command += [job.__file__, scenario, str(workers), str(directory)]
+    command += [*options, job.__file__, scenario, str(workers), str(directory)]
     with WorkerProcesses(directory) as processes:
         launcher = processes.start(forked.main, command, name="launcher")
         assert launcher.wait(200) == 0, launcher.log[-2000:]
@@ -78,6 +86,30 @@ def test_a_joiner_whose_nccl_fails_is_refused(tmp_path: Path, scenario: str, att
     assert results["w0"]["connected"].count(WORKERS) <= 1 + attempts
     logs = "".join(path.read_text() for path in (tmp_path / "run").rglob("*.log"))
     assert "ncclSystemError. Run with NCCL_DEBUG=WARN" in logs
+
+
+@needs_two
+@pytest.mark.skipif(not IS_SIMULATED, reason="only simulated")
+def test_a_lasting_device_error_ends_only_its_worker(tmp_path: Path) -> None:
+    results = run_job(tmp_path, "device-error", WORKERS)
+    assert len(results) == WORKERS and list_exits(tmp_path) == ["crash"]
+    assert_match_the_plain_loop(results)
+
+
+@needs_two
+@pytest.mark.parametrize(
+    "scenario", ["diloco", "background", pytest.param("groups", marks=needs_four)]
+)
+def test_rounds_survive_a_kill(tmp_path: Path, scenario: str) -> None:
+    workers, options = (4, ["--groups", "2"]) if scenario == "groups" else (WORKERS, [])
+    results = run_job(tmp_path, scenario, workers, *options)
+    assert len(results) == workers and list_exits(tmp_path) == ["killed"]
+    first = results["w0"]["weights"]
+    assert not torch.equal(first["0.weight"], job.make_model()[0].weight)
+    for result in results.values():
+        torch.testing.assert_close(result["weights"], first, rtol=0, atol=0)
+    if scenario != "groups":
+        assert bool(results["w0"]["connected"]) == (scenario == "diloco")
 
 
 def test_leader_needs_no_nccl_and_can_share_a_gpu(tmp_path: Path) -> None:
