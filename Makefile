@@ -11,7 +11,7 @@ export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-gpu nightly bench docs lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-gpu nightly bench docs lint clean
 
 install: $(STAMP)
 
@@ -39,8 +39,14 @@ test-slow: install
 test-all: install
 	$(PYTEST) -m "$(REGULAR)"
 
-test-install: install
+test-install: install test-oldest
 	$(BIN)/python -m pytest tests/install
+
+# Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
+test-oldest: install
+	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $(VENV)/oldest transformers==5.20.0
+	PYTHONPATH=$(VENV)/oldest $(BIN)/python -m pytest tests/integrations/test_transformers.py \
+		-m "not processes" -k "not stream and not all_workers and not survives"
 
 test-gpu: install
 	$(BIN)/python -m pytest -m gpu tests/gpu --tb=short
