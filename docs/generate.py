@@ -23,6 +23,12 @@ API = {
         "shoal.fleet.training_step.TrainingStep",
         "shoal",
     ],
+    "Integrations": [
+        "shoal.integrations.lightning",
+        "shoal.integrations.transformers",
+        "shoal.integrations.accelerate",
+        "shoal.integrations.accelerate.Accelerator.epochs",
+    ],
     "Scaling rules": ["shoal.scaling"],
     "Schedules": ["shoal.schedules"],
     "Sync rules": ["shoal.sync"],
