@@ -13,9 +13,10 @@ from pathlib import Path
 import accelerate
 import lightning.pytorch as L
 import torch
+import torchmetrics
 import transformers
 from torch import nn
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
 from shoal.integrations.accelerate import Accelerator
@@ -98,6 +99,8 @@ def lightning_resumes(_):
 
 
 def bert(kind):
+    if kind == "group":
+        shoal.init_process_group()
     torch.manual_seed(0)
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "vocab_size": 20}
     dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
@@ -112,11 +115,11 @@ def bert(kind):
         warmup_steps=3,
         logging_steps=1,
         eval_strategy="epoch",
-        save_strategy="no",
+        save_strategy="epoch" if kind == "group" else "no",
     )
     model = transformers.BertForSequenceClassification(config)
     trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data)
-    (elastic(trainer) if kind == "shoal" else trainer).train()
+    (trainer if kind == "ddp" else elastic(trainer)).train()
     keys = ("step", "loss", "grad_norm", "learning_rate", "eval_loss")
     return [[row[key] for key in keys if key in row] for row in trainer.state.log_history]
 
@@ -146,6 +149,73 @@ def accelerate_loop(kind):
             with torch.no_grad():
                 outputs += accelerator.gather_for_metrics(model(batch[:, 0])).tolist()
     return outputs, scheduler.get_last_lr(), len(loader), accelerator.num_processes
+
+
+def accelerate_gan(kind):
+    options = {"cpu": True, "gradient_accumulation_steps": 2}
+    accelerator = (accelerate.Accelerator if kind == "ddp" else Accelerator)(**options)
+    torch.manual_seed(0)
+    models = nn.Linear(3, 3), nn.Linear(3, 1)
+    optimizers = [torch.optim.Adam(model.parameters(), lr=0.05) for model in models]
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.9)
+    generator, critic, first, second, scheduler, loader = accelerator.prepare(
+        *models, *optimizers, scheduler, DataLoader(DATA[:24], 4)
+    )
+    for epoch in range(3) if kind == "ddp" else accelerator.epochs(3):
+        for batch in loader:
+            with accelerator.accumulate(generator, critic):
+                fake = generator(batch[:, 0])
+                accelerator.backward((fake - batch[:, 1]).square().mean())
+                first.step()
+                scheduler.step()
+                first.zero_grad()
+                if (kind, WORKER, epoch, accelerator.sync_gradients) == ("kill", "w0", 1, True):
+                    os.kill(os.getpid(), signal.SIGKILL)
+                accelerator.backward((critic(fake.detach()) - 1).square().mean())
+                second.step()
+                second.zero_grad()
+    return [model.weight.tolist() for model in models]
+
+
+class Normalized(L.LightningModule):
+    """Divides its loss by a count over all ranks, and counts the validation samples."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.eye(3))
+        self.samples = torchmetrics.SumMetric()
+        self.counts = []
+
+    def training_step(self, batch):
+        positives = (batch[:, 1] > 0).sum()
+        if torch.distributed.is_initialized():
+            torch.distributed.all_reduce(positives)
+            positives = positives / torch.distributed.get_world_size()
+        return (batch[:, 0] @ self.weight - batch[:, 1]).square().sum() / positives
+
+    def validation_step(self, batch):
+        self.samples.update(len(batch))
+
+    def on_validation_epoch_end(self):
+        self.counts.append(self.samples.compute().item())
+        self.samples.reset()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), lr=0.1)
+
+
+def lightning_collective(kind):
+    if kind == "ddp":
+        strategy = "ddp"
+    else:
+        shoal.init_process_group()
+        strategy = ShoalStrategy(split_validation=kind == "split")
+    quiet = {"logger": False, "enable_checkpointing": False, "num_sanity_val_steps": 0}
+    trainer, module = L.Trainer(max_epochs=2, strategy=strategy, devices=2, **quiet), Normalized()
+    in_order = DistributedSampler(DATA, shuffle=False) if kind == "ddp" else None
+    trainer.fit(module, DataLoader(DATA, 4, sampler=in_order), DataLoader(DATA, 4))
+    trainer.validate(module, DataLoader(DATA, 4))
+    return module.weight.tolist(), module.counts
 
 
 def plain_accelerator(_):

@@ -60,7 +60,9 @@ def prepare(fleet, *, accumulation=1, batch_size=4, data=DATA, **options):
     )
 
 
-def train(fleet=None, *, hook=lambda *_: None, stop_step=None, resume=None, **options):
+def train(
+    fleet=None, *, hook=lambda *_: None, stop_step=None, resume=None, by_hand=False, **options
+):
     accelerator, model, optimizer, loader, validation, scheduler = prepare(fleet, **options)
     hook("start", accelerator, 0)
     start, skipped, steps, outputs, seen = 0, 0, 0, None, 0
@@ -68,7 +70,11 @@ def train(fleet=None, *, hook=lambda *_: None, stop_step=None, resume=None, **op
         path, start, skipped = resume
         accelerator.load_state(path)
     for epoch in range(start, 3) if fleet is None else accelerator.epochs(3, start=start):
-        for x, y in accelerator.skip_first_batches(loader, skipped) if epoch == start else loader:
+        is_cut = epoch == start and not by_hand
+        batches = accelerator.skip_first_batches(loader, skipped) if is_cut else loader
+        for index, (x, y) in enumerate(batches):
+            if by_hand and epoch == start and index < skipped:
+                continue
             with accelerator.accumulate(model):
                 accelerator.backward(nn.functional.mse_loss(model(x), y))
                 if accelerator.sync_gradients:
@@ -147,14 +153,30 @@ def test_a_new_primary_evaluates_logs_and_saves(event):
     assert_close(load_file("out/checkpoints/checkpoint_2/model.safetensors")["weight"], expected[0])
 
 
-@pytest.mark.parametrize("step", [9, 12])
-def test_a_checkpoint_written_without_shoal_resumes(step):
+@pytest.mark.parametrize(("step", "by_hand"), [(9, False), (12, False), (12, True)])
+def test_a_checkpoint_written_without_shoal_resumes(step, by_hand):
     def save(name, accelerator, steps):
         if (name, steps) == ("step", step):
             accelerator.save_state("plain")
 
     expected, _ = train(hook=save)
-    assert_close(train({}, resume=("plain", *divmod(step, 9)))[0], expected)
+    assert_close(train({}, resume=("plain", *divmod(step, 9)), by_hand=by_hand)[0], expected)
+
+
+def test_a_joiner_does_not_need_the_checkpoint_that_the_run_began_from(monkeypatch):
+    def save(name, accelerator, steps):
+        if (name, steps) == ("step", 9):
+            accelerator.save_state("plain")
+
+    def worker(world):
+        fleet = {"world": world, "batch_policy": "constant:4"}
+        return train(fleet, resume=("deleted" if world.number else "plain", 1, 0))[0]
+
+    expected, _ = train(hook=save)
+    monkeypatch.setattr("shoal.integrations.accelerate.may_join_a_run", lambda: True)
+    assert_close(survivors(2, worker, ThreadScript(joins={1: 2})), [expected] * 2)
+    with pytest.raises(shoal.UsageError, match="no complete checkpoint at deleted"):
+        train({}, resume=("deleted", 1, 0))
 
 
 def test_loops_that_shoal_cannot_drive_are_named():

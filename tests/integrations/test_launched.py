@@ -38,9 +38,9 @@ def launch(tmp_path):
 
 
 def test_results_equal_those_of_ddp(launch):
-    cases = ["bert-ddp", "bert-shoal", "plain_accelerator"]
+    cases = ["bert-ddp", "bert-shoal", "bert-group", "plain_accelerator"]
     cases += [f"accelerate_loop-{kind}" for kind in ("ddp", "shoal", "kill")]
-    ddp_log, log, steps, ddp_outputs, outputs, after_kill = launch(*cases)
+    ddp_log, log, group_log, steps, ddp_outputs, outputs, after_kill = launch(*cases)
     for (
         rows
     ) in ddp_log:  # Trainer also multiplies BERT's evaluation loss by the number of processes.
@@ -48,9 +48,18 @@ def test_results_equal_those_of_ddp(launch):
             if len(row) == 2:
                 row[1] /= 2
     assert_close(log, ddp_log)
+    assert_close(group_log, ddp_log)
     assert_close(outputs, ddp_outputs)
     assert_close(after_kill, ddp_outputs)
     assert steps == [1, 1]
+
+
+def test_several_optimizers_and_collectives_in_a_loss(launch):
+    cases = [f"accelerate_gan-{kind}" for kind in ("ddp", "shoal", "kill")]
+    cases += [f"lightning_collective-{kind}" for kind in ("whole", "split", "ddp")]
+    ddp_weights, weights, after_kill, whole, split, ddp = launch(*cases)
+    assert_close([weights, after_kill], [ddp_weights] * 2)
+    assert_close([whole, split], [ddp] * 2)
 
 
 def test_checkpoints_under_sync_rules(launch):

@@ -1,7 +1,9 @@
 """ShoalStrategy gives the results of Lightning's single-device strategy."""
 
+import copy
 import csv
 import os
+import warnings
 from functools import partial
 
 import lightning as L
@@ -21,7 +23,10 @@ from shoal.testing.threads import ThreadScript
 from tests.integrations import support
 from tests.integrations.support import SCRIPTS, assert_close, survivors
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:::lightning")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:::lightning", "ignore:You're resuming from a checkpoint"),
+]
 DATA = TensorDataset(*torch.randn(2, 34, 3, generator=torch.Generator().manual_seed(0)))
 
 
@@ -85,6 +90,28 @@ class OwnBackward(Regression):
 class TwoLoaders(Regression):
     def train_dataloader(self):
         return [DataLoader(DATA.tensors[0], 4), DataLoader(DATA.tensors[1], 4)]
+
+
+class EndingEarly(Regression):
+    def on_train_batch_start(self, batch, batch_idx):
+        return -1 if batch_idx == 2 * self.current_epoch + 2 else None
+
+
+class Iterating(Regression):
+    def training_step(self, dataloader_iter):
+        loss = nn.functional.mse_loss(
+            (batch := next(dataloader_iter)[0])[0] @ self.weight, batch[1]
+        )
+        self.log("loss", loss, on_step=False, on_epoch=True, batch_size=len(batch[0]))
+        return loss
+
+
+class MissingBatches(Regression):
+    def train_dataloader(self):
+        def collate(indices):
+            return None if indices[0] in (4, 20) else DATA[indices]
+
+        return DataLoader(range(34), 4, collate_fn=collate)
 
 
 class History(L.Callback):
@@ -168,6 +195,10 @@ def outcome(trainer):
         {"module": Skipping},
         {"module": OwnBackward, "gradient_clip_val": None},
         {"module": TwoLoaders, "data": None},
+        {"module": EndingEarly, "patience": 0},
+        {"module": Iterating, "accumulate_grad_batches": 1},
+        {"module": MissingBatches, "data": None},
+        {"module": MissingBatches, "data": None, "accumulate_grad_batches": 1, "max_steps": 10},
     ],
     ids=lambda options: ",".join(options),
 )
@@ -231,6 +262,57 @@ def test_a_checkpoint_written_without_shoal_resumes(when, workers):
     for trainer in survivors(workers, worker, ThreadScript()):
         for key in ("weight", "counts", "lr"):
             assert_close(outcome(trainer)[key], expected[key])
+
+
+def test_a_validation_that_an_exception_ended_is_repeated():
+    def crash(trainer, *_):
+        if trainer.global_step == 2:
+            trainer.save_checkpoint("own.ckpt")
+            raise InterruptedError
+
+    train = partial(fit, val_check_interval=4, patience=0)
+    with pytest.raises(InterruptedError):
+        train(extra=[callbacks.LambdaCallback(on_validation_batch_start=crash)])
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        resumed = train(ShoalStrategy(), ckpt_path="own.ckpt")
+    assert any("skips the 4 batches" in str(warning.message) for warning in caught)
+    assert_close(outcome(resumed)["history"], outcome(train())["history"])
+
+
+def test_a_stateful_loader_continues_after_max_steps():
+    class Module(Scheduled):
+        def train_dataloader(self):
+            return Loader()
+
+    class Loader:
+        def state_dict(self):
+            return {"is_saved": True}
+
+        def load_state_dict(self, state):
+            pass
+
+        def __iter__(self):
+            return iter(DataLoader(DATA, 4))
+
+        def __len__(self):
+            return 9
+
+    train = partial(fit, module=Module, data=None, patience=0, accumulate_grad_batches=1)
+    train(max_steps=2).save_checkpoint("own.ckpt")
+    seen = []
+    record = callbacks.LambdaCallback(on_train_batch_start=lambda *args: seen.append(args[2][0]))
+    train(ShoalStrategy(), max_steps=4, ckpt_path="own.ckpt", extra=[record])
+    assert_close(torch.cat(seen), DATA[8:16][0])
+
+
+def test_callbacks_can_be_copied_during_a_fit():
+    class Copier(L.Callback):
+        def on_train_epoch_end(self, trainer, module):
+            self.trainer = trainer
+            self.twin = copy.deepcopy(self)
+
+    fit(ShoalStrategy(), extra=[copier := Copier()], max_epochs=1)
+    assert copier.twin.trainer.global_step == 5
 
 
 class Scheduled(Regression):
@@ -419,6 +501,99 @@ class Manual(Regression):
 def test_manual_optimization():
     train = partial(fit, module=Manual, accumulate_grad_batches=1, gradient_clip_val=None)
     assert_close(outcome(train(ShoalStrategy())), outcome(train()))
+
+
+class Adversarial(Manual):
+    """Has two optimizers. The second accumulates over two batches."""
+
+    def __init__(self):
+        super().__init__()
+        self.critic = nn.Parameter(torch.ones(3))
+
+    def training_step(self, batch):
+        first, second = self.optimizers()
+        self.toggle_optimizer(first)
+        first.zero_grad()
+        self.manual_backward(((batch[0] @ self.weight - batch[1]) @ self.critic).square().mean())
+        first.step()
+        self.untoggle_optimizer(first)
+        with second.toggle_model():
+            self.manual_backward((batch[0] @ self.weight @ self.critic - 1).square().mean())
+        if self.global_step % 3 == 2:
+            second.step()
+            second.zero_grad()
+        self.lr_schedulers().step()
+
+    def configure_optimizers(self):
+        first = torch.optim.SGD([self.weight], lr=0.02, momentum=0.5)
+        second = torch.optim.Adam([self.critic], lr=0.05)
+        return [first, second], [lr_scheduler.ExponentialLR(first, 0.9)]
+
+
+class Searching(Regression):
+    def training_step(self, batch):
+        return nn.functional.mse_loss(batch[0] @ self.weight, batch[1])
+
+    def configure_optimizers(self):
+        return torch.optim.LBFGS(self.parameters(), max_iter=2, line_search_fn="strong_wolfe")
+
+
+fit_manually = partial(
+    fit, data=TensorDataset(*DATA[:24]), accumulate_grad_batches=1, gradient_clip_val=None
+)
+
+
+@pytest.mark.parametrize(
+    ("module", "max_steps"), [(Adversarial, -1), (Adversarial, 7), (Searching, 4)]
+)
+@pytest.mark.parametrize("workers", [1, 2])
+def test_the_modules_own_updates_use_the_global_gradient(module, max_steps, workers):
+    train = partial(fit_manually, module=module, max_steps=max_steps, patience=0)
+    expected = outcome(train(batch_size=4 * workers))
+    for trainer in survivors(workers, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
+        assert_close(outcome(trainer), expected)
+
+
+@pytest.mark.parametrize("script", ["idle", "one-sided failures"])
+def test_several_optimizers_survive_failures(script):
+    train = partial(fit_manually, module=Adversarial)
+    strategy = partial(ShoalStrategy, batch_policy="constant:4")
+    expected = outcome(train())
+    for trainer in survivors(3, lambda world: train(strategy(world=world)), SCRIPTS[script]):
+        assert_close(outcome(trainer), expected)
+
+
+def test_updates_are_undone_when_a_worker_is_lost_between_them():
+    def worker(world):
+        class Dying(Adversarial):
+            def on_before_optimizer_step(self, optimizer):
+                if world.number == 1:
+                    support.die(world, self.trainer.strategy.fleet)
+
+        return outcome(fit_manually(ShoalStrategy(world=world), module=Dying))
+
+    (result,) = survivors(2, worker, ThreadScript(kills={1: 999}))
+    assert_close(result, outcome(fit_manually(module=Adversarial)))
+
+
+@pytest.mark.parametrize("module", [EndingEarly, Iterating])
+def test_unusual_batches_on_several_workers(module):
+    strategy = partial(ShoalStrategy, batch_policy="constant:4")
+    train = partial(fit, module=module, accumulate_grad_batches=1, patience=0)
+    for trainer in survivors(2, lambda w: train(strategy(world=w)), ThreadScript()):
+        assert_close(trainer.lightning_module.weight, train().lightning_module.weight)
+
+
+def test_a_worker_without_a_batch_applies_the_update_of_the_others():
+    train = partial(fit, module=MissingBatches, data=None, accumulate_grad_batches=1)
+    first, second = survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript())
+    assert first.global_step == second.global_step == 15
+    assert torch.equal(first.lightning_module.weight, second.lightning_module.weight)
+
+
+def test_several_optimizers_under_a_sync_rule_are_named():
+    with pytest.raises(shoal.UsageError, match="a sync rule with several optimizers"):
+        fit_manually(ShoalStrategy(sync=shoal.sync.Leader()), module=Adversarial)
 
 
 def test_gradients_that_are_kept_between_steps_are_refused():

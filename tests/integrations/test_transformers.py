@@ -191,6 +191,19 @@ def test_a_checkpoint_written_without_shoal_resumes(step, workers):
         )
 
 
+def test_a_joiner_does_not_need_the_checkpoint_that_the_run_began_from(monkeypatch):
+    def worker(world):
+        trainer = build({"world": world, "batch_policy": "constant:8"})
+        trainer.train(f"plain/checkpoint-{'deleted' if world.number else 4}")
+        return trainer.model.weight
+
+    expected = train().model.weight
+    monkeypatch.setattr(adapter, "may_join_a_run", lambda: True)
+    assert_close(survivors(2, worker, ThreadScript(joins={1: 2})), [expected] * 2)
+    with pytest.raises(shoal.UsageError, match="no complete checkpoint at deleted"):
+        build({}).train("deleted")
+
+
 def test_a_schedule_keeps_its_length_when_a_checkpoint_resumes_on_more_workers(monkeypatch):
     train(gradient_accumulation_steps=1, save_steps=9, logging_steps=9)
     support.plan_for(2, monkeypatch)

@@ -9,6 +9,7 @@ from shoal.integrations.base import (
     is_first_worker,
     is_launched,
     join_modules,
+    may_join_a_run,
     overriding,
     refuse,
     require_extra,
@@ -39,6 +40,7 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
+from shoal.integrations.manual_updates import ManualUpdates, needs_closure
 
 __all__ = ["Accelerator"]
 
@@ -68,7 +70,6 @@ class Accelerator(FleetAccelerator):
         self.rank = 0 if is_first_worker() else 1
         self.processes = count_start_workers()
         self._options = shoal or {}
-        self._precision = self.hand_over_scaler()
         self._train_loader: PreparedLoader | None = None
         self._run: TrainerRun | None = None
         self._epochs: Generator[bool] | None = None
@@ -82,6 +83,8 @@ class Accelerator(FleetAccelerator):
         self._accumulates = False
         self._rounds: EvaluationRounds | None = None
         self._tracker_settings: list[Any] | None = None
+        self._missing_checkpoint: object = None
+        self._is_fast_forwarding = False
 
     @property
     def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -101,16 +104,21 @@ class Accelerator(FleetAccelerator):
             )
         run = TrainerRun(self._train_loader.loader, self.gradient_accumulation_steps, self._options)
         optimizers = [wrapper.optimizer for wrapper in self._optimizers]
-        refuse({"several optimizers in an Accelerator": (optimizers[1:], "Use shoal.init().")})
-        trained = {p for group in optimizers[0].param_groups for p in group["params"]}
+        is_manual = len(optimizers) > 1 or needs_closure(optimizers[0])
+        if not is_manual:
+            self._optimizers[0].__class__ = _Optimizer
+            vars(self._optimizers[0]).update(commit=self._commit, scaler=None)
+        trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
         models = [m for m in self._models if not trained.isdisjoint(m.parameters())]
         run.open(
             _AcceleratorState(self),
             join_modules(models, optimizers),
-            optimizers[0],
+            optimizers,
             [wrapper.scheduler for wrapper in self._schedulers],
             device=self.device,
-            precision=self._precision,
+            is_manual=is_manual,
+            scaler=self.scaler,
+            precision="fp32" if is_manual else self.hand_over_scaler(),
         )
         for index, obj in enumerate(self._custom_objects):
             run.fleet.register(f"trainer.custom.{index}", obj)
@@ -137,10 +145,7 @@ class Accelerator(FleetAccelerator):
                 )
             }
         )
-        optimizer = super().prepare_optimizer(*args, **kwargs)
-        optimizer.__class__ = _Optimizer
-        vars(optimizer)["commit"] = self._commit
-        return optimizer
+        return super().prepare_optimizer(*args, **kwargs)
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         name = "preparing a scheduler after the first use of the fleet"
@@ -173,10 +178,10 @@ class Accelerator(FleetAccelerator):
             max_steps: also end the run after this many optimizer steps.
         """
         run = self._open()
-        if start and not run.fleet.step_count:
+        if start and not (run.fleet.step_count or self._missing_checkpoint):
             steps = 0 if run.epoch_batches == math.inf else start * run.epoch_steps
             run.start_at(steps, start)
-        run.join()
+        run.join(missing_checkpoint=self._missing_checkpoint)
         run.planned_workers = self.processes  # The script has planned with this launch's number.
         self.workers = run.workers
         self.workers.shares = True
@@ -203,7 +208,9 @@ class Accelerator(FleetAccelerator):
         """End the run after a ``break``. Only a later call shows that no exception caused it."""
         if self._step is not None and self._has_broken_out and self._run is not None:
             step, self._step = self._step, None
-            if step.state is StepState.REDUCED:
+            if self._run.updates is not None and self.sync_gradients:
+                self._run.updates.commit(step)
+            elif step.state is StepState.REDUCED:
                 step.commit()
             step.abort()
             self._run.fleet.stop()
@@ -223,18 +230,20 @@ class Accelerator(FleetAccelerator):
                     step.skip()
                 self._commit()
                 continue
+            if run.updates is not None:
+                yield from self._train_manually(run, run.updates, step)
+                continue
             for index, batch in enumerate(step.micro_batches):
                 self.sync_gradients = index == len(step) - 1
-                try:
-                    yield batch
-                except GeneratorExit:
-                    self._has_broken_out = True
-                    raise
-                if step.backward_calls == index:
+                yield from self._yield_batch(batch)
+                if step.backward_calls == index and self._is_fast_forwarding:
+                    step.skip()  # The script passes over the batches that its checkpoint has trained.
+                    self._commit()
+                elif step.backward_calls == index:
                     raise UsageError(
                         "accelerator.backward() was not called for a batch of the training loader, which "
-                        "is the first loader that prepare() got. Pass that one first, and do not skip "
-                        "its batches."
+                        "is the first loader that prepare() got. Pass that one first. To resume in "
+                        "the middle of an epoch, use accelerator.skip_first_batches()."
                     )
             if step.state is not StepState.ENDED:
                 raise UsageError(
@@ -244,6 +253,27 @@ class Accelerator(FleetAccelerator):
         self._step = None
         self.sync_gradients = True
         run.workers.follow()
+
+    def _yield_batch(self, batch: Any) -> Iterator[Any]:
+        try:
+            yield batch
+        except GeneratorExit:
+            self._has_broken_out = True
+            raise
+
+    def _train_manually(
+        self, run: TrainerRun, updates: ManualUpdates, step: TrainingStep
+    ) -> Iterator[Any]:
+        """Commit after the loop's body, since any number of optimizer steps may come before that."""
+        updates.begin(step, self._custom_objects)
+        reference_steps = 1 if self._max_steps else run.preview_advance(self._step_batches)
+        for index, batch in enumerate(step.micro_batches):
+            self.sync_gradients = index == len(step) - 1
+            self._scheduler_steps = self.processes * reference_steps * self.sync_gradients
+            yield from self._yield_batch(batch)
+            updates.end_batch(step)
+        if updates.commit(step):
+            run.advance(self._step_batches)
 
     @contextmanager
     def accumulate(self, *models: Any) -> Iterator[None]:
@@ -257,15 +287,26 @@ class Accelerator(FleetAccelerator):
                 "accelerator.backward() needs a batch of the training loader, inside `for epoch in "
                 "accelerator.epochs(n):`. The training loader is the first that prepare() got."
             )
+        self._is_fast_forwarding = False
+        updates = self._run.updates
         refuse(
             {
-                "arguments of accelerator.backward()": (kwargs, "Pass only the loss."),
+                "arguments of accelerator.backward()": (
+                    kwargs and not updates,
+                    "Pass only the loss.",
+                ),
                 "gradient_accumulation_steps without accumulate()": (
                     self.gradient_accumulation_steps > 1 and not self._accumulates,
                     "Put the loop's body in `with accelerator.accumulate(model):`.",
                 ),
             }
         )
+        if updates is not None:
+            updates.record_loss(loss)
+            super().backward(loss, **kwargs)
+            if self.sync_gradients:
+                updates.average_gradients(self._run.workers)
+            return
         # Accelerate divides by the full accumulation, also in an epoch's last and shorter step.
         count, processes = self._run.count_shares(self._step)
         factor = math.ceil(count / processes) / self._run.accumulation
@@ -389,6 +430,16 @@ class Accelerator(FleetAccelerator):
         project.iteration += 1
         return Path(output_dir)
 
+    def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Load Accelerate's checkpoint. A joining worker does not need it, and it may be deleted by now."""
+        try:
+            super().load_state(input_dir, *args, **kwargs)
+            self._is_fast_forwarding = self.workers is None
+        except (OSError, ValueError):
+            if self.workers is not None or not may_join_a_run():
+                raise
+            self._missing_checkpoint = input_dir or self.project_dir
+
     def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
         if dataloader is not self._train_loader:
             return super().skip_first_batches(getattr(dataloader, "whole", dataloader), num_batches)
@@ -447,9 +498,15 @@ class PreparedLoader:
 
 
 class _Optimizer(AcceleratedOptimizer):
+    _was_skipped = False
+
     def step(self, closure: Any = None) -> None:
         refuse({"optimizer.step(closure)": (closure, "Call the closure first, and then step().")})
-        self._is_overflow = vars(self)["commit"]()
+        self._was_skipped = vars(self)["commit"]()
+
+    @property
+    def step_was_skipped(self) -> bool:
+        return self._was_skipped
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:
         """Do nothing: every step starts without gradients."""
@@ -457,8 +514,12 @@ class _Optimizer(AcceleratedOptimizer):
 
 class _Scheduler(AcceleratedScheduler):
     def step(self, *args: Any, **kwargs: Any) -> None:
+        if self.step_with_optimizer and any(one.step_was_skipped for one in self.optimizers):
+            return
         for _ in range(vars(self)["count_steps"]() if self.step_with_optimizer else 1):
-            if self.scheduler._step_count <= getattr(self.scheduler, "total_steps", math.inf):
+            if getattr(self.scheduler, "last_epoch", 0) < getattr(
+                self.scheduler, "total_steps", math.inf
+            ):
                 self.scheduler.step(*args, **kwargs)
 
 
@@ -471,10 +532,12 @@ class _AcceleratorState:
     def state_dict(self) -> dict[str, Any]:
         return {
             "trackers": self._accelerator._tracker_settings,
+            "is_fast_forwarding": self._accelerator._is_fast_forwarding,
             "iteration": self._accelerator.project_configuration.iteration,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         accelerator = self._accelerator
         accelerator._tracker_settings = accelerator._tracker_settings or state_dict["trackers"]
+        accelerator._is_fast_forwarding = state_dict["is_fast_forwarding"]
         accelerator.project_configuration.iteration = state_dict["iteration"]

@@ -55,7 +55,9 @@ class FleetAccelerator(accelerate.Accelerator):
         return "fp16" if getattr(self, "_had_scaler", False) else "fp32"
 
     def unscale_gradients(self, optimizer: Any = None) -> None:
-        """Do nothing: after a step's last backward pass the gradients are already unscaled."""
+        """Do nothing if the fleet scales the loss, since it unscales after the last backward pass."""
+        if self.scaler is not None:
+            super().unscale_gradients(optimizer)
 
     def print(self, *args: Any, **kwargs: Any) -> None:
         if self.is_main_process:

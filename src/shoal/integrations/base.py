@@ -29,7 +29,9 @@ from shoal.fleet.batch_policy import Constant, batch_policy
 from shoal.fleet.init import init
 from shoal.fleet.replica import Stateful
 from shoal.fleet.training_step import TrainingStep
+from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.workers import Workers
+from shoal.sync import AllReduce
 
 _log = logging.getLogger(__name__)
 
@@ -53,6 +55,11 @@ def is_launched() -> bool:
 def is_first_worker() -> bool:
     """Whether this worker acts as the primary until it has joined and knows its rank."""
     return os.environ.get("SHOAL_WORKER", "w0") == "w0"
+
+
+def may_join_a_run() -> bool:
+    """Whether the run may be under way, so that it does not need the checkpoint that it began from."""
+    return is_launched() and (not is_first_worker() or os.environ.get("SHOAL_RESUME") == "1")
 
 
 def refuse(options: Mapping[str, tuple[object, str]]) -> None:
@@ -109,6 +116,8 @@ class TrainerRun:
         planned_workers: the workers of a reference step. A run keeps the number that it began with.
         epoch_batches: batches in an epoch; infinite for a stream without a length.
         limit_batches: the most that one worker trains in an epoch. The argument may be a fraction.
+        extra_steps: the framework's step count minus the fleet's. A batch may have any number of updates.
+        updates: set if the script's optimizers run outside the fleet's step.
     """
 
     differs_by_worker = True  # A trainer's state has timings and local metrics.
@@ -173,22 +182,54 @@ class TrainerRun:
         self.position = EpochPosition()
         self._first_position = EpochPosition()
         self._first_step = 0
+        self.extra_steps = 0
+        self.updates: ManualUpdates | None = None
+
+    @property
+    def manual_update_conflict(self) -> str:
+        """Name the setting that needs the fleet to make the updates, if there is one."""
+        options = self._options
+        conflicts = {
+            "a sync rule": not isinstance(options.get("sync") or AllReduce(), AllReduce),
+            "a scaling rule": options.get("scaling") is not None,
+            "deterministic=True": options.get("deterministic"),
+            "a batch_policy that accumulates": not self._is_per_worker and self.accumulation > 1,
+            "a study's learning rate": RunOverrides.from_environment().lr_factor is not None,
+        }
+        return next((name for name, is_used in conflicts.items() if is_used), "")
 
     def open(
         self,
         trainer: Stateful,
         model: nn.Module,
-        optimizer: Optimizer | Sequence[Optimizer],
+        optimizers: Sequence[Optimizer],
         schedulers: Iterable[Any],
+        *,
+        is_manual: bool = False,
+        scaler: Any = None,
         **defaults: Any,
     ) -> None:
-        """Create the fleet. ``defaults`` are arguments of ``shoal.init`` that the options override."""
+        """Create the fleet. ``defaults`` are arguments of ``shoal.init`` that the options override.
+
+        Args:
+            is_manual: whether the script's optimizers, and its loss ``scaler``, make the updates.
+        """
         check_unwrapped(model)
         self._trainer = trainer
         self._schedulers = list(schedulers)
+        optimizer = optimizers[0]
+        if is_manual:
+            conflict = self.manual_update_conflict
+            name = f"{conflict} with several optimizers, or with one that needs a closure"
+            refuse({name: (conflict, "Remove it, or use one ordinary optimizer.")})
+            self.updates = ManualUpdates(model, optimizers, self._schedulers, scaler)
+            optimizer = self.updates.fleet_optimizer
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
         with self._closing_on_error():
-            self.workers = Workers(self.fleet, self._schedulers)
+            self.workers = Workers(self.fleet, optimizers, self._schedulers)
+            if self.updates is not None:
+                self.fleet._session.executor.reducer.release()
+                self.fleet.register("trainer.updates", self.updates)
             self.use_loader(self.loader)
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
             self.fleet.register("trainer", self)
@@ -201,7 +242,9 @@ class TrainerRun:
             loader, local_batch=self._local_batch, limit_steps=self._limit_steps
         )
 
-    def start_at(self, step: int, epoch: int, batches: int = 0) -> None:
+    def start_at(
+        self, step: int, epoch: int, batches: int = 0, *, is_validation_pending: bool = False
+    ) -> None:
         """Continue from a framework's own counters. The state of a run in progress still wins.
 
         Args:
@@ -212,7 +255,7 @@ class TrainerRun:
         is_whole = batches == self.epoch_batches
         steps = math.ceil(batches / self.reference_batches)
         if batches:
-            self.position = EpochPosition(epoch, steps, batches)
+            self.position = EpochPosition(epoch, steps, batches, is_validation_pending)
         elif epoch:
             whole = 0 if self.epoch_batches == math.inf else int(self.epoch_batches)
             self.position = EpochPosition(epoch - 1, batches=whole)
@@ -244,10 +287,20 @@ class TrainerRun:
             errors[self.planned_workers] = round(abs(self.epoch_steps - steps_per_epoch))
         self.planned_workers = min(errors, key=errors.__getitem__)
 
-    def join(self, *, resume_option: str | None = None) -> None:
-        """Join the fleet and load its state. ``resume_option`` names the framework's, if it is set."""
+    def join(self, *, resume_option: str | None = None, missing_checkpoint: object = None) -> None:
+        """Join the fleet and load its state.
+
+        Args:
+            resume_option: names the framework's, if it is set.
+            missing_checkpoint: one that the script asked for and this worker could not read.
+        """
         with self._closing_on_error():
             is_primary = self.fleet.is_primary  # The first use joins.
+            if missing_checkpoint and not self.fleet._progress.step:
+                raise UsageError(
+                    f"There is no complete checkpoint at {missing_checkpoint}, and the run has no state "
+                    "of its own to continue from. Pass the path of an existing checkpoint."
+                )
             if self.is_at_start and self.fleet._progress.offset and not self.workers.step_together:
                 raise UsageError(
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
@@ -291,6 +344,22 @@ class TrainerRun:
         # Only the primary knows which checkpoint files exist.
         if (state := self.workers.receive_from_primary(self.state_dict)) is not None:
             self.load_state_dict(state)
+
+    def limit_steps(self, max_steps: int) -> None:
+        """End the run when the framework has counted this many steps."""
+        self.fleet._session.max_steps = max(1, max_steps - self.extra_steps)
+
+    def skip_rest_of_epoch(self, step: TrainingStep) -> None:
+        """Discard ``step`` and end the epoch. Every worker that has a batch must call this."""
+        if not self.workers.step_together:
+            raise UsageError(
+                "Under a sync rule an epoch cannot end early. Limit its batches in advance instead."
+            )
+        self.workers.gather(None, call="the hook that ends the epoch")
+        step.abort()
+        progress = self.fleet._progress
+        progress.skipped += not progress.offset  # At its first position an epoch would not end.
+        self.fleet._session.end_epoch()
 
     @property
     def is_at_start(self) -> bool:
@@ -372,6 +441,11 @@ class TrainerRun:
             position.batches = int(self.epoch_batches)
         return self._reference_steps - before
 
+    def preview_advance(self, batches: int) -> int:
+        """Return what :meth:`advance` will return."""
+        with overriding(self, position=copy.copy(self.position)):
+            return self.advance(batches)
+
     @property
     def _reference_steps(self) -> int:
         steps = math.ceil(self.position.batches / self.reference_batches)
@@ -381,6 +455,7 @@ class TrainerRun:
         return {
             "position": asdict(self.position),
             "planned_workers": self.planned_workers,
+            "extra_steps": self.extra_steps,
             "trainer": self._trainer.state_dict(),
         }
 
@@ -389,6 +464,7 @@ class TrainerRun:
             return
         self.position = EpochPosition(**state_dict["position"])
         self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
+        self.extra_steps = state_dict.get("extra_steps", 0)
         self._trainer.load_state_dict(copy.deepcopy(state_dict["trainer"]))
 
 

@@ -9,6 +9,7 @@ from shoal.integrations.base import (
     is_first_worker,
     is_launched,
     join_modules,
+    may_join_a_run,
     overriding,
     refuse,
     require_extra,
@@ -33,8 +34,14 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import Trainer, TrainingArguments
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.optimization import GreedyLR
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, EvalLoopOutput, TrainOutput
+from transformers.trainer_utils import (
+    PREFIX_CHECKPOINT_DIR,
+    EvalLoopOutput,
+    TrainOutput,
+    get_last_checkpoint,
+)
 
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
@@ -146,12 +153,26 @@ class ShoalTrainer(Trainer):
         self._split_validation: bool | None = self._options.pop("split_validation", None)
         self._is_fleet_open = False
         self._evaluates_together = False
+        self._missing_checkpoint: str | None = None
         self.accelerator.__class__ = FleetAccelerator
         if _claim_arguments(self.args):
             self._train_batch_size = self.args.train_batch_size
             if self.place_model_on_device:
                 self.model.to(self.args.device)
         self._set_rank(self.args.process_index)
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
+        """Train as ``Trainer`` does. A joining worker does not need ``resume_from_checkpoint``."""
+        self._missing_checkpoint = None
+        if (path := resume_from_checkpoint) and may_join_a_run():
+            # The primary may have deleted it, or still be writing the latest. This file comes last.
+            if path is True:
+                directory = self.args.output_dir or "."
+                path = (os.path.isdir(directory) and get_last_checkpoint(directory)) or directory
+            is_complete = os.path.isfile(os.path.join(path, TRAINER_STATE_NAME))
+            resume_from_checkpoint = path if is_complete else None
+            self._missing_checkpoint = None if is_complete else path
+        return super().train(resume_from_checkpoint, *args, **kwargs)
 
     def _inner_training_loop(
         self,
@@ -198,10 +219,15 @@ class ShoalTrainer(Trainer):
         self._initial_num_input_tokens_seen = self.state.num_input_tokens_seen
         self._last_update: tuple[Any, Any] = (None, None)
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
+        if self._trained_module is not self.model_wrapped and is_first_worker():
+            _log.warning(
+                "The optimizer has parameters outside the model, such as those of a loss. shoal clears "
+                "their gradients after each step. Trainer would keep adding to them, so results differ."
+            )
         run.open(
             _TransformersState(self),
             self._trained_module,
-            self.optimizer,
+            [self.optimizer],
             [self.lr_scheduler],
             device=args.device,
             seed=args.seed if args.data_seed is None else args.data_seed,
@@ -212,7 +238,10 @@ class ShoalTrainer(Trainer):
             run.fleet.register("trainer.ref_model", vars(self)["ref_model"])
         if self.state.global_step:
             self._start_from_state()
-        run.join(resume_option="resume_from_checkpoint" if checkpoint else None)
+        run.join(
+            resume_option="resume_from_checkpoint" if checkpoint else None,
+            missing_checkpoint=self._missing_checkpoint,
+        )
         if steps != self._reference_steps and self._created_lr_scheduler:
             with overriding(self, lr_scheduler=None):
                 run.replan(lambda: [self.create_scheduler(self._reference_steps)])

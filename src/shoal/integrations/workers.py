@@ -10,7 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
 from shoal.fleet.default_group.peers import FleetPeers
@@ -29,18 +31,23 @@ class Workers:
     Attributes:
         name: identifies this worker in gathered values, since ranks change when a worker is lost.
         shares: whether the running code has only a share of the data, and runs on all workers.
-            Otherwise a framework's reductions and gathers return this worker's own value.
+            Otherwise a framework's reductions and gathers return this worker's own value. If it is
+            False, ``torch.distributed`` sees one worker too. It is None before training.
         on_rank_change: tells the framework this worker's rank.
     """
 
-    def __init__(self, fleet: Fleet, schedulers: Sequence[Any]) -> None:
+    def __init__(
+        self, fleet: Fleet, optimizers: Sequence[Optimizer], schedulers: Sequence[Any]
+    ) -> None:
         self._fleet = fleet
+        self._optimizers = optimizers
         self._strategy = fleet._strategy
         self._schedulers = [SchedulerState(scheduler) for scheduler in schedulers]
+        fleet._peers.is_local = lambda: self.shares is False
         self._peers = FleetPeers(fleet._loop)
         self._peers.enable()
         self.name = uuid.uuid4().hex
-        self.shares = False
+        self.shares: bool | None = None
         self.on_rank_change: Callable[[], None] = lambda: None
         self._gather_step: int | None = None
         self._unconfirmed: list[Callable[[], object]] = []
@@ -63,7 +70,7 @@ class Workers:
         return not (session.is_alone or session.is_detached or session.is_between_sync_points)
 
     @contextmanager
-    def sharing(self, shares: bool) -> Iterator[None]:
+    def sharing(self, shares: bool | None) -> Iterator[None]:
         before, self.shares = self.shares, shares
         try:
             yield
@@ -74,7 +81,7 @@ class Workers:
         """Gather for the user's code: ``[value]`` unless the workers hold different shares."""
         return self.gather(value) if self.shares else [value]
 
-    def gather(self, value: Any) -> list[Any]:
+    def gather(self, value: Any, *, call: str = "a trainer's gather") -> list[Any]:
         """Return the values of the workers that make this call, in rank order, inside a step too.
 
         A lost or idle worker has no entry. Tensors arrive on the CPU.
@@ -83,10 +90,21 @@ class Workers:
             return [value]
         payload, step = b"".join(encode(value).chunks()), self._fleet._loop.step
         if step is not None and step.state is not StepState.ENDED:
-            parts = self._peers.gather("a trainer's gather", payload)
+            parts = self._peers.gather(call, payload)
         else:
             parts = self._gather_between_steps(payload) or [payload]
         return [decode(io.BytesIO(part).readinto, len(part)) for part in parts]
+
+    def average(self, tensor: Tensor) -> Tensor:
+        """Return the mean over the workers that make this call. It is any value if a step has failed."""
+        if not self.can_gather:
+            return tensor
+        values = tensor.flatten().to(torch.promote_types(tensor.dtype, torch.float32))
+        values = torch.cat([values, values.new_ones(1)])
+        total = self._peers.sum("an average of gradients", values)
+        if total is None:
+            total = torch.stack(self.gather(values)).sum(0)
+        return (total[:-1] / total[-1]).view(tensor.shape).to(tensor)
 
     def _gather_between_steps(self, payload: bytes) -> list[bytes] | None:
         # If the gather fails on this worker alone, it gets the result with the state of a peer that has
@@ -109,15 +127,16 @@ class Workers:
     @contextmanager
     def keeping_rates(self) -> Iterator[None]:
         """Undo changes to the learning rates and schedulers, unless the step count has changed too."""
-        optimizer, step = self._strategy.session.executor.optimizer, self._fleet.step_count
-        rates = [group["lr"] for group in optimizer.param_groups]
+        step = self._fleet.step_count
+        rates = [[group["lr"] for group in one.param_groups] for one in self._optimizers]
         states = [scheduler.state_dict() for scheduler in self._schedulers]
         yield
         if step == self._fleet.step_count:
             for scheduler, state in zip(self._schedulers, states, strict=True):
                 scheduler.load_state_dict(state)
-            for group, rate in zip(optimizer.param_groups, rates, strict=False):
-                group["lr"] = rate
+            for optimizer, own_rates in zip(self._optimizers, rates, strict=True):
+                for group, rate in zip(optimizer.param_groups, own_rates, strict=False):
+                    group["lr"] = rate
 
     def receive_from_primary(self, value: Callable[[], Any]) -> Any:
         """Wait until rank 0 has written its files, and return its value. It gets None itself."""
@@ -139,7 +158,8 @@ class Workers:
         """
         self.follow()
         if self._fleet.is_primary:
-            action()
+            with self.sharing(False):
+                action()
             return
         if self._unconfirmed_step != self._fleet.step_count:
             self._unconfirmed = []
@@ -152,7 +172,7 @@ class Workers:
         if self._unconfirmed and self._fleet.is_primary:
             actions, self._unconfirmed = self._unconfirmed, []
             if self._unconfirmed_step == self._fleet.step_count or not self.step_together:
-                with self._fleet.long_operation():
+                with self._fleet.long_operation(), self.sharing(False):
                     for action in actions:
                         action()
 

@@ -127,6 +127,8 @@ class FleetPeers:
         self._loop = loop
         self._strategy = loop.strategy
         self.session = loop.session
+        # An adapter sets this for code that runs on one worker, or on all with the same data.
+        self.is_local: Callable[[], bool] = lambda: False
         self._has_warned = False
 
     def enable(self) -> None:
@@ -153,6 +155,8 @@ class FleetPeers:
     def position(self) -> tuple[int, int]:
         membership, step = self.session.membership, self._loop.step
         assert membership is not None
+        if self.is_local():
+            return 0, 1
         rank = membership.ranks[0]
         if self.session.has_left and not self.session.is_writer:
             return max(1, rank), max(2, membership.workers)  # Another worker is rank 0.
@@ -172,7 +176,7 @@ class FleetPeers:
 
     def gather(self, call: str, payload: bytes) -> list[bytes]:
         session, size = self.session, self.position()[1]
-        if session.is_alone:
+        if session.is_alone or self.is_local():
             return [payload] * size
         if self.session.is_between_sync_points:
             self._check_local_call(call)
@@ -183,7 +187,11 @@ class FleetPeers:
             return collectives.gather(call, payload, size) or [payload] * size
 
     def sum(self, call: str, tensor: Tensor) -> Tensor | None:
-        if self.session.is_alone or (collectives := self._open_collectives()) is None:
+        if (
+            self.session.is_alone
+            or self.is_local()
+            or (collectives := self._open_collectives()) is None
+        ):
             return None
         with self._waiting(call):
             return collectives.sum(call, tensor, self.position()[1])

@@ -84,8 +84,15 @@ class GradientReducer:
         self._all_reduce = all_reduce
         self._collecting = self._sending = False
         self._publishes_copies = False
+        self._is_released = False
         self._hooks: list[RemovableHandle] = []
         self.layout: BucketLayout = {}
+        self.reset_layout()
+        self._build(0)
+
+    def release(self) -> None:
+        """Leave all gradients to the script, which averages them itself. Only the header travels."""
+        self._is_released = True
         self.reset_layout()
         self._build(0)
 
@@ -94,7 +101,7 @@ class GradientReducer:
         trainable = [
             i
             for i, p in enumerate(self.parameters)
-            if p.requires_grad and p not in self._sparse_weights
+            if p.requires_grad and p not in self._sparse_weights and not self._is_released
         ]
         self.layout = {i: _dense_strides(self.parameters[i]) for i in (*trainable, *also)}
 
@@ -119,7 +126,7 @@ class GradientReducer:
             overlap: Whether to send buckets during backward. If False, the buckets hold the local
                 sum so far after every micro-batch, with zeros for unused parameters.
         """
-        for parameter in self.parameters:
+        for parameter in () if self._is_released else self.parameters:
             parameter.grad = None
         is_outdated = self.layout is not self._built_layout or header_slots > self._header_capacity
         if is_outdated or not self._detach_kept_gradients():
@@ -192,7 +199,7 @@ class GradientReducer:
         finally:
             self._collecting = False
         self._store(self._deferred)
-        self._store(self._outside_buckets)
+        self._store(() if self._is_released else self._outside_buckets)
 
     def add_zeros(self, parameters: set[Tensor]) -> None:
         """Within :meth:`collecting`, give ``parameters`` a zero gradient without running backward."""

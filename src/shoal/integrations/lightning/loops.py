@@ -21,8 +21,8 @@ from shoal.integrations.lightning.metrics import merge_logged, report_logged, sy
 from shoal.integrations.lightning.package import _FitLoop, _TrainingEpochLoop, is_overridden
 
 _MANUAL_ADVICE = (
-    "With manual optimization, shoal supports one manual_backward() and then one optimizer step for "
-    "each batch. For anything else, write the loop with shoal.init()."
+    "shoal takes one backward pass and then one optimizer step for each batch. Any other order needs "
+    "automatic_optimization=False, without a sync rule, a scaling rule or deterministic=True."
 )
 
 
@@ -30,7 +30,7 @@ def read_loader(trainer: Any) -> tuple[DataLoader[Any], float]:
     """Return the training data as one loader, and the limit on its batches that is left to apply."""
     if isinstance(trainer.train_dataloader, DataLoader):
         return trainer.train_dataloader, trainer.limit_train_batches
-    batches = _CombinedBatches(trainer.fit_loop._combined_loader)
+    batches = _CombinedBatches(trainer.fit_loop.last_fetcher.combined_loader)
     return DataLoader(batches, batch_size=None, collate_fn=_unchanged), 1.0
 
 
@@ -63,11 +63,16 @@ class ElasticFitLoop(_FitLoop):
     """Takes its epochs from the fleet. ``trainer_run`` is None if there is nothing to train on."""
 
     trainer_run: TrainerRun | None = None
+    last_fetcher: Any
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name == "_data_fetcher" and value is not None:
+            self.last_fetcher = value
             value.prefetch_batches = 0  # The fetcher is not used, and must not consume a stream.
         super().__setattr__(name, value)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> ElasticFitLoop:
+        return self  # It holds a fleet's connections.
 
     def run(self) -> None:
         run, loop = self.trainer_run, self.epoch_loop
@@ -82,6 +87,10 @@ class ElasticFitLoop(_FitLoop):
         self.reset()
         with run.running_hooks(replay=not run.is_at_start):
             self.on_run_start()
+        if run.position.is_validation_pending and run.batches_left:
+            with run.fleet.long_operation():  # The checkpoint is from the middle of a validation.
+                loop.validate()
+            run.position.is_validation_pending = False
         limits = [None if limit == -1 else limit for limit in (self.max_epochs, self.max_steps)]
         with closing(run.epochs(*limits)) as epochs, run.workers.sharing(True):
             for is_under_way in epochs:
@@ -103,11 +112,11 @@ class ElasticFitLoop(_FitLoop):
         _set_count(self.epoch_progress.current, run.position.epoch)
         if not is_under_way:
             loop.reset()
-        if self._should_reload_train_dl:
-            with run.workers.sharing(False):
-                self.setup_data()
-            self._end_fetcher()
+        with run.workers.sharing(False):
+            self.setup_data()
+        if self._data_fetcher is not None:  # Lightning has reloaded the data.
             run.use_loader(read_loader(trainer)[0])
+            self._end_fetcher()
             loop.attach(run)
         loop.follow_fleet()
         with run.running_hooks(replay=is_under_way):
@@ -133,6 +142,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     if this worker ran fewer batches.
     """
 
+    trainer: Any
+    batch_progress: Any
     val_loop: Any
     step: TrainingStep
 
@@ -140,7 +151,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Show the Trainer the lengths that it would have under DDP on the planned workers."""
         trainer = self.trainer
         self.trainer_run = run
-        self._is_accumulating = False
+        self.is_accumulating = False
+        self._is_in_batch = False
+        self._takes_iterator = hasattr(trainer.fit_loop.last_fetcher, "iterator_wrapper")
         self._is_validation_due = False
         self._scheduler_steps = 0
         self._kept_gradient: tuple[Tensor, Tensor] | None = None
@@ -154,10 +167,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
     def run(self, data_fetcher: Any) -> None:
         run, fleet = self.trainer_run, self.trainer_run.fleet
+        if self._takes_iterator:
+            self.trainer.fit_loop.last_fetcher.setup(())
+            self.trainer.fit_loop.last_fetcher.reset()
         while step := fleet.begin_step(run.source):
             self.step = step
             self.follow_fleet()
             self._run_step()
+            self._follow_step_count()
             self.stop_if_asked()
         self.follow_fleet()
         is_due = run.position.is_validation_pending
@@ -185,26 +202,36 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self.on_advance_end(_OneBatchFetcher(None, done=True))  # pyright: ignore
             run.position.is_validation_pending = False
         elif is_validation_due:
-            trainer.validating = True
-            self.val_loop.run()
-            trainer.training = True
+            self.validate()
         elif trainer.checkpoint_callbacks:
             run.workers.exchange_output_model()
+
+    def validate(self) -> None:
+        self.trainer.validating = True
+        self.val_loop.run()
+        self.trainer.training = True
 
     def follow_fleet(self) -> None:
         """Update the rank, the step count and the epoch's length."""
         run, trainer = self.trainer_run, self.trainer
         run.workers.follow()
-        steps = self.manual_optimization.optim_step_progress
-        if trainer.lightning_module.automatic_optimization:
-            steps = self.automatic_optimization.optim_progress.optimizer.step
-        _set_count(steps.total, run.fleet.step_count)
+        self._follow_step_count()
         self._window = run.accumulation
         if 0 < run.batches_left < math.inf:
             done = run.position.steps * run.accumulation
             left = math.ceil(run.batches_left * run.accumulation / run.step_batches)
             trainer.fit_loop.max_batches = min(done + left, run.limit_batches)
             self._window = min(left, run.accumulation)
+
+    def _follow_step_count(self) -> None:
+        run, steps = self.trainer_run, self.manual_optimization.optim_step_progress
+        if self.trainer.lightning_module.automatic_optimization:
+            steps = self.automatic_optimization.optim_progress.optimizer.step
+        count = run.fleet.step_count + run.extra_steps
+        if steps.total.completed != count:
+            _set_count(steps.total, count)
+        if self.max_steps != -1:
+            run.limit_steps(self.max_steps)
 
     def stop_if_asked(self) -> None:
         if self.trainer.should_stop and self.trainer.fit_loop._can_stop_early:
@@ -221,10 +248,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         try:
             fetcher = self._run_batches()
         except StopIteration:
-            raise UsageError(
-                "shoal does not support -1 from on_train_batch_start(). Return None from "
-                "training_step() to skip a batch, or set trainer.should_stop to stop."
-            ) from None
+            run.skip_rest_of_epoch(self.step)
+            progress.is_last_batch = True
+            return
         except _StepAborted:
             self.trainer.lightning_module._current_fx_name = None
             self._set_batch_progress(0)
@@ -249,27 +275,70 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             batches = iter(list(batches)[: self._window])
             for _ in range(len(step) - self._window):
                 step.skip()
-        if self._has_own_zero_grad:
+        if run.updates is not None:
+            run.updates.begin(step)
+        elif self._has_own_zero_grad:
             parameter = self.trainer.optimizers[0].param_groups[0]["params"][0]
             parameter.grad = torch.ones_like(parameter)
             self._kept_gradient = parameter, parameter.grad
         for _ in range(len(step) - step.backward_calls):
             self._backward_calls = step.backward_calls
-            self._is_accumulating = step.backward_calls < len(step) - 1
+            self.is_accumulating = step.backward_calls < len(step) - 1
             with self.trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):  # pyright: ignore
                 batch = next(batches)
-            refuse(
-                {"a batch of None": (batch is None, "Return None from training_step() instead.")}
+            fetcher = self._make_fetcher(
+                batch, is_last=self._ends_epoch and not self.is_accumulating
             )
-            fetcher: Any = _OneBatchFetcher(
-                batch, done=self._ends_epoch and not self._is_accumulating
-            )
-            self.advance(fetcher)
-            if self._is_accumulating:
-                self.end_batch()
-        if step.state is not StepState.ENDED:
-            raise UsageError(f"A batch ended without an optimizer step. {_MANUAL_ADVICE}")
+            self._is_in_batch = True
+            self._has_batch = batch is not None
+            self._started = self.batch_progress.total.started
+            try:
+                self.advance(fetcher)
+            finally:
+                self._is_in_batch = False
         return fetcher
+
+    def _make_fetcher(self, batch: Any, *, is_last: bool) -> Any:
+        if not self._takes_iterator:
+            return _OneBatchFetcher(batch, done=is_last)
+        fetcher = self.trainer.fit_loop.last_fetcher
+        fetcher.iterator = _yield_once((batch, self.batch_idx + 1, 0))
+        fetcher.done = False
+        fetcher.length = fetcher.fetched + 1 if is_last else None
+        return fetcher
+
+    def _finish_batch(self) -> None:
+        """Count the batch, and commit the step after its last one, before Lightning's hooks see it."""
+        run, trainer, step = self.trainer_run, self.trainer, self.step
+        if self._has_batch and self._started == self.batch_progress.total.started:
+            self.is_accumulating = False  # on_train_batch_start() has ended the epoch.
+            self._scheduler_steps = 1
+            return
+        if self._takes_iterator and not self.is_accumulating:
+            self.batch_progress.is_last_batch = self._ends_epoch
+        if run.updates is not None:
+            run.updates.end_batch(step)
+        elif step.state is not StepState.ENDED:
+            self._end_backward()
+        if self.is_accumulating:
+            return
+        if run.updates is not None:
+            self._count_step(is_committed=run.updates.commit(step))
+        elif step.state is not StepState.ENDED:
+            optimizer, module = trainer.optimizers[0], trainer.lightning_module
+            if self._has_batch and not module.automatic_optimization:
+                raise UsageError(f"A batch ended without an optimizer step. {_MANUAL_ADVICE}")
+            has_peers = run.count_shares(step)[0] > len(step)
+            if (
+                not self._has_batch
+                and has_peers
+                and any(p.grad is not None for p in module.parameters())
+            ):
+                self.update(optimizer)
+                return
+            optimizer.zero_grad()  # Lightning takes no step, and then discards the gradients.
+            self._count_step(is_committed=step.commit())
+        run.extra_steps = self.global_step - run.fleet.step_count
 
     def _set_batch_progress(self, batches: int) -> None:
         _set_count(self.batch_progress.current, self._first + batches)
@@ -311,18 +380,24 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             loss.squeeze() if loss.dim() else loss, weight=self.trainer_run.batch_size
         )
 
-    def end_batch(self) -> None:
+    def _end_backward(self) -> None:
         """Give a batch without a loss a zero gradient. Lightning still counts it in the mean."""
         if self.step.backward_calls == self._backward_calls:
             self._backward(
                 torch.zeros((), device=self.trainer.strategy.root_device).requires_grad_()
             )
 
-    def commit(self) -> None:
-        run, trainer = self.trainer_run, self.trainer
+    def update(self, optimizer: Any) -> None:
+        """Clip the global gradient, and let the fleet step the optimizer."""
         if self.step.state is StepState.ENDED:
             raise UsageError(f"A batch had a second optimizer step. {_MANUAL_ADVICE}")
-        if not self.step.commit():
+        self._end_backward()
+        self.trainer.precision_plugin._after_closure(self.trainer.lightning_module, optimizer)
+        self._count_step(is_committed=self.step.commit())
+
+    def _count_step(self, *, is_committed: bool) -> None:
+        run, trainer = self.trainer_run, self.trainer
+        if not is_committed:
             raise _StepAborted
         before = run.position.batches
         reference_steps = run.advance(self._step_batches)
@@ -338,14 +413,17 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._is_validation_due = before // interval < after // interval
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
+        if self._is_in_batch:  # Lightning's first call after every kind of batch
+            self._is_in_batch = False
+            self._finish_batch()
         follows_data = interval == "step" and not (
-            update_plateau_schedulers or self._is_accumulating
+            update_plateau_schedulers or self.is_accumulating
         )
         for _ in range(self._scheduler_steps if follows_data else 1):
             super().update_lr_schedulers(interval, update_plateau_schedulers)
 
     def _should_accumulate(self) -> bool:
-        return self._is_accumulating
+        return self.is_accumulating
 
     def _num_ready_batches_reached(self) -> bool:
         return self.batch_progress.is_last_batch
@@ -353,6 +431,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _should_check_val_fx(self, data_fetcher: Any) -> bool:
         is_stopping = self.trainer.should_stop and self.trainer.fit_loop._can_stop_early
         return (self._is_validation_due or is_stopping) and self._should_check_val_epoch()
+
+
+def _yield_once(item: Any) -> Iterator[Any]:
+    yield item
+    raise UsageError(
+        "shoal does not support a training_step() that takes several batches from dataloader_iter. "
+        "Make the loader's batches that much larger, and split them in training_step()."
+    )
 
 
 class _OneBatchFetcher:

@@ -56,15 +56,23 @@ def merge_logged(results: Any, module: nn.Module, reports: Sequence[Any]) -> dic
 
 
 @contextmanager
-def synchronizing(module: nn.Module, workers: Workers, complete: Collection[str]) -> Iterator[None]:
-    """Make ``compute()`` cover all workers, as under DDP, except for metrics that are ``complete``."""
+def synchronizing(
+    module: nn.Module, workers: Workers | None, complete: Collection[str] = ()
+) -> Iterator[None]:
+    """Make ``compute()`` cover all workers, as under DDP, except for metrics that are ``complete``.
+
+    Without ``workers`` all are. A default process group would count their samples once per worker.
+    """
 
     def gather(tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
+        assert workers is not None
         return [part.to(tensor.device) for part in workers.gather(tensor)]
 
     with ExitStack() as stack:
-        for name, metric in find_metrics(module).items() if workers.can_gather else ():
-            if name not in complete and metric.dist_sync_fn is None:
-                hooks = {"dist_sync_fn": gather, "distributed_available_fn": lambda: workers.shares}
-                stack.enter_context(overriding(metric, **hooks))
+        for name, metric in find_metrics(module).items():
+            hooks: dict[str, Any] = {"distributed_available_fn": lambda: False}
+            if workers and workers.can_gather and name not in complete:
+                hooks["dist_sync_fn"] = metric.dist_sync_fn or gather
+                hooks["distributed_available_fn"] = lambda: workers.shares
+            stack.enter_context(overriding(metric, **hooks))
         yield

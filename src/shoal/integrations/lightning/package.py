@@ -4,6 +4,7 @@ import sys
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" not in sys.modules:
+    from lightning.fabric.utilities.warnings import PossibleUserWarning
     from lightning.pytorch import Trainer, callbacks, loggers
     from lightning.pytorch.loops.evaluation_loop import _EvaluationLoop
     from lightning.pytorch.loops.fit_loop import _FitLoop
@@ -11,6 +12,7 @@ if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" no
     from lightning.pytorch.strategies import SingleDeviceStrategy
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
+    from lightning_fabric.utilities.warnings import PossibleUserWarning
     from pytorch_lightning import Trainer, callbacks, loggers
     from pytorch_lightning.loops.evaluation_loop import _EvaluationLoop
     from pytorch_lightning.loops.fit_loop import _FitLoop
@@ -19,6 +21,7 @@ else:
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
 __all__ = [
+    "PossibleUserWarning",
     "SingleDeviceStrategy",
     "Trainer",
     "_EvaluationLoop",

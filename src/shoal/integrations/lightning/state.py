@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+import warnings
 from pathlib import Path
 from typing import Any
 
 from shoal.integrations.base import TrainerRun
-from shoal.integrations.lightning.package import callbacks, loggers
+from shoal.integrations.lightning.package import PossibleUserWarning, callbacks, loggers
 
 
 class TrainerState:
@@ -76,7 +77,10 @@ def _cancel_restart(loop: Any) -> None:
 def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any]) -> None:
     """Start the run where ``ckpt_path`` or an earlier ``fit()`` has left the Trainer's counters."""
     loop, step = trainer.fit_loop, trainer.global_step
+    if run.updates is not None and not trainer.lightning_module.automatic_optimization:
+        step = loop.epoch_loop.batch_progress.total.processed  # global_step counts every optimizer.
     epochs, progress = loop.epoch_progress.current, loop.epoch_loop.batch_progress
+    run.extra_steps = trainer.global_step - step
     _cancel_restart(loop)
     if not (step or epochs.processed):
         return
@@ -84,7 +88,11 @@ def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any
     for tracker in (progress.total, progress.current):
         tracker.ready = tracker.started = tracker.completed = tracker.processed
     loop.epoch_loop._batches_that_stepped = step
-    own_batches = progress.current.processed if epochs.started > epochs.processed else 0
+    # Lightning counts an epoch that max_steps has cut short, but a stateful loader continues in it.
+    saved = checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {})
+    is_stateful = bool(saved.get("combined_loader"))
+    is_inside = epochs.started > epochs.processed or (is_stateful and not progress.is_last_batch)
+    own_batches = progress.current.processed if is_inside else 0
     steps = math.ceil(own_batches / run.accumulation)
     if "shoal" in checkpoint:
         run.planned_workers = checkpoint["shoal"]["workers"]
@@ -95,4 +103,17 @@ def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any
         batches = steps * run.reference_batches
     if own_batches and progress.is_last_batch and run.epoch_batches < math.inf:
         batches = int(run.epoch_batches)
-    run.start_at(step, epochs.processed, batches if own_batches else 0)
+    can_continue = is_stateful or hasattr(trainer.train_dataloader, "load_state_dict")
+    if own_batches and not (progress.is_last_batch or can_continue):
+        warnings.warn(
+            "You're resuming from a checkpoint that ended before the epoch ended. shoal skips the "
+            f"{batches} batches that were trained, where Lightning would start the loader again.",
+            PossibleUserWarning,
+            stacklevel=1,
+        )
+    validated = loop.epoch_loop.val_loop.batch_progress
+    is_validating = validated.current.ready > validated.current.processed
+    validated.reset_on_restart()
+    run.start_at(
+        step, epochs.processed, batches if own_batches else 0, is_validation_pending=is_validating
+    )

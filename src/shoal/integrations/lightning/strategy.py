@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import copy
 import csv
-import inspect
 import math
 import os
 import warnings
@@ -17,16 +17,18 @@ import torch
 from filelock import FileLock
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.integrations.base import TrainerRun, is_first_worker, is_launched, overriding, refuse
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
+from shoal.integrations.lightning.metrics import synchronizing
 from shoal.integrations.lightning.package import SingleDeviceStrategy, Trainer, callbacks, loggers
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
+from shoal.integrations.manual_updates import needs_closure
 from shoal.integrations.workers import Workers
 
 _UNSUPPORTED_CALLBACKS = {
@@ -96,6 +98,14 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._scales_loss = False
         self._set_rank(0 if is_first_worker() else 1)
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
+        """Share a running fleet with the copy of a callback that refers to the Trainer."""
+        if self._workers is not None:
+            return self
+        memo[id(self)] = twin = copy.copy(self)
+        vars(twin).update(copy.deepcopy(vars(self), memo))
+        return twin
+
     def __repr__(self) -> str:
         # Lightning shows this when it rejects a strategy of its other package.
         package = SingleDeviceStrategy.__module__.partition(".strategies")[0]
@@ -155,6 +165,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         if trainer.state.fn == "fit":
             fit_loop.trainer_run = None
             fit_loop.setup_data()
+        else:
+            self._until_teardown.enter_context(synchronizing(trainer.lightning_module, None))
         if (
             trainer.state.fn != "fit"
             or trainer.train_dataloader is None
@@ -183,15 +195,14 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._join(trainer, run)
 
     def _join(self, trainer: Any, run: TrainerRun) -> None:
-        refuse(
-            {
-                "several optimizers in a LightningModule": (
-                    self.optimizers[1:],
-                    "Write the loop with shoal.init().",
-                )
-            }
+        is_manual = (
+            len(self.optimizers) > 1
+            or needs_closure(self.optimizers[0])
+            or not self.optimizers[0].param_groups  # configure_optimizers() returned None.
+            or not (trainer.lightning_module.automatic_optimization or run.manual_update_conflict)
         )
-        if getattr(self.precision_plugin, "scaler", None) is not None:
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        if scaler is not None and not is_manual:
             vars(self.precision_plugin)["scaler"] = None
             self._scales_loss = True
         # Lightning would restore the rest of ckpt_path later, over the state of a run in progress.
@@ -202,8 +213,10 @@ class ShoalStrategy(SingleDeviceStrategy):
         run.open(
             self._state,
             trainer.lightning_module,
-            self.optimizers[0],
+            self.optimizers,
             [config.scheduler for config in self.lr_scheduler_configs],
+            is_manual=is_manual,
+            scaler=scaler,
             device=self.root_device,
             seed=int(os.environ.get("PL_GLOBAL_SEED", 0)),
             resume=True if checkpoint else None,
@@ -214,6 +227,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         start_from_counters(run, trainer, checkpoint)
         run.join(resume_option="ckpt_path" if checkpoint else None)
         self._workers = run.workers
+        plugin = self.precision_plugin
+        self._override(plugin, backward=partial(self._backward, plugin.backward))
         if run.planned_workers != planned:
             self._loop.attach(run)
             run.replan(self._configure_schedulers_again)
@@ -269,21 +284,47 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     # Steps
 
-    def backward(self, closure_loss: Tensor, optimizer: Any, *args: Any, **kwargs: Any) -> Tensor:
-        module = self._loop.trainer.lightning_module
-        loss = self.precision_plugin.pre_backward(closure_loss, module)
-        self._loop.backward(loss, *args, **kwargs)
-        return self.precision_plugin.post_backward(loss, module)
+    def pre_backward(self, closure_loss: Tensor) -> None:
+        if self._workers is not None and (updates := self._loop.trainer_run.updates) is not None:
+            updates.record_loss(closure_loss)
+
+    def _backward(
+        self,
+        backward: Callable[..., None],
+        loss: Tensor,
+        module: Any,
+        optimizer: Any,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
+        """Replace the precision plugin's ``backward``, so that the hooks after it see global gradients."""
+        run = self._loop.trainer_run
+        if run.updates is None:
+            return self._loop.backward(loss, *args, **kwargs)
+        backward(loss, module, optimizer, *args, **kwargs)
+        if not self._loop.is_accumulating:
+            run.updates.average_gradients(run.workers)
 
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
-        refuse({"arguments for optimizer.step()": (kwargs, "Set them in the parameter groups.")})
-        loss = closure()
-        self._loop.end_batch()
-        self.precision_plugin._after_closure(self._loop.trainer.lightning_module, optimizer)
-        self._loop.commit()
-        return loss
+        if self._workers is None:
+            return super().optimizer_step(optimizer, closure, model, **kwargs)
+        run = self._loop.trainer_run
+        if run.updates is None:
+            name = "arguments for optimizer.step()"
+            refuse({name: (kwargs, "Set them in the parameter groups.")})
+            loss = closure()
+            self._loop.update(optimizer)
+            return loss
+
+        def evaluate() -> Any:  # The line search must take the same path on every worker.
+            return run.workers.average(torch.as_tensor(closure()).detach())
+
+        is_search = isinstance(optimizer, LBFGS)
+        return super().optimizer_step(
+            optimizer, evaluate if is_search else closure, model, **kwargs
+        )
 
     # Collectives. Where a worker has seen all of the data, its own value is already the result.
 
@@ -362,13 +403,8 @@ class _AllGather(torch.autograd.Function):
 
 
 def _check_options(trainer: Any) -> None:
-    module = trainer.lightning_module
     refuse(
         {
-            "training_step(dataloader_iter)": (
-                "dataloader_iter" in inspect.signature(module.training_step).parameters,
-                "Take a batch.",
-            ),
             "sync_batchnorm": (
                 trainer._accelerator_connector._layer_sync,
                 'Use ShoalStrategy(batch_norm="sync").',
@@ -378,7 +414,7 @@ def _check_options(trainer: Any) -> None:
                 "Pass devices=1, or start the script with `shoal run --workers N`.",
             ),
             "a duration as val_check_interval": (
-                trainer._val_check_time_interval,
+                not hasattr(trainer, "val_check_interval"),
                 "Pass a number of batches.",
             ),
             **{

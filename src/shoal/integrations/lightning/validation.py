@@ -7,7 +7,12 @@ from typing import Any
 
 from shoal.fleet.metrics import MetricMerger
 from shoal.integrations.base import TrainerRun
-from shoal.integrations.lightning.metrics import find_metrics, merge_logged, report_logged
+from shoal.integrations.lightning.metrics import (
+    find_metrics,
+    merge_logged,
+    report_logged,
+    synchronizing,
+)
 from shoal.integrations.lightning.package import Trainer, _EvaluationLoop
 from shoal.integrations.workers import SharedPass
 
@@ -45,12 +50,12 @@ class ElasticValidationLoop(_EvaluationLoop):
 
     def reset(self) -> None:
         super().reset()
-        loaders, fetcher = self._combined_loader, self._data_fetcher
-        assert loaders is not None and fetcher is not None
+        fetcher = self._data_fetcher
+        assert fetcher is not None
         is_plain = self._is_sequential and hasattr(fetcher, "prefetch_batches")
         if is_plain and self._trainer_run.workers.can_gather and self._should_split():
             fetcher.teardown()
-            self._data_fetcher = _Fetcher(self._fetch(loaders.flattened))  # pyright: ignore
+            self._data_fetcher = _Fetcher(self._fetch(fetcher.combined_loader.flattened))  # pyright: ignore
 
     def _should_split(self) -> bool:
         trainer: Any = self.trainer
@@ -111,7 +116,11 @@ class ElasticValidationLoop(_EvaluationLoop):
 
     def on_run_end(self) -> Any:
         self._note_updates()
-        return super().on_run_end()
+        with synchronizing(self.trainer.lightning_module, None):
+            return super().on_run_end()
+
+
+ElasticValidationLoop.__name__ = _EvaluationLoop.__name__  # Profilers' rows have this name.
 
 
 class _Fetcher:

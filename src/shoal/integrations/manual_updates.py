@@ -1,0 +1,132 @@
+"""Steps in which the script runs its own backward passes and optimizers, as for a GAN or L-BFGS.
+
+As under DDP, a backward pass ends by averaging the gradients, and every worker then makes the same
+updates. The fleet's step only moves the data position. If it is not committed, the updates are undone.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from shoal.fleet.step.reducer import find_sparse_weights
+from shoal.fleet.step.schedulers import SchedulerState
+from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.integrations.workers import Workers
+
+
+def needs_closure(optimizer: Optimizer) -> bool:
+    """Whether the optimizer evaluates the loss itself, as L-BFGS does."""
+    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    return closure is not None and closure.default is closure.empty
+
+
+class NoUpdate(Optimizer):
+    """The fleet's optimizer. It only shows the script's first learning rate in the metrics."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__([next(model.parameters())], {"lr": 0.0})
+
+    def step(self, closure: Any = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        pass
+
+
+class ManualUpdates:
+    """Call :meth:`begin`, :meth:`end_batch` for each micro-batch, and :meth:`commit` in every step.
+
+    Its state holds the optimizers, and the gradients, which a script may accumulate over several steps.
+    """
+
+    differs_by_worker = (
+        True  # The replica check compares the weights, which follow from this state.
+    )
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Optimizer],
+        schedulers: Sequence[Any],
+        scaler: Any = None,
+    ) -> None:
+        self.fleet_optimizer = NoUpdate(model)
+        self._parameters = list(model.parameters())
+        self._sparse_weights = find_sparse_weights(model)
+        self._optimizers = optimizers
+        self._parts: list[Any] = [*optimizers, *([] if scaler is None else [scaler])]
+        self._schedulers = [SchedulerState(scheduler) for scheduler in schedulers]
+        self._before: tuple[Any, ...] | None = None
+        self._loss: Tensor | None = None
+
+    def begin(self, step: TrainingStep, others: Sequence[Any] = ()) -> None:
+        """Copy what a lost peer would make this worker undo, including the state of ``others``."""
+        self._loss = None
+        if step.plan.membership.workers > 1:
+            weights = [parameter.detach() for parameter in self._parameters]
+            parts = [*self._schedulers, *others, self]
+            self._before = parts, *copy.deepcopy((weights, [part.state_dict() for part in parts]))
+
+    def record_loss(self, loss: Tensor) -> None:
+        """Add the loss of a backward pass to the one that the fleet reports for this batch."""
+        loss = loss.detach().float().mean()
+        self._loss = loss if self._loss is None else self._loss + loss
+
+    @torch.no_grad()
+    def average_gradients(self, workers: Workers) -> None:
+        """Average the gradients of the parameters that are not frozen. Missing ones count as zero."""
+        if not workers.can_gather:
+            return
+        trainable = [p for p in self._parameters if p.requires_grad]
+        for dtype in dict.fromkeys(p.dtype for p in trainable):
+            parameters = [p for p in trainable if p.dtype == dtype]
+            parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
+            is_used = parts[0].new_tensor([p.grad is not None for p in parameters]).to_dense()
+            flat = workers.average(torch.cat([*(g.to_dense().flatten() for g in parts), is_used]))
+            *means, usage = flat.split([*(p.numel() for p in parameters), len(parameters)])
+            for parameter, mean, used in zip(parameters, means, usage.tolist(), strict=True):
+                if not used:
+                    continue
+                gradient = torch.empty_like(parameter).copy_(mean.view(parameter.shape))
+                is_sparse = parameter in self._sparse_weights
+                parameter.grad = gradient.to_sparse(1) if is_sparse else gradient
+
+    def end_batch(self, step: TrainingStep) -> None:
+        loss, self._loss = self._loss, None
+        if loss is None:
+            step.skip()
+        else:
+            step.backward(loss.clone().requires_grad_())
+
+    def commit(self, step: TrainingStep) -> bool:
+        """Return whether the step was committed. If not, the state is that of :meth:`begin`."""
+        before, self._before = self._before, None
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        if groups:
+            self.fleet_optimizer.param_groups[0]["lr"] = float(groups[0].get("lr") or 0.0)
+        if step.state is StepState.ACCUMULATING:
+            self.end_batch(step)
+        if step.commit():
+            return True
+        if before is not None:
+            parts, weights, states = before
+            for parameter, value in zip(self._parameters, weights, strict=True):
+                parameter.detach().copy_(value)
+            for part, state in zip(parts, states, strict=True):
+                part.load_state_dict(state)
+        return False
+
+    def state_dict(self) -> dict[str, Any]:
+        gradients = [None if p.grad is None else p.grad.detach() for p in self._parameters]
+        return {"parts": [part.state_dict() for part in self._parts], "gradients": gradients}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        state_dict = copy.deepcopy(state_dict)  # An optimizer keeps the tensors that it loads.
+        for part, state in zip(self._parts, state_dict["parts"], strict=True):
+            part.load_state_dict(state)
+        for parameter, gradient in zip(self._parameters, state_dict["gradients"], strict=True):
+            parameter.grad = None if gradient is None else gradient.to(parameter)
