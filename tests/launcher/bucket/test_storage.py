@@ -200,6 +200,23 @@ def test_an_interrupted_upload_leaves_the_earlier_checkpoint(url, tmp_path, step
     assert download(bucket, tmp_path / "copy") == {"state": b"old", "weights": b"old weights"}
 
 
+def test_two_survivors_upload_the_first_checkpoint_at_once(url, tmp_path, monkeypatch):
+    bucket = Bucket(url)
+
+    def list_with_older_files(prefix=None):
+        found = Bucket.list(bucket, prefix).items()
+        return {key: replace(o, time=o.time - HOUR * ("/files/" in key)) for key, o in found}
+
+    monkeypatch.setattr(bucket, "list", list_with_older_files)
+    fast = create_uploader(bucket, tmp_path / "fast")
+    # The fast one runs between the slow one's files and its manifest.
+    slow = create_uploader(bucket, tmp_path / "slow", check_lease=lambda: fast.flush(0))
+    write_checkpoint(tmp_path / "fast", 1, weights=b"fast")
+    write_checkpoint(tmp_path / "slow", 1, weights=b"slow")
+    assert slow.flush(0) == ""
+    assert download(bucket, tmp_path / "copy") == {"weights": b"slow"}
+
+
 def test_three_checkpoints_are_kept_and_a_damaged_one_is_skipped(url, tmp_path):
     bucket = Bucket(url)
     uploader = create_uploader(bucket, tmp_path / "run")

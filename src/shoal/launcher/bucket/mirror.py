@@ -328,6 +328,8 @@ class RunUploader:
     def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes]) -> None:
         """Delete old checkpoints, manifest first, and the files of uploads that died long ago."""
         keys = sorted(manifests)
+        if len(keys) <= KEPT_CHECKPOINTS:
+            return  # no manifest is old enough to tell a dead upload from another survivor's
         kept = keys[-KEPT_CHECKPOINTS:]
         for key in keys[:-KEPT_CHECKPOINTS]:
             self._bucket.delete(key)
