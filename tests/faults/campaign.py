@@ -21,12 +21,14 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from safetensors.torch import load_file
+
 from shoal._support.journal import Journal, read
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.launcher.bucket import mirror
 from shoal.report.run import load_run
 from tests.faults.cluster import BucketCluster, Cluster, enter_network, send
-from tests.faults.counting_worker import MODES
+from tests.faults.counting_worker import MODES, SAMPLES
 from tests.launcher.bucket.server import BUCKET, Proxy, serve_s3
 from tests.launcher.test_multi_host import connected_hosts, ip
 
@@ -287,11 +289,14 @@ class FaultScript:
             assert any(fault in ISOLATING for fault, *_ in self.result["faults"])
         else:
             assert repeated == 0
+        # No step follows the last epoch, so an update that is lost just after its end stays lost.
+        assert all(row["drawn"] == cluster.samples for row in cluster.events("discarded"))
         if cluster.mode.startswith("leader"):
-            # A checkpoint can lack reported samples, which are discarded if their epoch is over.
-            assert missed <= discarded
+            assert missed <= discarded  # the last checkpoint can lack samples that were reported
         else:
             assert missed == discarded
+            weights = load_file(cluster.directory / "counts.safetensors")
+            assert (weights["trained"][:-SAMPLES] > 0).all()
 
 
 class BucketFaultScript(FaultScript):

@@ -7,7 +7,7 @@ import pytest
 
 from shoal._support.journal import read
 from tests.faults.cluster import FAILURE_SIGNAL, Cluster, send
-from tests.faults.counting_worker import LOCAL_BATCH, PERIOD
+from tests.faults.counting_worker import PERIOD
 from tests.launcher.supervised import is_running
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -77,7 +77,7 @@ def test_takeover_under_a_sync_rule(start, mode):
     assert cluster.finish(1) == [0]
     assert cluster.events("resume")[0]["step"] == last_step(cluster.run_dir, ["x1"])
     missed, repeated = cluster.miscounted()
-    assert missed == cluster.summary()["samples_discarded"] <= PERIOD * LOCAL_BATCH
+    assert missed == cluster.summary()["samples_discarded"] == 0
     assert "samples_approximate" not in cluster.summary()
     assert repeated == 0
 

@@ -106,7 +106,9 @@ def train(rule, script, **options):
         with shoal.init(model, optimizer, sync=rule, world=world, **options) as fleet:
             for _ in fleet.epochs(EPOCHS):
                 for batch in fleet.batches(torch.arange(SAMPLES), local_batch=2):
-                    fleet.backward(model(batch + fleet.epoch * SAMPLES))
+                    # The batch's own epoch, which is an earlier one if it is trained late.
+                    epoch = fleet._session.plan.micro_batches[fleet._batch_index][0] // SAMPLES
+                    fleet.backward(model(batch + epoch * SAMPLES))
                     fleet.step()
             trained, served = model.trained.clone(), fleet._strategy.outputs.served
             if rule.center_at == "server" and served:  # no worker may have pulled the last pushes
@@ -126,6 +128,8 @@ def check(name, seed):
     missing = {int(position) for position in (trained <= 0).nonzero()}
     if name != "leader":  # a leader never receives its followers' updates
         assert len(missing) == ledger.discarded, seed
+        # Only what is lost after the last epoch's end cannot be trained again.
+        assert lost == "discard" or min(missing, default=SAMPLES) >= (EPOCHS - 1) * SAMPLES, seed
     elif lost == "again":
         assert not ledger.discarded, seed
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import pairwise
 
 from shoal.data.allocator import Span, clip_spans, drop_first, span_length, take_first
 
@@ -87,6 +88,16 @@ class Coverage:
     def slice(self, first: int, last: int) -> Coverage:
         """Return the positions whose indices in ascending order are ``first`` to ``last``, exclusive."""
         return Coverage(tuple(drop_first(take_first(self.spans, last), first)))
+
+    def split_epochs(self, epoch_size: int) -> list[Span]:
+        """Return the spans, cut where an epoch ends: a micro-batch is read from one epoch's order."""
+        return [
+            span
+            for start, stop in self.spans
+            for span in pairwise(
+                [start, *range(start - start % epoch_size + epoch_size, stop, epoch_size), stop]
+            )
+        ]
 
     def encode(self) -> str:
         """Return the text that messages, HTTP headers and checkpoints carry."""

@@ -6,6 +6,10 @@ Position ``epoch * samples + offset`` names one sample of one epoch. All workers
 Invariant: a position is *used* if surviving weights cover it, *written off* if it has been discarded or
 skipped, and otherwise *free*. Leases only keep two workers from training the same free position before
 the next sync point. They are never stored, so nothing has to be undone when a worker dies.
+
+An update can be lost after its epoch has ended. Its position is then written off, so that the epoch stays
+over, but it is also *late* if that epoch can be read again. Late positions are leased first, and count as
+used once surviving weights cover them.
 """
 
 from __future__ import annotations
@@ -17,6 +21,8 @@ from typing import Any
 from shoal.data.allocator import Span, take_first
 from shoal.data.coverage import EMPTY, Coverage
 
+_COVERAGES = ("accounted", "written_off", "late")
+
 
 @dataclass
 class SampleLedger:
@@ -25,10 +31,11 @@ class SampleLedger:
     Attributes:
         samples: Positions per epoch.
         accounted: The positions that are used or written off.
-        written_off: The positions that will never be trained.
-        discarded: Samples whose updates were lost, and that are not trained again.
+        written_off: The positions that are discarded or skipped.
+        late: The discarded positions that are offered again.
+        discarded: Samples whose updates were lost, and that have not been trained again.
         skipped: Positions that were never drawn, because their epoch ended early.
-        closed: Lower positions cannot be read again, as their epoch is over or a stream has moved on.
+        closed: Lower positions do not become free again, as their epoch is over or a stream has moved on.
 
     Example:
         >>> ledger = SampleLedger(samples=8)
@@ -47,6 +54,7 @@ class SampleLedger:
     discarded: int = 0
     skipped: int = 0
     closed: int = 0
+    late: Coverage = EMPTY
 
     @property
     def cursor(self) -> int:
@@ -73,10 +81,21 @@ class SampleLedger:
         """The current epoch's positions that remain to be trained."""
         return Coverage.of([self.epoch_span]) - self.accounted
 
-    def reconcile(self, surviving: Coverage, abandoned: Coverage = EMPTY) -> None:
-        """Free what the ``surviving`` weights lack, or discard it if it is closed or ``abandoned``."""
+    def reconcile(
+        self, surviving: Coverage, abandoned: Coverage = EMPTY, *, rereads: bool = False
+    ) -> None:
+        """Free what the ``surviving`` weights lack, or discard it if it is closed or ``abandoned``.
+
+        Args:
+            rereads: Whether closed positions can be read again, and so become late.
+        """
+        regained = self.late - (self.late - surviving)
+        self.discarded -= regained.size
+        self.written_off -= regained
         self.accounted = surviving | self.written_off
-        self.discard(Coverage.of([(0, self.closed)]) | abandoned)
+        lost = Coverage.of([(0, self.closed)]) - self.accounted
+        self.late = (self.late | lost) - regained - abandoned if rereads else EMPTY
+        self.discard(lost | abandoned)
 
     def discard(self, positions: Coverage) -> None:
         """Give up those of the ``positions`` that are free."""
@@ -96,15 +115,12 @@ class SampleLedger:
 
     def state_dict(self) -> dict[str, Any]:
         """Encode as JSON values."""
-        spans = {"accounted": self.accounted.encode(), "written_off": self.written_off.encode()}
-        return vars(self) | spans
+        return vars(self) | {key: getattr(self, key).encode() for key in _COVERAGES}
 
     @classmethod
     def from_state(cls, values: Mapping[str, Any]) -> SampleLedger:
         """Invert :meth:`state_dict`."""
-        spans: dict[str, Any] = {
-            key: Coverage.decode(values[key]) for key in ("accounted", "written_off")
-        }
+        spans: dict[str, Any] = {key: Coverage.decode(values.get(key, "")) for key in _COVERAGES}
         return cls(**{**values, **spans})
 
 

@@ -364,17 +364,16 @@ def test_a_resumed_fleet_begins_where_the_leader_was(steady: dict[str, Any]) -> 
     assert {result["step"] for result in resumed} == {24}
 
 
-def test_samples_missing_from_a_checkpoint_count_as_discarded(
+def test_samples_missing_from_a_checkpoint_are_trained_late(
     steady: dict[str, Any],
 ) -> None:
     """The checkpoint is three steps newer than its leader snapshot."""
     checkpointed_samples, resumed = steady["marked"][0], steady["from_mark"][0]
     assert resumed[0]["entered"] == checkpointed_samples[1]["weights"][4]
-    assert counted(resumed) == dict.fromkeys(range(96), 1)
+    assert sorted(counted(resumed).values()) == [1] * 60 + [2] * 36
     for result in resumed:
-        assert (result["used"], result["discarded"]) == (192 - 36, 36)
-    (lost,) = [row for row in steady["from_mark"][1] if row["kind"] == "discarded"]
-    assert lost["samples"] == 36
+        assert (result["used"], result["discarded"]) == (192, 0)
+    assert not [row for row in steady["from_mark"][1] if row["kind"] == "discarded"]
 
 
 def test_a_model_of_another_shape_is_refused(steady: dict[str, Any]) -> None:
@@ -583,15 +582,15 @@ def test_a_worker_that_dies_in_an_average(tmp_path: Path) -> None:
         assert result["used"] + result["discarded"] == job.samples * job.epochs
 
 
-@pytest.mark.parametrize(("period", "discarded"), [(7, 4), (8, 0)])
-def test_a_lost_workers_steps_between_a_round_and_the_epoch_end(tmp_path, period, discarded):
+@pytest.mark.parametrize("period", [7, 8])
+def test_a_lost_workers_steps_between_a_round_and_the_epoch_end(tmp_path, period):
     """An epoch has 8 steps, and w1 is killed in the next one before any round."""
     job = Job(name="kill", sync=LocalSGD(sync_every=period), is_told=True, holds={1: (9, 60.0)})
     with Launch(tmp_path, [job]) as launch:
         launch.until(1, 9)
         launch.kill(1, "kill")
         results = [launch.result(slot, "kill") for slot in (0, 2)]
-    assert {(r["used"], r["discarded"]) for r in results} == {(192 - discarded, discarded)}
+    assert {(r["used"], r["discarded"]) for r in results} == {(192, 0)}
 
 
 def test_a_second_training_loop_discards_nothing(tmp_path):

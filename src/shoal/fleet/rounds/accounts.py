@@ -48,16 +48,22 @@ class SampleAccounts:
             self.ledger = migrate_leases(values, samples=progress.samples, epoch=progress.epoch)
             rounds.coverage = self.ledger.accounted if self.ledger else EMPTY
             rounds.server_state.coverage = rounds.coverage
-        self._logged_discards = self.ledger.discarded if self.ledger else 0
+        self._logged_discards = self.ledger.discarded - self.ledger.late.size if self.ledger else 0
 
     def reconcile(
-        self, quorum: Quorum, exchange: FleetExchange, *, shared: Coverage = EMPTY
+        self,
+        quorum: Quorum,
+        exchange: FleetExchange,
+        *,
+        shared: Coverage = EMPTY,
+        rereads: bool = False,
     ) -> SampleLedger | None:
         """Update the ledger from the reports, which ends all leases.
 
         Args:
             shared: Positions that survive any departure: those of a round or a step inside this sync
                 point, or of the parameter server.
+            rereads: Whether samples of ended epochs can still be trained.
         """
         rounds = self._rounds
         samples = self._progress.samples
@@ -77,7 +83,7 @@ class SampleAccounts:
         reports = quorum.known.values()
         drawn = Coverage.union(one.drawn for one in reports)
         returned = Coverage.union(one.returned for one in reports)
-        ledger.reconcile(surviving | shared, abandoned=drawn - returned)
+        ledger.reconcile(surviving | shared, abandoned=drawn - returned, rereads=rereads)
         return ledger
 
     def publish(self, *, is_writer: bool, is_due: bool) -> None:
@@ -86,16 +92,18 @@ class SampleAccounts:
         progress = self._progress
         assert ledger is not None
         # Positions that are written off fill the gaps in the coverage, which keeps reports short.
-        self._rounds.coverage |= ledger.written_off if self._rounds.averages else ledger.accounted
+        filled = ledger.written_off if self._rounds.averages else ledger.accounted
+        self._rounds.coverage |= filled - ledger.late
         progress.cursor = ledger.cursor
         progress.skipped = ledger.skipped
-        lost = ledger.discarded - self._logged_discards
-        self._logged_discards = ledger.discarded
+        discarded = ledger.discarded - ledger.late.size
+        lost = discarded - self._logged_discards
+        self._logged_discards = discarded
         if is_writer and ledger.cursor:
             self._recorder.account(
                 step=progress.step,
                 used=ledger.used,
-                discarded=ledger.discarded,
+                discarded=discarded,
                 lost=lost,
                 is_due=is_due or not progress.offset,
             )

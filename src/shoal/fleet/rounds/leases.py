@@ -59,7 +59,7 @@ def split_free(source: BatchSource, free: Coverage, *, steps: int, workers: int)
         workers=workers,
     )
     spans = [
-        free.slice(end - count, end).spans
+        free.slice(end - count, end).split_epochs(source.epoch_size)
         for count, end in zip(plan.counts, accumulate(plan.counts), strict=True)
     ]
     return LeaseSplit(

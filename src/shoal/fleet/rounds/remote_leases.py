@@ -20,6 +20,7 @@ from typing import Protocol, TypeVar
 from shoal.control.failover import check_supervisor
 from shoal.data.allocator import Span
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.data.order import MAX_SAMPLES
 from shoal.errors import ResumableStop
 from shoal.fleet.rounds.leases import WorkerLease
 
@@ -43,6 +44,7 @@ class FreeList:
 
     positions: Coverage = EMPTY
     batches: Sequence[Span] = ()
+    epoch_size: int = MAX_SAMPLES
 
     def __len__(self) -> int:
         return len(self.batches) or self.positions.size
@@ -53,7 +55,7 @@ class FreeList:
         if self.batches:
             spans = self.batches[first : first + count]
             return WorkerLease(spans, size=size, micro_batch=None, steps=steps)
-        spans = self.positions.slice(first, first + count).spans
+        spans = self.positions.slice(first, first + count).split_epochs(self.epoch_size)
         return WorkerLease(spans, size=size, micro_batch=micro_batch, steps=steps)
 
 

@@ -149,8 +149,8 @@ class AsyncStrategy(PeriodicStrategy):
         exchange.confirm()
         return True
 
-    def _commit_samples(self) -> None:
-        super()._commit_samples()
+    def _commit_samples(self, *, rereads: bool) -> None:
+        super()._commit_samples(rereads=rereads)
         self._leases = None
 
     def _commit_sync_point(self) -> None:
@@ -184,7 +184,7 @@ class AsyncStrategy(PeriodicStrategy):
         ledger = self.accounts.ledger
         assert ledger is not None
         if not source.ends_early:
-            return FreeList(ledger.free)
+            return FreeList(ledger.late | ledger.free, epoch_size=ledger.samples)
         steps = self._count_steps_left(workers)
         if source.reader.settings.samples_batches:
             count = steps * source.batching.count_micro_batches(workers)
@@ -237,7 +237,7 @@ class AsyncStrategy(PeriodicStrategy):
             self.rounds.coverage |= self._store.trained
 
     def _schedule_checkpoint(self) -> None:
-        # A leader from an earlier epoch would lose samples that cannot be trained again.
+        # A leader from an earlier epoch would lose samples that may not be readable again.
         leader = self.rounds.leader_snapshot
         ledger = self.accounts.ledger
         is_current = leader is None or ledger is None or leader.coverage.prefix >= ledger.closed
@@ -286,7 +286,8 @@ class AsyncStrategy(PeriodicStrategy):
 
     @property
     def _accounted(self) -> Coverage:
-        return self.accounts.ledger.accounted if self.accounts.ledger else EMPTY
+        ledger = self.accounts.ledger
+        return ledger.accounted - ledger.late if ledger else EMPTY
 
     def _call_sync_point(self) -> None:
         self._catch_up()

@@ -24,7 +24,7 @@ import logging
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from itertools import islice, pairwise
+from itertools import islice
 from typing import Any, cast
 
 import torch
@@ -239,7 +239,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         spans = tuple(
             span
             for piece in plan.micro_batches
-            for span in _split_epochs(untrained.slice(*piece), source.epoch_size)
+            for span in untrained.slice(*piece).split_epochs(source.epoch_size)
         )
         plan = replace(plan, micro_batches=spans, shares=(len(spans),))
         return plan, untrained.slice(0, plan.stop)
@@ -620,10 +620,3 @@ class HierarchicalStrategy(AllReduceStrategy):
             self._log_samples(used, coverage=used.encode(), syncs=self._syncs)
         super().close()
         self._representative.close()
-
-
-def _split_epochs(positions: Coverage, epoch_size: int) -> Iterator[Span]:
-    """Yield the spans, cut where an epoch ends: a micro-batch is read from one epoch's order."""
-    for start, stop in positions.spans:
-        ends = range(start - start % epoch_size + epoch_size, stop, epoch_size)
-        yield from pairwise([start, *ends, stop])

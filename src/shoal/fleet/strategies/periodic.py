@@ -445,7 +445,7 @@ class PeriodicStrategy(SyncStrategy):
         progress = self.progress
         batching = self._source.batching
         quorum = self.quorum
-        self._commit_samples()
+        self._commit_samples(rereads=self._rereads)
         progress.step = max([progress.step, *(report.step for report in self._reports)])
         progress.commit(token=quorum.membership.token)
         self._apply_requests()
@@ -525,9 +525,17 @@ class PeriodicStrategy(SyncStrategy):
         """Return :attr:`WorkerReport.drawn` and :attr:`WorkerReport.returned`."""
         return (EMPTY, EMPTY) if self.lease is None else (self._leased, self.lease.undrawn)
 
-    def _commit_samples(self) -> None:
+    @property
+    def _rereads(self) -> bool:
+        """Whether samples that are lost after their epoch's end are trained in a later epoch."""
+        source = self._source
+        return source.reader.rereads and not (source.ends_early or self._discards or self._shards)
+
+    def _commit_samples(self, *, rereads: bool) -> None:
         """Reconcile the ledger with the sync point's reports, and publish it."""
-        ledger = self.accounts.reconcile(self.quorum, self.exchange, shared=self._merged)
+        ledger = self.accounts.reconcile(
+            self.quorum, self.exchange, shared=self._merged, rereads=rereads
+        )
         if ledger is None:
             return
         self.rounds.dropped = EMPTY
@@ -612,7 +620,7 @@ class PeriodicStrategy(SyncStrategy):
         assert ledger is not None
         steps = min(self._trigger.lease_steps(self.rounds, DEFAULT_PERIOD_STEPS), source.steps_left)
         if self._shards is None:
-            return split_free(source, ledger.free, steps=steps, workers=len(staying))
+            return split_free(source, ledger.late | ledger.free, steps=steps, workers=len(staying))
         batching = source.batching
         multiple = self._multiple
         return self._shards.split(staying, ledger, batching, steps=steps, multiple=multiple)
@@ -746,7 +754,7 @@ class PeriodicStrategy(SyncStrategy):
     def finalize(self) -> None:
         if not self._run_sync_point("end", self._exchange_final_models):
             return
-        self._commit_samples()
+        self._commit_samples(rereads=False)
         self.lease = None
         self.progress.commit(token=self.membership.token)
         recorder = self.session.recorder
