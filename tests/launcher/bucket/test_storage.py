@@ -4,7 +4,9 @@ import contextlib
 import hashlib
 import json
 import os
+import threading
 from dataclasses import replace
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -90,6 +92,26 @@ def test_an_unusable_bucket_is_refused_before_training(url, tmp_path, monkeypatc
     assert f"Cannot use {url}" in error and len(error.splitlines()) == 1
     assert not any(key in error for key in (KEY_ID, SECRET, "a-wrong-credential"))
     assert os.listdir() == ["train.py"]
+
+
+@pytest.mark.parametrize(("status", "error"), [(501, UsageError), (503, ResumableStop)])
+def test_a_store_that_rejects_conditional_writes_is_not_awaited(url, monkeypatch, status, error):
+    """Some stores answer ``If-None-Match`` with 501 Not Implemented, which is no outage."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_PUT(self):
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.send_response(status)
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
+        try:
+            with pytest.raises(error, match=f"status code: {status}"):
+                Bucket(url).check(wait_seconds=0.01)
+        finally:
+            server.shutdown()
 
 
 def test_one_launcher_takes_an_expired_lease_and_the_holder_learns_of_it(url):

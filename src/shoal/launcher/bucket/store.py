@@ -15,7 +15,8 @@ from typing import Any, BinaryIO
 from shoal.errors import ResumableStop, UsageError
 
 _SECRET_VARIABLE = re.compile(r"KEY|SECRET|TOKEN|PASSWORD|CREDENTIAL")
-_OUTAGE = re.compile(r"error sending request|response body|status code: (5\d\d|429)")
+# 501 is how some stores refuse conditional writes, so waiting would not help.
+_OUTAGE = re.compile(r"error sending request|response body|status code: (?!501)(5\d\d|429)")
 _RETRY_SECONDS = 0.5
 
 
