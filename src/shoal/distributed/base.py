@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, runtime_checkable
 
 import torch
 from torch import Tensor
@@ -214,6 +214,26 @@ class SyncPointWorld(World, Protocol):
 
     def receive(self, tensor: Tensor, rank: int) -> Work:
         """Start receiving into ``tensor`` from ``rank``."""
+        ...
+
+
+@runtime_checkable
+class RowExchange(Protocol):
+    """A world that all-gathers a few hundred bytes faster than through ``all_reduce``.
+
+    Members make the same calls within an exchange, with rows of one size for the whole run.
+    """
+
+    def connect_rows(self) -> None:
+        """Connect the members, once per membership. A lost peer fails the rest of the exchange."""
+        ...
+
+    def exchange_rows(self, row: bytes, *, wait: bool) -> list[bytes]:
+        """Send ``row``, and with ``wait`` return every member's, in rank order.
+
+        Raises:
+            ExchangeFailed: A peer was lost.
+        """
         ...
 
 

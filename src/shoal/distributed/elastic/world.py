@@ -19,6 +19,7 @@ from torch import Tensor
 
 from shoal.control.base import SupervisorClient
 from shoal.control.coordination_client import CoordinationClient
+from shoal.control.http import split_address
 from shoal.distributed.base import (
     Change,
     Membership,
@@ -29,6 +30,7 @@ from shoal.distributed.base import (
     receive_on_host,
     send_from_host,
 )
+from shoal.distributed.elastic.mesh import SocketMesh
 from shoal.distributed.elastic.peers import PeerInfo, PeerMonitor, RendezvousError
 from shoal.distributed.elastic.process_group import ElasticProcessGroup
 from shoal.distributed.elastic.reconfiguration import ReconfigurationProtocol
@@ -40,6 +42,7 @@ from shoal.distributed.single import DONE
 from shoal.errors import ExchangeFailed, ShoalError, UsageError
 
 _log = logging.getLogger(__name__)
+_NO_REDUCTION = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 
 @alias_released_methods
@@ -73,6 +76,7 @@ class ElasticWorld:
         # Members disagree on this only after a failure, which the others then see too.
         self._needs_quorum = True
         self._leave = self._sync_requested = False
+        self._mesh: SocketMesh | None = None
         # State of the current exchange.
         self._open = False
         self._metadata: dict[str, dict[str, object]] = {}
@@ -248,16 +252,55 @@ class ElasticWorld:
         """Start an in-place sum. Raise ``UsageError`` if this worker evaluates while a peer trains."""
         if self._failure is not None:
             return _FailedWork(self._fail(self._failure))
-        group, guard = self._rendezvous.group, self._guard
-        if group is None:
+        if (group := self._rendezvous.group) is None:
             return DONE
-        if guard.is_due:
-            token, peer = self._membership.token, self._rendezvous.peers[0]
-            guard.begin(tensor, group, token, peer, self._limit_seconds)
+        if self._guard.is_due:
+            self._begin_guard(tensor, group)
         try:
             return _ElasticWork(group.all_reduce(tensor, self._limit_seconds), self._fail)
         except RuntimeError as error:
             return _FailedWork(self._fail(error))
+
+    def _begin_guard(self, tensor: Tensor, group: ElasticProcessGroup) -> None:
+        token, peer = self._membership.token, self._rendezvous.peers[0]
+        self._guard.begin(tensor, group, token, peer, self._limit_seconds)
+
+    def connect_rows(self) -> None:
+        """See :class:`shoal.distributed.base.RowExchange`."""
+        self._close_mesh()
+        if (group := self._rendezvous.group) is None:
+            return
+        hosts = {peer.name: split_address(peer.store)[0] for peer in self._rendezvous.peers}
+        self._mesh = SocketMesh(self._membership.ranks[0], group.broken)
+        try:
+            self._mesh.connect(
+                [hosts.get(name, self.advertise) for name in self._membership.names],
+                lambda table: self.all_reduce(table).wait(),
+                self._limit_seconds,
+            )
+        except (OSError, ExchangeFailed) as error:
+            self._fail(error)
+
+    def exchange_rows(self, row: bytes, *, wait: bool) -> list[bytes]:
+        """See :class:`shoal.distributed.base.RowExchange`."""
+        if self._failure is not None:
+            raise self._fail(self._failure)
+        group = self._rendezvous.group
+        assert self._mesh is not None and group is not None, "connect_rows() comes first"
+        if self._guard.is_due:
+            self._begin_guard(_NO_REDUCTION, group)
+        try:
+            if wait:
+                return self._mesh.all_gather(row, self._limit_seconds)
+            self._mesh.send(row, self._limit_seconds)
+            return []
+        except OSError as error:
+            raise self._fail(error) from error
+
+    def _close_mesh(self) -> None:
+        if self._mesh is not None:
+            self._mesh.close()
+        self._mesh = None
 
     def send(self, tensor: Tensor, rank: int) -> Work:
         return send_from_host(lambda held: self._message("send", held, rank), tensor)
@@ -297,6 +340,7 @@ class ElasticWorld:
         if flags is None:
             self._protocol.drop()
             self._rendezvous.disconnect()
+            self._close_mesh()
             self._needs_quorum = True
             self._timeout.interrupted()
             return
@@ -338,6 +382,7 @@ class ElasticWorld:
         if not self._open:
             self._rendezvous.linger()
         self._rendezvous.close()
+        self._close_mesh()
         self._link.close()
 
     @property
@@ -421,9 +466,9 @@ class EvaluationGuard:
             if theirs:
                 raise UsageError(
                     f"Worker {self._me} is evaluating while {peer.name} is training. Call "
-                    "fleet.evaluate() and fleet.predict() on every worker, and check "
-                    "fleet.is_primary only when using the result. To evaluate every N steps, use "
-                    "fleet.step_count: the script's own counter falls behind on an idle worker."
+                    "fleet.evaluate(), fleet.predict() and collectives on every worker, and check "
+                    "the rank only when using the result. To call them every N steps, use "
+                    "fleet.step_count: the script's own counter falls behind on an idle or new worker."
                 )
 
 

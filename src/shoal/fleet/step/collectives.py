@@ -3,7 +3,8 @@
 Those connections need one order of operations on all workers, but workers can have different numbers
 of micro-batches, and a script can be wrong. Every collective therefore starts with a *header*: an
 all-gather of one fixed size, in which each worker names its call or says that it has no more. Small
-payloads travel in the header. A worker without further calls adds zeros to those of its peers.
+payloads travel in the header. A :class:`RowExchange` carries headers in one trip, and any other world
+in an all-reduce. A worker without further calls adds zeros to those of its peers.
 
 A step has two periods for calls, and each ends with a header that has no call in it. The first ends
 before the first gradient bucket is sent. The second lasts from the reduced gradient to the update.
@@ -18,14 +19,15 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Work, World
+from shoal.distributed.base import RowExchange, Work, World
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.step.plan import StepPlan
 
@@ -83,9 +85,11 @@ class StepCollectives:
 
     def __init__(self, world: World, device: torch.device, on_wait: Callable[[bool], None]) -> None:
         self._world = world
+        self._rows = world if isinstance(world, RowExchange) else None
         self._device = device
         self._on_wait = on_wait
         self._names: tuple[str, ...] = ()
+        self._token: str | None = None
         self._rank = 0
         self._shares: tuple[int, ...] = ()
         self._has_peers = False
@@ -110,6 +114,10 @@ class StepCollectives:
         self._is_reduced = False
         self._held = []
         self.was_called = False
+        if self._rows is not None and self._token != plan.membership.token:
+            self._token = plan.membership.token
+            with self._waiting():
+                self._rows.connect_rows()
 
     def all_reduce(self, gradients: Tensor) -> Work:
         """Start summing a gradient bucket, in place of ``World.all_reduce``."""
@@ -222,15 +230,29 @@ class StepCollectives:
             self._give_up()
         self._is_open = False
 
-    def _send_header(self, own: _Row) -> tuple[bytearray, Work]:
+    def _send_header(self, own: _Row) -> None:
+        """Take part in a header without reading it."""
+        if self._rows is None:
+            self._reduce_header(own)
+            return
+        try:
+            self._rows.exchange_rows(_ROW.pack(*own), wait=False)
+        except ExchangeFailed:
+            self._give_up()
+
+    def _reduce_header(self, own: _Row) -> tuple[bytearray, Work]:
         table = bytearray(_ROW.size * len(self._names))
         _ROW.pack_into(table, self._rank * _ROW.size, *own)
         return table, self._world.all_reduce(torch.frombuffer(table, dtype=torch.int64))
 
     def _exchange_header(self, own: _Row) -> list[_Row] | None:
         """Return every worker's row, or None if one of them aborts the step."""
-        table, work = self._send_header(own)
-        self._wait(work)
+        with self._waiting():
+            if self._rows is not None:
+                table = b"".join(self._rows.exchange_rows(_ROW.pack(*own), wait=True))
+            else:
+                table, work = self._reduce_header(own)
+                work.wait()
         rows = [_Row(*fields) for fields in _ROW.iter_unpack(table)]
         if any(row.kind == _Kind.ABORT for row in rows):
             self._give_up()
@@ -238,13 +260,15 @@ class StepCollectives:
         return rows
 
     def _reduce(self, tensor: Tensor) -> Tensor:
-        self._wait(self._world.all_reduce(tensor))
+        with self._waiting():
+            self._world.all_reduce(tensor).wait()
         return tensor
 
-    def _wait(self, work: Work) -> None:
+    @contextmanager
+    def _waiting(self) -> Generator[None]:
         self._on_wait(True)
         try:
-            work.wait()
+            yield
         finally:
             self._on_wait(False)
 
