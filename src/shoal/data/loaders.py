@@ -88,6 +88,12 @@ class LoaderSettings:
         """Whether the data arrives in batches that cannot be split or merged."""
         return self.samples_batches or isinstance(self.collate, _ConvertItem)
 
+    @property
+    def is_split_by_rank(self) -> bool:
+        """Whether DDP's ranks would take the sampler's indices in turn."""
+        has_ranks = isinstance(self.sampler, DistributedSampler) or _count_ranks(self.sampler) > 1
+        return has_ranks and not self.samples_batches and self.worker_data != "shard"
+
     def matches(self, other: LoaderSettings) -> bool:
         compare = {"dataset": operator.is_, "sampler": operator.is_}
         return all(

@@ -18,6 +18,7 @@ from torch.utils.data import get_worker_info
 
 from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
 from shoal.data.allocator import Span
+from shoal.data.interleaving import InterleavedStep
 from shoal.data.order import Indices, Order
 from shoal.data.shards import ShardedOrder
 from shoal.data.sources import IndexedSource
@@ -36,6 +37,8 @@ class IndexRequest:
     start: int
     stop: int
     indices: Indices = field(compare=False)
+    # A prefetched batch is outdated if a resize has changed its step.
+    step: InterleavedStep | None = None
 
 
 Request = Span | IndexRequest

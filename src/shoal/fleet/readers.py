@@ -15,6 +15,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import default_collate
 
 from shoal.data.draws import Draws, Upcoming
+from shoal.data.interleaving import InterleavedStep
 from shoal.data.loaders import (
     LoaderSettings,
     SampledEpoch,
@@ -56,6 +57,7 @@ class EpochReader(ABC):
         size: positions per epoch; ``MAX_SAMPLES`` if only reading an epoch shows its length.
         checksum: a label for what was last read, and its CRC. Equal labels must have equal CRCs.
         next_epoch: the first epoch that this worker has not read.
+        interleaved: the current step, if a sampler's indices are dealt to its micro-batches in turn.
     """
 
     def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
@@ -63,6 +65,7 @@ class EpochReader(ABC):
         self.size = MAX_SAMPLES
         self.checksum = ("", 0)
         self.next_epoch = 0
+        self.interleaved: InterleavedStep | None = None
 
     @property
     def length(self) -> int | None:
@@ -248,7 +251,11 @@ class DatasetReader(EpochReader):
         def request(start: int, stop: int) -> Request:
             if sampled is None:
                 return first + start, first + stop
-            return IndexRequest(sampled.epoch, start, stop, sampled.indices[start:stop])
+            if self.interleaved is None:
+                return IndexRequest(sampled.epoch, start, stop, sampled.indices[start:stop])
+            step = self.interleaved.find_step(start, len(sampled.indices))
+            indices = step.select(sampled.indices, start, stop)
+            return IndexRequest(sampled.epoch, start, stop, indices, step)
 
         return self.draws.read(request(start, stop), lambda: (request(*s) for s in upcoming()))
 

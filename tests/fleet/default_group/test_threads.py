@@ -11,6 +11,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.nn.functional import all_gather
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 import shoal
 from shoal.sync import AllReduce
@@ -288,3 +289,43 @@ def test_a_sharded_model_is_refused():
     fully_shard(model, mesh=init_device_mesh("cpu", (1,)))
     with pytest.raises(shoal.UsageError, match="sharded with FSDP"):
         start(None, model)
+
+
+def list_ddp_batches(samples, ranks):
+    """Return each step's batches of two indices, by rank."""
+    samplers = [DistributedSampler(range(samples), ranks, rank) for rank in range(ranks)]
+    return [*map(list, zip(*(BatchSampler(s, 2, drop_last=False) for s in samplers), strict=True))]
+
+
+def record_batches(world, samples, num_workers=0, **options):
+    model, fleet = start(world, **options)
+    data = range(samples)
+    sampler = DistributedSampler(data, 3, world.number % 3)
+    loader = DataLoader(data, 2, sampler=sampler, num_workers=num_workers)
+    seen = []
+    with fleet:
+        for _ in fleet.epochs(1):
+            for batch in fleet.batches(loader):
+                seen.append(batch.tolist())
+                fleet.backward(model(X[batch]).mean())
+                fleet.step()
+    return seen
+
+
+def test_each_rank_gets_the_batches_that_its_distributed_sampler_gives_it():
+    """The last step is short."""
+    results = run_workers(3, lambda world: record_batches(world, 21))
+    assert [*map(list, zip(*results, strict=True))] == list_ddp_batches(21, 3)
+
+
+def test_a_constant_global_batch_keeps_those_batches_on_one_worker():
+    (seen,) = run_workers(1, lambda world: record_batches(world, 18, batch_policy="constant:6"))
+    assert seen == [batch for step in list_ddp_batches(18, 3) for batch in step]
+
+
+@pytest.mark.parametrize("num_workers", [0, 1])
+def test_a_resize_deals_each_sample_once_despite_prefetching(num_workers):
+    script = ThreadScript(joins={2: 2})
+    results = run_workers(3, lambda world: record_batches(world, 23, num_workers), script)
+    assert all(results)
+    assert sorted(i for seen in results for batch in seen for i in batch) == [*range(23)]

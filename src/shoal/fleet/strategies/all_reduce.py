@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
+from shoal.data.interleaving import InterleavedStep
 from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet import consistency
@@ -148,6 +149,12 @@ class AllReduceStrategy(SyncStrategy):
 
     def _plan_step(self) -> StepPlan:
         plan = self._source.plan(self.membership)
+        reader = self._source.reader
+        if self.session.executor.collectives is not None and reader.settings.is_split_by_rank:
+            # A script that keeps its process group also keeps DDP's batches.
+            offset = self.progress.offset
+            parts = self._source.batching.count_micro_batches(plan.membership.workers)
+            reader.interleaved = InterleavedStep(offset, offset + plan.stop - plan.start, parts)
         if plan.start < plan.stop and self._needs_even_split(plan):
             return self._source.batching.split_evenly(plan, self.progress.position)
         return plan
