@@ -89,6 +89,11 @@ class LoaderSettings:
         return self.samples_batches or isinstance(self.collate, _ConvertItem)
 
     @property
+    def sampler_ranks(self) -> int:
+        """The number of ranks that the sampler was made for."""
+        return _count_ranks(self.sampler) if self.is_split_by_rank else 1
+
+    @property
     def is_split_by_rank(self) -> bool:
         """Whether DDP's ranks would take the sampler's indices in turn."""
         has_ranks = isinstance(self.sampler, DistributedSampler) or _count_ranks(self.sampler) > 1

@@ -236,6 +236,7 @@ class Fleet:
 
         ``len()`` of the result is what ``len(loader)`` is under DDP: the batches per worker in a whole
         epoch, rounded up, for the present workers. After a join or a resume, fewer may be left.
+        After :func:`shoal.init_process_group`, a ``DistributedSampler``'s own number of ranks counts instead.
         Its ``index`` is what ``enumerate(loader)`` gives under DDP: it continues after a join or resume,
         and repeats when a step is retried. Under a sync rule without groups it counts this loop's batches.
         Other attributes, such as ``dataset``, are the loader's.
@@ -254,7 +255,7 @@ class Fleet:
         return EpochBatches(
             self._batches(source),
             dataset,
-            count=lambda: source.count_batches(self.workers),
+            count=lambda: source.count_batches(self._count_expected_workers(source)),
             index=lambda: self._index_in_epoch,
         )
 
@@ -286,6 +287,14 @@ class Fleet:
                 self._batch_index = None
                 self._loop.break_epoch()
             raise
+
+    def _count_expected_workers(self, source: BatchSource) -> int:
+        """Workers read ``len()`` at different times, and may compute a schedule from it."""
+        ranks = source.reader.settings.sampler_ranks
+        if ranks > 1 and self._session.executor.collectives is not None and self._rounds is None:
+            return ranks
+        # After a failure in an evaluation, too few workers continue until the next step.
+        return max(self.workers, getattr(self._world, "min_workers", 1))
 
     def _count_earlier_batches(self, source: BatchSource, workers: int) -> int:
         if isinstance(

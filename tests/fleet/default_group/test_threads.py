@@ -329,3 +329,19 @@ def test_a_resize_deals_each_sample_once_despite_prefetching(num_workers):
     results = run_workers(3, lambda world: record_batches(world, 23, num_workers), script)
     assert all(results)
     assert sorted(i for seen in results for batch in seen for i in batch) == [*range(23)]
+
+
+def test_the_length_of_a_distributed_samplers_batches_stays_the_loaders():
+    def worker(world):
+        model, fleet = start(world)
+        loader = DataLoader(X, 2, sampler=DistributedSampler(X, 2, world.number))
+        lengths = []
+        with fleet:
+            for _ in fleet.epochs(2):
+                lengths.append(len(batches := fleet.batches(loader)))
+                for x in batches:
+                    fleet.backward(model(x).mean())
+                    fleet.step()
+        return lengths, fleet.workers
+
+    assert survivors(run_workers(2, worker, ThreadScript(kills={0: 2}))) == [([6, 6], 1)]

@@ -124,6 +124,11 @@ class ElasticWorld:
         return coordination
 
     @property
+    def min_workers(self) -> int:
+        """The fewest workers that take a step."""
+        return self._min_workers
+
+    @property
     def timing(self) -> ElasticTimeouts:
         return self._timing
 
