@@ -7,7 +7,10 @@ ones alone: each loads its final checkpoint, trains nothing and writes nothing.
 
 from __future__ import annotations
 
+import errno
+import functools
 import os
+import socket
 
 from shoal.control.setup_client import wait_for_fleet
 from shoal.distributed.single import SingleWorld
@@ -24,6 +27,29 @@ class FinishedWorld(SingleWorld):
         return 1
 
 
+def reserve_worker_name() -> None:
+    """Raise ``UsageError`` if another live process on this machine acts as this worker. Linux only."""
+    # Each worker has its own session, so a process that outlives an earlier run does not count.
+    parts = (os.getsid(0), os.environ.get("SHOAL_WORKER"), os.environ.get("SHOAL_CONTROL"))
+    _bind_name("/".join(map(str, parts)), os.getpid())
+
+
+@functools.cache
+def _bind_name(name: str, _pid: int) -> int | None:
+    """Hold an abstract socket address until the process ends. The socket never listens."""
+    with socket.socket(socket.AF_UNIX) as holder:
+        try:
+            holder.bind(f"\0shoal/{name}")
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                return None
+            raise UsageError(
+                "Two processes of one worker called shoal, as with torch.multiprocessing.spawn. `shoal run` "
+                "starts the workers itself: call the spawned function directly, and pass --workers."
+            ) from None
+        return holder.detach()
+
+
 class FleetSequence:
     """The fleets of this process. One that never joined does not count.
 
@@ -37,6 +63,7 @@ class FleetSequence:
 
     def enter(self) -> bool:
         """Wait until the run has reached the script's next fleet, and return whether it is past it."""
+        reserve_worker_name()
         self.number += self._has_joined
         self._has_joined = False
         if self.number and "SHOAL_GROUP" in os.environ:

@@ -30,6 +30,12 @@ PARENT_VARIABLE = "SHOAL_PARENT_PID"
 START_SEED_VARIABLE = "SHOAL_START_SEED"
 # Any other error, including shoal's own, indicates a bug and keeps its traceback.
 ONE_LINE_ERRORS = ("UsageError", "DivergedError", "ResumableStop")
+NO_PROCESS_GROUP = (
+    "The script expects torch.distributed's process group, which `shoal run` does not create. Call "
+    "shoal.init_process_group() before it uses RANK, WORLD_SIZE, torch.distributed or "
+    "DistributedDataParallel."
+)
+USAGE = 2
 RESUMABLE = 75
 # Lets the supervisor tell divergence from a crash. The run itself exits with 1.
 DIVERGED = 65
@@ -147,6 +153,14 @@ def expected_exit_code(error: BaseException) -> int | None:
     return None
 
 
+def lacks_process_group(error: BaseException) -> bool:
+    """Recognize the errors of a script that expects torchrun's variables or process group."""
+    if isinstance(error, KeyError):
+        return error.args in (("RANK",), ("WORLD_SIZE",))
+    signs = ("using env:// rendezvous", "Default process group has not been initialized")
+    return isinstance(error, ValueError) and any(sign in str(error) for sign in signs)
+
+
 def was_unneeded() -> bool:
     """Ask the supervisor whether this worker became unnecessary before it trained."""
     try:
@@ -234,7 +248,10 @@ def main(script: str, arguments: list[str]) -> int:
         if status is None:
             trace = strip_launcher_frames(error.__traceback__)
             traceback.print_exception(type(error), error, trace)
-            return 1
+            if not lacks_process_group(error):
+                return 1
+            print(f"shoal: {NO_PROCESS_GROUP}", file=sys.stderr, flush=True)
+            return USAGE
         if status == RESUMABLE and was_unneeded():
             print(
                 "shoal: This worker is no longer needed and exits without training.",

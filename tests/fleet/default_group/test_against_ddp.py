@@ -138,13 +138,76 @@ fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
 for x in fleet.steps(torch.ones(64, 4), local_batch=4, max_steps=8):
     call("step")
     fleet.backward(model(x).mean())
+    call("update")
     fleet.step()
     call("between")
 """
 
 
-@pytest.mark.parametrize("place", ["setup", "step", "between"])
+@pytest.mark.parametrize("place", ["setup", "step", "update", "between"])
 def test_a_barrier_on_one_rank_ends_the_run_with_its_line(tmp_path, place):
     (tmp_path / "train.py").write_text(LONE_BARRIER)
     code, log = launch(tmp_path, "--workers", 2, tmp_path / "train.py", place)
     assert code == 2 and "train.py:6: barrier() failed" in log, log
+
+
+UNSUPPORTED = """
+import os, torch, shoal, torch.distributed as dist
+from torch.distributed.fsdp import FullyShardedDataParallel
+from torch.distributed.optim import ZeroRedundancyOptimizer
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+def train(rank=0):
+    fleet = shoal.init(model, optimizer)
+    for x in fleet.steps(torch.ones(64, 4), local_batch=4, max_steps=8):
+        fleet.backward(model(x).mean())
+        fleet.step()
+"""
+PORTED = "shoal.init_process_group(); "
+REFUSALS = {
+    "dist.init_process_group('gloo')": "Call shoal.init_process_group() before",
+    "model = torch.nn.parallel.DistributedDataParallel(model)": "Call shoal.init_process_group() before",
+    "rank = os.environ['RANK']": "Call shoal.init_process_group() before",
+    PORTED + "model = FullyShardedDataParallel(model, device_id='cpu')": "sharded with FSDP",
+    PORTED
+    + "optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD)": "fixed ranks",
+}
+
+
+@pytest.mark.parametrize("line", REFUSALS)
+def test_a_setup_that_needs_fixed_ranks_ends_the_run_with_its_cause(tmp_path, line):
+    (tmp_path / "train.py").write_text(f"{UNSUPPORTED}{line}\ntrain()\n")
+    code, log = launch(tmp_path, "--workers", 2, tmp_path / "train.py")
+    assert code == 2 and REFUSALS[line] in log, log
+
+
+def test_a_worker_that_spawns_several_workers_is_refused(tmp_path):
+    # The test's launcher is a daemon process, and its forks inherit that.
+    spawn = "torch.multiprocessing.current_process().daemon = False\n"
+    spawn += "torch.multiprocessing.start_processes(train, nprocs=2, start_method='fork')"
+    (tmp_path / "train.py").write_text(UNSUPPORTED + spawn)
+    code, log = launch(tmp_path, "--max-restarts", 0, tmp_path / "train.py")
+    assert code and "call the spawned function directly" in log, log
+
+
+KILLED_BETWEEN_EPOCHS = """
+import os, torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+model = torch.nn.Linear(4, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for epoch in fleet.epochs(2):
+    batches = fleet.batches(torch.ones(24, 4), local_batch=4)
+    assert len(batches) == 3
+    for x in batches:
+        fleet.backward(model(x).mean())
+        fleet.step()
+    if os.environ["SHOAL_WORKER"] == "w0":
+        os.kill(os.getpid(), 9)
+    dist.barrier()
+"""
+
+
+def test_the_length_of_the_batches_counts_the_worker_that_the_next_step_waits_for(tmp_path):
+    (tmp_path / "train.py").write_text(KILLED_BETWEEN_EPOCHS)
+    code, log = launch(tmp_path, "--workers", "2:2", "--max-restarts", 1, tmp_path / "train.py")
+    assert code == 0 and "AssertionError" not in log, log

@@ -20,7 +20,7 @@ from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
 from shoal.fleet.default_group.overrides import disable_ddp, override_torch
 from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers, find_caller
 from shoal.fleet.loop import TrainingLoop
-from shoal.fleet.sequence import FinishedWorld, sequence
+from shoal.fleet.sequence import FinishedWorld, reserve_worker_name, sequence
 
 _log = logging.getLogger(__name__)
 
@@ -128,6 +128,7 @@ def install() -> None:
             "before torch.distributed.init_process_group(), or instead of it."
         )
     if has_launcher:
+        reserve_worker_name()
         client = SetupClient()
         state.outside = SetupPeers(client.rank, client.size, client.gather)
     group = ElasticDefaultGroup(state.peers, state.record_read)
