@@ -5,12 +5,12 @@ from __future__ import annotations
 import platform
 from collections import Counter
 from collections.abc import Iterator
-from importlib.metadata import version
 from typing import Any
 
 import pytest
 import torch
 
+import shoal
 from tests.gpu.devices import GPUS, IS_SIMULATED
 
 
@@ -29,7 +29,7 @@ def describe_machine() -> list[str]:
     nccl = ".".join(map(str, torch.cuda.nccl.version())) if has_nccl else None
     return [
         "GPUs: " + (", ".join(f"{count} x {name}" for name, count in names.items()) or "none"),
-        f"shoal {version('shoal')}, torch {torch.__version__}, CUDA {torch.version.cuda}, NCCL {nccl}",
+        f"shoal {shoal.__version__}, torch {torch.__version__}, CUDA {torch.version.cuda}, NCCL {nccl}",
         f"Python {platform.python_version()} on {platform.platform()}",
     ]
 

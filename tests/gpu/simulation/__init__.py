@@ -10,7 +10,10 @@ so stream order, speed and memory limits are not modelled. Nor are CUDA graphs, 
 torch cannot unregister a device, so a process that has installed this cannot run the other tests.
 """
 
+from functools import cache
 
+
+@cache  # sitecustomize can run twice: at start-up, and when conftest.py imports it.
 def install(count: int) -> None:
     """Make torch report ``count`` GPUs. Call this before the process's first backward pass."""
     from tests.gpu.simulation import cuda, device, nccl

@@ -107,13 +107,14 @@ def install(count: int) -> None:
         "Event": Event,
     }
     # torch.accelerator and torch.random look for the same functions under the backend's real name.
-    for module in (torch.cuda, getattr(torch, device.NAME)):
+    for module in (torch.cuda, torch.cuda.random, getattr(torch, device.NAME)):
         for name, function in functions.items():
             setattr(module, name, function)
     for name in ("is_autocast_enabled", "set_autocast_enabled"):
         setattr(torch, name, _for_device(getattr(torch, name)))
     for name in ("get_autocast_dtype", "set_autocast_dtype"):
         setattr(torch, name, _for_device(getattr(torch, name)))
+    torch.accelerator.empty_cache = functions["empty_cache"]
     Tensor.device = property(_reported_device)
     Tensor.is_cuda = property(is_on_device)
     Tensor.to = _to
