@@ -43,10 +43,11 @@ def run_job(directory: Path, scenario: str, workers: int, *options: str) -> dict
 
 
 def list_exits(directory: Path) -> list[str]:
-    """Return why workers ended before the run did."""
+    """Return why workers failed."""
     rows = map(json.loads, (directory / "run" / "events.jsonl").read_text().splitlines())
     reasons = [row["reason"] for row in rows if row.get("kind") == "worker_exited"]
-    return [reason for reason in reasons if reason not in ("finished", "stopped")]
+    # A joiner has "left" if the run finishes before the supervisor has its first progress report.
+    return [reason for reason in reasons if reason not in ("finished", "stopped", "left")]
 
 
 def assert_match_the_plain_loop(results: dict[str, Any]) -> None:

@@ -25,7 +25,7 @@ from shoal.testing.threads import run_workers
 from shoal.transfer.parameter_server import ParameterServerState, Push
 from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
 from tests.fleet.step.test_user_objects import DataclassOutput, DictOutput
-from tests.gpu.devices import CPU, GPU, IS_SIMULATED, ON_GPU
+from tests.gpu.devices import CPU, GPU, GPUS, IS_SIMULATED, ON_GPU
 
 pytestmark = ON_GPU
 # The simulation runs the CPU's kernels.
@@ -293,3 +293,8 @@ def test_existing_optimizer_state_moves_with_the_model() -> None:
     optimizer = torch.optim.Adagrad(model.parameters(), foreach=False)
     train(model=model, optimizer=optimizer, data=classes(8), epochs=1)
     assert all(state["sum"].device == GPU for state in optimizer.state.values())
+
+
+def test_a_missing_gpu_is_named() -> None:
+    with pytest.raises(shoal.UsageError, match=f"cuda:{GPUS} does not exist"):
+        train(device=f"cuda:{GPUS}")
