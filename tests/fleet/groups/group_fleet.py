@@ -16,6 +16,7 @@ from torch import nn
 import shoal
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
+from shoal.fleet.groups import representative
 from shoal.fleet.groups.link import InterGroupLink
 from shoal.testing import processes
 from shoal.testing.links import Board, BoardLink
@@ -99,10 +100,14 @@ def train(
     die_step: int | None = None,
     best: int = 0,
     stops_at: int | None = None,
+    lingers: bool = False,
+    regroup_seconds: float | None = None,
 ) -> dict[str, Any]:
     """Run one worker. ``die`` kills it "before" round n, or "between" receiving and broadcasting the
     result. From step ``hold_at`` it waits for the test, and from ``nan_at`` its loss is NaN. Group ``best``
-    has the lowest loss. The loops break after step ``stops_at``."""
+    has the lowest loss. The loops break after step ``stops_at``. With ``lingers``, the script never ends."""
+    if regroup_seconds is not None:
+        representative._REGROUP_SECONDS = regroup_seconds
     torch.set_num_threads(1)
     torch.manual_seed(group)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
@@ -167,6 +172,9 @@ def train(
     }
     if save_to is not None:
         fleet.save(save_to)
+    if lingers:
+        processes.tell("lingering")
+        time.sleep(240.0)
     fleet.close()
     return result
 

@@ -361,6 +361,19 @@ def test_groups_that_all_stop_early_save_the_leaders_model(
     assert load_file(saved)["weight"].tolist() == found[1, 0]["weights"] != found[0, 0]["weights"]
 
 
+@pytest.mark.nightly
+def test_a_group_that_has_left_its_loop_does_not_hold_up_later_epochs(groups: Any) -> None:
+    """Its process stays alive after it has stopped waiting for the final sync."""
+    run = groups()
+    survivor = run.start(0, epochs=2, hold_at=20, hold_seconds=120.0, regroup_seconds=0.5)
+    leaver = run.start(1, epochs=2, stops_at=6, lingers=True)
+    run.open()
+    run._receive_message(leaver, lambda message: message == "lingering")
+    run.gone.add(leaver)
+    drawn = run.finish(30.0)[survivor]["drawn"]
+    assert sorted(n for epoch, ns in drawn if epoch == 1 for n in ns) == list(range(SAMPLES))
+
+
 def test_a_group_whose_loss_is_not_finite_ends_all_of_its_members(groups: Any) -> None:
     run = groups()
     ids = [run.start(g, nan_at=6 if g == 1 else None, epochs=3) for g in (0, 1, 1)]

@@ -62,7 +62,7 @@ START_SECONDS = 60.0
 
 # Wait for a slow group as long as it lives. The supervisor kills workers that hang.
 _TIMEOUT_SECONDS = 3600.0
-# How long the final sync waits for a group that has workers and is not connected.
+# How long a sync waits for a group that has workers and is not connected, if either has ended.
 _REGROUP_SECONDS = 25.0
 _RETRY_SECONDS = 0.1
 
@@ -176,6 +176,7 @@ class GroupRepresentative:
         self._connections = 0
         self._attempts = 0
         self._surviving = Coverage()
+        self._ended: dict[int, bool] = {}  # by group, as of its last report
         self.present: PendingOperation | None = None
 
     def find_running(self, operation: str, lineage: str) -> PendingOperation | None:
@@ -297,10 +298,15 @@ class GroupRepresentative:
         """Return the groups to wait for. The quorum itself waits only for connected ones."""
         if report.operation == "entry":
             return self._alive if waited_seconds < START_SECONDS else ()
+        if report.operation == "round":
+            return ()
+        if waited_seconds < _REGROUP_SECONDS:
+            return self.link.trained_groups
+        if report.operation == "end" or waited_seconds >= _TIMEOUT_SECONDS:
+            return ()
         # Such a group may be training its samples, however slowly. If it is dead, hung or cut off, the
-        # supervisor takes it off the list.
-        limit = {"epoch": _TIMEOUT_SECONDS, "end": _REGROUP_SECONDS}.get(report.operation, 0.0)
-        return self.link.trained_groups if waited_seconds < limit else ()
+        # supervisor takes it off the list. One that has left its loop stays listed until it exits.
+        return tuple(group for group in self.link.trained_groups if not self._ended.get(group))
 
     def _sync_until_done(
         self, connection: InterGroupConnection, report: GroupReport
@@ -347,6 +353,7 @@ class GroupRepresentative:
         if result is not None:
             connection.groups = [one.group for one in plan.reports.values()]
             self._surviving = Coverage.decode(result.surviving)
+            self._ended |= {one.group: one.ended for one in plan.reports.values()}
             if self._store is not None:
                 self._store.begin_period(plan.key)
         return result
