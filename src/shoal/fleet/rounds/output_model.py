@@ -227,9 +227,8 @@ class OutputModelCache:
         if which == "own":
             return self.own_model()
         if self._overlay.is_applied and which in (None, self._rounds.default_output):
-            return (
-                self._executor.model
-            )  # the script may have merged an adapter into the shared base
+            # The script may have merged an adapter into the shared base.
+            return self._executor.model
         return self.selector.for_save(which, step=self._progress.step, is_alone=is_alone)
 
     def show(self) -> None:

@@ -125,10 +125,8 @@ class AllReduceStrategy(SyncStrategy):
             # Run the code between the epochs, which may change the data. It cannot need the peers,
             # since they have evaluated nothing. The loop undoes what it does to the loaded state.
             return None
-        if expected == "train":
-            session.epochs.draw_from(
-                progress.epoch
-            )  # healed after an absence, possibly in a later epoch
+        if expected == "train":  # healed after an absence, possibly in a later epoch
+            session.epochs.draw_from(progress.epoch)
         if expected in ("train", "evaluate"):
             session.epochs.follow_peers()
         if session.wants_stop and not session.is_epoch_over:

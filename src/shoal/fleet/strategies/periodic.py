@@ -508,9 +508,8 @@ class PeriodicStrategy(SyncStrategy):
             self.world.finish_step(None)
         else:
             self._is_stale &= any(message.payload for message in messages)
-            self.world.finish_step(
-                torch.zeros_like(flags)
-            )  # membership changes only at sync points
+            # Membership changes only at sync points.
+            self.world.finish_step(torch.zeros_like(flags))
         session.exit_collective()
 
     def _checkpoint_after_divergence(self) -> None:
