@@ -21,14 +21,12 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from safetensors.torch import load_file
-
 from shoal._support.journal import Journal, read
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.launcher.bucket import mirror
 from shoal.report.run import load_run
 from tests.faults.cluster import BucketCluster, Cluster, enter_network, send
-from tests.faults.counting_worker import MODES, SAMPLES
+from tests.faults.counting_worker import MODES
 from tests.launcher.bucket.server import BUCKET, Proxy, serve_s3
 from tests.launcher.test_multi_host import connected_hosts, ip
 
@@ -46,8 +44,6 @@ FAULTS = (
 )
 DISK_FAULTS = ("fill_disk", "truncate_checkpoint")
 BUCKET_FAULTS = ("outage", "notify_in_outage")
-# These cut workers off from their peers without ending them.
-ISOLATING = ("partition", "freeze_worker", "freeze_machine", "freeze_supervisor")
 OPTIONS = (
     *("--lease-seconds=2", "--hang-seconds=4", "--checkpoint-every=1", "--gather-seconds=30"),
     *("--timeout=silent-peer=2", "--timeout=transfer-idle=2", "--sigterm-is-notice"),
@@ -283,20 +279,13 @@ class FaultScript:
         self.result |= {"missed": missed, "repeated": repeated, "discarded": discarded}
         self.result["takeovers"] = len(cluster.events("takeover"))
         assert summary["exit_code"] == 0
-        assert summary["samples_used"] + discarded == summary["samples_expected"] == cluster.samples
+        assert summary["samples_used"] == summary["samples_expected"] == cluster.samples
+        assert missed == discarded == 0
         if summary.get("samples_approximate"):
             self.result["approximate"] = True
-            assert any(fault in ISOLATING for fault, *_ in self.result["faults"])
+            assert any(fault == "partition" for fault, *_ in self.result["faults"])
         else:
             assert repeated == 0
-        # No step follows the last epoch, so an update that is lost just after its end stays lost.
-        assert all(row["drawn"] == cluster.samples for row in cluster.events("discarded"))
-        if cluster.mode.startswith("leader"):
-            assert missed <= discarded  # the last checkpoint can lack samples that were reported
-        else:
-            assert missed == discarded
-            weights = load_file(cluster.directory / "counts.safetensors")
-            assert (weights["trained"][:-SAMPLES] > 0).all()
 
 
 class BucketFaultScript(FaultScript):

@@ -28,10 +28,11 @@ import pickle
 import signal
 import socket
 import sys
+import threading
 import traceback
 from collections import deque
 from collections.abc import Callable, Mapping
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext, ForkServerProcess
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
@@ -64,6 +65,9 @@ _OPTIONAL_PRELOAD = (
 )
 
 _pipe: Connection | None = None
+# A child's exit status can be read only once, and starting any child polls all others. The second of
+# two threads that poll at once would replace the status with 255.
+_polling = threading.Lock()
 
 
 class ChildFailed(AssertionError):
@@ -83,8 +87,9 @@ def context() -> ForkServerContext:
 def _wait_for_server() -> None:
     """Wait for the server's imports once, so that test timeouts need not cover them."""
     first = context().Process(target=os.getpid, name="first", daemon=True)
-    first.start()
-    first.join()
+    with _polling:
+        first.start()
+        first.join()
 
 
 def tell(message: object) -> None:
@@ -177,12 +182,13 @@ class Child:
     @property
     def alive(self) -> bool:
         """Whether the process is running or suspended."""
-        return self._process.is_alive()
+        return self.exitcode is None
 
     @property
     def exitcode(self) -> int | None:
         """Exit status, negative for a signal, None while it runs."""
-        return self._process.exitcode
+        with _polling:
+            return self._process.exitcode
 
     @property
     def log(self) -> str:
@@ -203,7 +209,7 @@ class Child:
     def kill(self) -> None:
         """Send SIGKILL and wait for the exit."""
         self.signal(signal.SIGKILL)
-        self._process.join()
+        self._join(None)
 
     def suspend(self) -> None:
         """Send SIGSTOP."""
@@ -252,10 +258,15 @@ class Child:
         # Drain the pipe, because a child blocked on writing cannot exit.
         while self._outcome is None and self.alive:
             self._receive(deadline, "the process to exit")
-        self._process.join(max(0.0, deadline - monotonic()))
+        self._join(max(0.0, deadline - monotonic()))
         if self.exitcode is None:
             raise ChildFailed(f"{self.name} is still running after {timeout} s{self._tail()}")
         return self.exitcode
+
+    def _join(self, timeout: float | None) -> None:
+        if self.alive and wait([self._process.sentinel], timeout):
+            with _polling:
+                self._process.join()
 
     def _receive(self, deadline: float, awaited: str) -> None:
         if not self._pipe.poll(max(0.0, deadline - monotonic())):
@@ -263,7 +274,7 @@ class Child:
         try:
             kind, value = self._pipe.recv()
         except (EOFError, OSError):
-            self._process.join(5.0)
+            self._join(5.0)
             self._outcome = ("died", f"with exit status {self.exitcode}")
             return
         if kind == "message":
@@ -310,7 +321,8 @@ class WorkerProcesses:
             name=name,
             daemon=True,
         )
-        process.start()
+        with _polling:
+            process.start()
         # Close this copy, or the child's death would not produce an end of file.
         theirs.close()
         child = Child(name, process, mine, log)
