@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import pairwise
 
-from shoal.data.allocator import Span, clip_spans, drop_first, span_length, take_first
+from shoal.data.spans import Span, clip_spans, drop_first, span_length, take_first
 
 
 @dataclass(frozen=True)

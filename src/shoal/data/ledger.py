@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from shoal.data.allocator import Span, take_first
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.data.spans import Span, take_first
 
 _COVERAGES = ("accounted", "written_off", "late")
 

@@ -17,11 +17,11 @@ import numpy as np
 from torch.utils.data import get_worker_info
 
 from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
-from shoal.data.allocator import Span
 from shoal.data.interleaving import InterleavedStep
 from shoal.data.order import Indices, Order
 from shoal.data.shards import ShardedOrder
 from shoal.data.sources import IndexedSource
+from shoal.data.spans import Span
 
 _WINDOW = 4096
 

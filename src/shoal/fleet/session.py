@@ -11,8 +11,8 @@ from typing import Any, Literal, NoReturn
 import torch
 
 from shoal.control.failover import check_supervisor
-from shoal.data.allocator import Span
 from shoal.data.order import MAX_SAMPLES
+from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
 from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.checkpoint import Checkpointer

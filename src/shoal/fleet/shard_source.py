@@ -7,9 +7,9 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
-from shoal.data.allocator import Span
 from shoal.data.draws import Upcoming
 from shoal.data.order import MAX_SAMPLES
+from shoal.data.spans import Span
 from shoal.distributed.base import Membership
 from shoal.errors import UsageError
 from shoal.fleet.fingerprint import Fingerprint

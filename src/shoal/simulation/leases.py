@@ -14,11 +14,11 @@ from typing import Literal
 
 import numpy as np
 
-from shoal.data.allocator import Span, drop_first, span_length, take_first
 from shoal.data.coverage import Coverage
 from shoal.data.ledger import SampleLedger
 from shoal.data.order import Indices, Order
 from shoal.data.shards import shard_order
+from shoal.data.spans import Span, drop_first, span_length, take_first
 from shoal.errors import UsageError
 
 ShardName = Literal["shared", "fixed"]

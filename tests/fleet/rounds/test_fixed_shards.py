@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.data.allocator import LostPolicy
 from shoal.data.coverage import Coverage
 from shoal.data.ledger import SampleLedger
 from shoal.data.shards import ShardedOrder
+from shoal.data.spans import LostPolicy
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.rounds.leases import ShardAssignment

@@ -7,9 +7,9 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.data.allocator import Span, drop_first
 from shoal.data.coverage import Coverage
 from shoal.data.shares import shares
+from shoal.data.spans import Span, drop_first
 from shoal.fleet.rounds.leases import WorkerLease, plan_leases
 
 

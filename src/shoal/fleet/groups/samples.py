@@ -24,11 +24,11 @@ from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from typing import Any
 
-from shoal.data.allocator import Span
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.segment import GroupSegment
 from shoal.data.shards import shard_span
+from shoal.data.spans import Span
 from shoal.fleet.groups.messages import GroupReport
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import SyncDriver

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
 
-from shoal.data.allocator import Span, span_length
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.ledger import SampleLedger
 from shoal.data.shards import shard_span
 from shoal.data.shares import shares
+from shoal.data.spans import Span, span_length
 from shoal.distributed.base import Membership
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.plan import Batching, StepPlan

@@ -21,8 +21,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from shoal.data.allocator import LostPolicy
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.data.spans import LostPolicy
 from shoal.errors import DivergedError, ResumableStop, ShoalError
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import resolve_names

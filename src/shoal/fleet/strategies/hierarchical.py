@@ -30,9 +30,9 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from shoal.data.allocator import Span
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
+from shoal.data.spans import Span
 from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation

@@ -34,8 +34,8 @@ import torch
 from torch import nn
 
 from shoal.control.failover import check_supervisor
-from shoal.data.allocator import LostPolicy
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.data.spans import LostPolicy
 from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet import consistency
