@@ -45,7 +45,7 @@ def read_rows(run):
 
 def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys):
     model = create_line()
-    train(model, torch.optim.SGD(model.parameters(), lr=0.0), 64, run_dir=tmp_path)
+    train(model, torch.optim.SGD(model.parameters(), lr=0.0), 128, run_dir=tmp_path)
     gradients = -2 * Y[:, None] * X
     expected = float(gradients.var(0).sum() / gradients.mean(0).square().sum())
     assert main(["advise", str(tmp_path), "--json"]) == 0
@@ -61,7 +61,7 @@ def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys):
 @pytest.mark.slow
 def test_page_and_command_describe_the_estimate(tmp_path, capsys):
     model = create_line()
-    train(model, torch.optim.SGD(model.parameters(), lr=0.1), 40, run_dir=tmp_path)
+    train(model, torch.optim.SGD(model.parameters(), lr=0.1), 63, run_dir=tmp_path)
     assert main(["advise", str(tmp_path)]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert "2 workers at global batch 64" in lines[0] and "During training" in lines[2]
@@ -160,7 +160,9 @@ def test_prediction_follows_the_noise_through_training_from_one_workers_rows():
     for option in (half, twice):
         steps = sum((1 + s / option["global_batch"]) / (1 + s / 64) for s in scales) / len(scales)
         assert option["steps"][0] == pytest.approx(steps)
-    ends = [twice["steps"][0] * (0.8 + 0.2 * growth) for growth in (7 / 6, 7 / 3)]
+    value = result["samples"][0]
+    steps = [(1 + scale / 128) / (1 + scale / 64) for scale in (4 * value, value / 4)]
+    ends = [steps[0] * (0.8 + 0.2 * 7 / 6), steps[1] * (0.8 + 0.2 * 7 / 3)]
     assert twice["time"][1:] == pytest.approx(ends)
 
 

@@ -22,6 +22,8 @@ Row = Mapping[str, Any]
 FEWEST_MEASUREMENTS = 16
 _PERIODS = 3
 _PAUSE_FACTOR = 5
+# The noise scale is a proxy. `python -m benchmarks advice` shows how far it is from a study's B_crit.
+_PROXY_FACTOR = 4
 
 
 class _Measurement(NamedTuple):
@@ -122,7 +124,8 @@ def _estimate_scale(measurements: Sequence[_Measurement]) -> list[float]:
         least_samples += length * sum(m.noise for m in window) / total
     noisy_steps = steps - least_steps
     batch = least_samples / noisy_steps if noisy_steps > 0 else measurements[-1].global_batch
-    margin = 2 * math.sqrt(variance)
+    quantile = 1.96 + 3.5 / (len(measurements) - count)  # about that of Student's t
+    margin = quantile * math.sqrt(variance)
     return [
         max(0.0, batch * (steps / least - 1)) if least > 0 else math.inf
         for least in (least_steps, least_steps + margin, least_steps - margin)
@@ -136,7 +139,7 @@ def _divide_run(measurements: Sequence[_Measurement]) -> list[list[_Measurement]
     parts: list[list[_Measurement]] = [[] for _ in range(_PERIODS)]
     for measurement in measurements:
         parts[(measurement.step - first) * _PERIODS // length].append(measurement)
-    return parts if min(map(len, parts)) >= 4 else []
+    return parts if min(map(len, parts)) >= 3 else []
 
 
 def _time_steps(
@@ -167,7 +170,9 @@ def _predict(count: int, last: Row, scale: Sequence[float], waiting: float) -> d
     """
     workers, batch = last["workers"], last["global_batch"]
     ratio = count / workers
-    efficiencies = [batch / (batch + samples) for samples in scale]
+    value, low, high = scale
+    scales = (value, min(low, value / _PROXY_FACTOR), max(high, value * _PROXY_FACTOR))
+    efficiencies = [batch / (batch + samples) for samples in scales]
     steps, *ends = (e + (1 - e) / ratio for e in efficiencies)
     latency = (count - 1) / max(workers - 1, 1)
     growths = (latency / ratio**0.5, *sorted([latency, latency / ratio]))
@@ -214,7 +219,7 @@ def format_noise(result: Row) -> list[str]:
     lines = [
         format_options(result),
         f"The noise scale is {_format_scale(result['samples'])} samples, from "
-        f"{result['measured_steps']:,} steps. A global batch above it saves few steps. This run's is "
+        f"{result['measured_steps']:,} steps. Above it, a larger global batch saves few steps. This run's is "
         f"{result['global_batch']:,}.",
     ]
     if periods := result["periods"]:
@@ -227,7 +232,7 @@ def format_noise(result: Row) -> list[str]:
         )
     lines.append(
         "The times assume a learning rate tuned for each batch, and a core or a GPU for each worker. "
-        "The noise scale is only a rough guide. Confirm it with `shoal advise RUN --probe` or "
-        "`shoal study run`."
+        "The noise scale is a rough guide, so their intervals allow it to be off by a factor of "
+        f"{_PROXY_FACTOR}. Before paying for more workers, confirm it with `shoal study run`."
     )
     return lines

@@ -27,18 +27,18 @@ from shoal.fleet.step.combined import split
 from shoal.fleet.step.plan import StepPlan
 
 _FIRST_STEP = 2  # Adam has no second moments before its first update.
-_STEPS_PER_DOUBLING = 16
+_STEPS_PER_DOUBLING = 8
 _MAX_GAP_STEPS = 64
-_MAX_ELEMENTS = 2**16
+_MAX_ELEMENTS = 2**15
 _DAMPING = 0.01
 
 
 def is_measured(step: int) -> bool:
-    """Select every step at first, then 16 for each doubling of the count, and at least every 64th.
+    """Select every step at first, then 8 for each doubling of the count, and at least every 64th.
 
     Example:
         >>> sum(map(is_measured, range(1024))), sum(map(is_measured, range(1024, 2048)))
-        (110, 16)
+        (62, 16)
     """
     gap = 1 << (step // (2 * _STEPS_PER_DOUBLING)).bit_length()
     return step >= _FIRST_STEP and step % min(gap, _MAX_GAP_STEPS) == 0
