@@ -38,7 +38,7 @@ study import: ARCHIVE DIR --processes --json --column --run-pattern
 study plan: STUDY --processes --full --json --pilot-seconds
 study recenter: STUDY --out --widen --name --json
 study run: STUDY [-- ARGS]... --out --processes --device --full --confirm --open --json --ray
-  --ray-resource --goal --max-steps --time-limit
+  --ray-resource --goal --max-steps --trials --time-limit
 study status: STUDY --json
 """
 

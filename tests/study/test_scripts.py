@@ -51,7 +51,6 @@ for epoch in fleet.epochs(4):
     open("last.txt", "w").write("trial")
 open("final.txt", "w").write("saved")
 """
-LIGHTNING = Path(__file__).parents[2] / "examples" / "lightning_digits.py"
 X = torch.randn(1280, 32, generator=torch.Generator().manual_seed(1))
 Y = X.sum(1) + 0.3 * torch.randn(1280, generator=torch.Generator().manual_seed(2))
 (GOAL, _) = list_goals("loss<0.3")
@@ -137,9 +136,8 @@ def test_unusable_goal_stops_after_one_trial(server, goal, message):
             "omits sync=",
         ),
         ("def", "Cannot read the script"),
-        (LIGHTNING.read_text(), "framework's trainer"),
     ],
-    ids=["plain", "error", "local steps", "syntax", "adapter"],
+    ids=["plain", "error", "local steps", "syntax"],
 )
 def test_script_that_cannot_be_studied(server, source, message):
     Path("train.py").write_text(source)
@@ -153,6 +151,8 @@ def test_study_advise_and_run(capsys):
     assert main(study) == 0
     assert Path("last.txt").read_text() == "mine" and not Path("final.txt").exists()
     assert main([*study, "--", "other"]) == 2
+    assert main([*study, "--trials", "3"]) == 2
+    assert "at least 4" in capsys.readouterr().err
     capsys.readouterr()
     assert main(["advise", "studies/train", "--json", "--no-report", "--budget", "1e3"]) == 0
     advice = json.loads(capsys.readouterr().out)
@@ -175,7 +175,7 @@ def test_probe_branches_the_script_and_leaves_the_run_untouched(capsys):
     assert main(["run", "--no-report", "--run-dir=run", "--max-steps=10", "train.py"]) == 0
     before = list_files()
     state = Checkpointer(Path("run/checkpoints"), every_seconds=1).load_newest()
-    with open_branches(["train.py"], {}, state, 128) as train:
+    with open_branches(["train.py"], {}, state, 128, 8) as train:
         loss = train(1024, 4, 0.1)
     rates = [0.0] + [0.1 * (4 - step) / 3.5 for step in (1, 2, 3)]
     expected = descend(state["model"]["weight"][0], state["model"]["bias"], rates)[256:].mean()

@@ -243,7 +243,9 @@ def probe_run(
         if recipe is None:
             start = next((e for e in reversed(read(run / "events.jsonl")) if "start_seed" in e), {})
             loss_steps = -(-min(_LOSS_SAMPLES, samples // 4) // config["local_batch"])
-            train_branch = stack.enter_context(open_branches(command[1:], start, state, loss_steps))
+            train_branch = stack.enter_context(
+                open_branches(command[1:], start, state, loss_steps, config["local_batch"])
+            )
             max_batch = config["samples"]
         else:
             workload = stack.enter_context(open_workload(recipe))

@@ -23,6 +23,7 @@ from shoal.study.studied_script import StudiedScript
 # The prediction is a median, so half of the seeds need more steps however narrow its interval is.
 SEED_MARGIN = 1.5
 _WARM_UP_STEPS = 3
+_SPARE_STEPS = 1000
 
 _log = logging.getLogger(__name__)
 
@@ -93,6 +94,7 @@ class ScriptBranches:
         *,
         seed: int,
         loss_steps: int,
+        local_batch: int,
     ) -> None:
         self._server = server
         self._request = request
@@ -100,29 +102,40 @@ class ScriptBranches:
         self._weights = scratch / "weights.pt"
         self._seed = seed
         self._loss_steps = loss_steps
+        self._local_batch = local_batch
 
     def train(self, global_batch: int, steps: int, lr: float) -> float:
         """Return the loss on fixed training samples after ``steps`` steps, which may be 0."""
         if steps:
-            branch = BranchStart(state=self._state, lr=lr)
-            if not math.isfinite(self._run(branch, steps, global_batch, self._weights)):
+            branch = BranchStart(state=self._state, steps=steps, lr=lr)
+            if not math.isfinite(self._run(branch, global_batch, self._weights)):
                 return math.inf
-        branch = BranchStart(state=self._state, weights=self._weights if steps else None)
-        return self._run(branch, self._loss_steps, None, None)
+        weights = self._weights if steps else None
+        branch = BranchStart(state=self._state, steps=self._loss_steps, weights=weights)
+        return self._run(branch, self._local_batch, None)
 
-    def _run(self, branch: BranchStart, steps: int, batch: int | None, save: Path | None) -> float:
+    def _run(self, branch: BranchStart, batch: int, save: Path | None) -> float:
         seed = (self._seed + (1 if save else 2)) % 2**63
-        overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=steps, is_trial=True)
+        # A trainer must not reach its end, where it saves, nor plan a schedule of a few steps.
+        length = branch.steps + _SPARE_STEPS
+        overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=length, is_trial=True)
         request = replace(self._request, overrides=overrides, branch=branch)
         with closing(self._server.start(request)) as trial:
-            return trial.advance(steps, save=save).loss
+            return trial.advance(branch.steps, save=save).loss
 
 
 @contextmanager
 def open_branches(
-    command: Sequence[str], start: Mapping[str, Any], state: Mapping[str, Any], loss_steps: int
+    command: Sequence[str],
+    start: Mapping[str, Any],
+    state: Mapping[str, Any],
+    loss_steps: int,
+    local_batch: int,
 ) -> Iterator[Callable[[int, int, float], float]]:
-    """Yield :meth:`ScriptBranches.train` for a run's command, its ``start`` event and its state."""
+    """Yield :meth:`ScriptBranches.train` for a run's command, its ``start`` event and its state.
+
+    A loss is the mean over ``loss_steps`` steps of ``local_batch`` samples.
+    """
     if not Path(command[0]).is_file():
         raise UsageError(
             f"Cannot find {command[0]}. Probe from the directory where the run started."
@@ -141,4 +154,11 @@ def open_branches(
     ):
         torch.save(dict(state), Path(scratch, "state.pt"))
         seed = state["progress"]["seed"]
-        yield ScriptBranches(server, request, Path(scratch), seed=seed, loss_steps=loss_steps).train
+        yield ScriptBranches(
+            server,
+            request,
+            Path(scratch),
+            seed=seed,
+            loss_steps=loss_steps,
+            local_batch=local_batch,
+        ).train

@@ -22,6 +22,7 @@ from shoal.study.analysis.fit import (
 from shoal.study.analysis.optima import effective_lr, fit_effective_lr, learning_rate
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import SearchSummary, cells
+from shoal.trials.curve_spec import SCRIPT
 from shoal.trials.records import TABLE_GOAL
 
 _MAX_EXTRAPOLATION = 4
@@ -170,6 +171,11 @@ class StepsPredictor:
     def _check_results(self, study: StudyAnalysis, points: list[FitPoint]) -> None:
         more = "runs and import again" if self._is_imported else "`repeats` and run the study again"
         self.remedy = f"Add batch sizes or {more}."
+        setting = "Set budget.trials to"
+        if self.curve == SCRIPT and not self._is_imported:
+            more = "fresh seeds by running the study again with a larger --confirm"
+            self.remedy = f"Add {more}."
+            setting = "Pass --trials"
         if rise := find_rise(study.main, self.curve):
             self.max_batch = rise[0]
             self.warnings.append(
@@ -199,7 +205,7 @@ class StepsPredictor:
         if falling and not self._is_imported:
             self.warnings.append(
                 f"Tuning has not converged at batch {', '.join(falling)}: the second half of the "
-                "trials still saved over 10% of the steps. Set budget.trials to "
+                f"trials still saved over 10% of the steps. {setting} "
                 f"{2 * study.settings.budget.feasible} and run the study again."
             )
 

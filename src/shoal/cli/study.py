@@ -150,6 +150,12 @@ def run(
             help="For a script: a trial's length. Default: 4 times its own.",
         ),
     ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, max=10_000, help="For a script: trials per batch size. Default: 4."
+        ),
+    ] = None,
     time_limit: Annotated[
         str | None, typer.Option(metavar="TIME", help="Stop after a time such as 90s, 30m or 2h.")
     ] = None,
@@ -193,13 +199,14 @@ def run(
                 goal,
                 directory,
                 max_steps=max_steps,
+                trials=trials,
                 device=resolve_device(device, StudyDirectory(directory)) if ray is None else "cuda",
                 log=partial(typer.echo, err=True),
                 check=check_time,
             )
-        elif arguments or goal or max_steps:
+        elif arguments or goal or max_steps or trials:
             raise UsageError(
-                "--goal, --max-steps and further arguments are for scripts. Omit them."
+                "--goal, --max-steps, --trials and further arguments are for scripts. Omit them."
             )
         else:
             spec, there = _spec(study, full=full)

@@ -35,6 +35,7 @@ from filelock import FileLock
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -385,12 +386,14 @@ class Accelerator(FleetAccelerator):
         """Open the trackers on the primary, and again on every worker that takes its place."""
         settings = [project_name, config, init_kwargs]
         self._tracker_settings = json.loads(json.dumps(settings, default=str))
-        if self.is_main_process:
+        if self.is_main_process and not RunOverrides.from_environment().is_trial:
             super().init_trackers(*settings)
 
-    def log(self, *args: Any, **kwargs: Any) -> None:
+    def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         if self.is_main_process:
-            super().log(*args, **kwargs)
+            super().log(values, *args, **kwargs)
+        if self._run is not None and self.workers is not None:
+            self._run.log_scores(values)
 
     def _write(self, action: Any) -> None:
         self._stop_after_break()

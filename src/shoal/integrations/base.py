@@ -20,7 +20,7 @@ from typing import Any
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 
 from shoal.control.overrides import RunOverrides
 from shoal.control.setup_client import SetupClient
@@ -28,6 +28,7 @@ from shoal.errors import UsageError
 from shoal.fleet.batch_policy import Constant, batch_policy
 from shoal.fleet.init import init
 from shoal.fleet.replica import Stateful
+from shoal.fleet.trackers import to_scalars
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.workers import Workers
@@ -114,6 +115,7 @@ class TrainerRun:
     Attributes:
         accumulation: batches in a step of one worker alone.
         planned_workers: the workers of a reference step. A run keeps the number that it began with.
+        framework_trainer: the object that a study asks to validate, if there is one.
         epoch_batches: batches in an epoch; infinite for a stream without a length.
         limit_batches: the most that one worker trains in an epoch. The argument may be a fraction.
         extra_steps: the framework's step count minus the fleet's. A batch may have any number of updates.
@@ -134,8 +136,11 @@ class TrainerRun:
         self._policy = batch_policy(
             options.get("batch_policy", "proportional"), options.get("scaling")
         )
-        if (global_batch := RunOverrides.from_environment().global_batch) is not None:
+        self.overrides = RunOverrides.from_environment()
+        self.framework_trainer: Any = None
+        if (global_batch := self.overrides.global_batch) is not None:
             self._policy = Constant(global_batch)
+            _fit_batch_size(loader, global_batch)
         is_loader = isinstance(loader, DataLoader)
         refuse(
             {
@@ -238,6 +243,8 @@ class TrainerRun:
 
     def use_loader(self, loader: DataLoader[Any]) -> None:
         self.loader = loader
+        if self.overrides.global_batch is not None:
+            _fit_batch_size(loader, self.overrides.global_batch)
         self.source = self.fleet.source(
             loader, local_batch=self._local_batch, limit_steps=self._limit_steps
         )
@@ -360,6 +367,20 @@ class TrainerRun:
         progress = self.fleet._progress
         progress.skipped += not progress.offset  # At its first position an epoch would not end.
         self.fleet._session.end_epoch()
+
+    def log_scores(self, scores: Mapping[str, Any]) -> None:
+        """Record the numbers among a trainer's metrics, for a study and for the run's goal."""
+        numbers = {}
+        for key, value in scores.items():
+            with suppress(UsageError):
+                numbers |= to_scalars({key: value})
+        if numbers and not self.fleet._closed:
+            self.fleet.log(numbers)
+
+    @property
+    def is_at_advised_end(self) -> bool:
+        """Whether ``--advice`` ends the run here, so that a last validation has to check its goal."""
+        return self.fleet.step_count == self.overrides.end_step
 
     @property
     def is_at_start(self) -> bool:
@@ -487,6 +508,15 @@ def join_modules(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -
     if len(models) == 1 and not others:
         return models[0]
     return nn.ModuleList([*models, nn.ParameterList(others)])
+
+
+def _fit_batch_size(loader: Any, global_batch: int) -> None:
+    """Lower a loader's batch size to a divisor of the global batch that the launcher imposes."""
+    if type(sampler := getattr(loader, "batch_sampler", None)) is BatchSampler:
+        size = next(n for n in range(sampler.batch_size, 0, -1) if global_batch % n == 0)
+        sampler.batch_size = size
+        if loader.batch_size is not None:
+            vars(loader)["batch_size"] = size  # DataLoader refuses an assignment.
 
 
 def _read_batch_size(loader: DataLoader[Any]) -> int:

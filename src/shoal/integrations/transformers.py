@@ -187,7 +187,9 @@ class ShoalTrainer(Trainer):
         with overriding(self.accelerator, prepare_data_loader=lambda loader, **_: loader):
             loader = self.get_train_dataloader()
         run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._options)
+        run.framework_trainer = self
         args.gradient_accumulation_steps = run.accumulation
+        args.max_steps = run.overrides.max_steps or args.max_steps
         epochs, _, _, samples, *_ = self.set_initial_training_values(args, loader)
         self._ignored_keys = ignore_keys_for_eval
         self._open_fleet(epochs, resume_from_checkpoint)
@@ -314,6 +316,8 @@ class ShoalTrainer(Trainer):
         state.epoch = run.position.epoch + run.position.batches / run.epoch_batches
         self._update_max_steps()
         self._call_event("on_step_end")
+        if run.is_at_advised_end and self.eval_dataset is not None:
+            self.control.should_evaluate = True
         if state.global_step >= state.max_steps and not args.num_train_epochs % 1:
             self.control.should_training_stop = False  # The fleet knows the end exactly.
         self._apply_trainer_control()
@@ -434,7 +438,10 @@ class ShoalTrainer(Trainer):
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         # A callback may call evaluate() on one worker only, so only the loop's own call is divided.
         with overriding(self, _evaluates_together=True):
-            return super()._evaluate(*args, **kwargs)
+            scores = super()._evaluate(*args, **kwargs)
+        if self._is_fleet_open:
+            self._run.log_scores(scores)
+        return scores
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         if not self._is_fleet_open:

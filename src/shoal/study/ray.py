@@ -6,7 +6,7 @@ import contextlib
 import logging
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from shoal.errors import UsageError
@@ -25,6 +25,7 @@ from shoal.study.execution.runner_pool import (
     RunnersStopped,
 )
 from shoal.study.run import Look, Running, begin, interruptible
+from shoal.study.scripts.process import SHARED_ORIGINALS_VARIABLE, keeping_originals
 from shoal.study.spec import StudySpec
 
 logger = logging.getLogger(__name__)
@@ -54,21 +55,34 @@ def run_study_on_ray(
         files = [base / source] if source.endswith(".py") else []
         arguments = [str(cluster.directory), f"--base={base}"]
         arguments += ["--device", "cuda:0" if device == "cuda" else device]
-        with contextlib.closing(ActorPool(cluster, request, files)) as pool:
+        files += [base / name for name in (spec.script.files if spec.script else ())]
+        environment = dict(RUNNER_ENVIRONMENT)
+        with (
+            contextlib.ExitStack() as after_runners,
+            contextlib.closing(ActorPool(cluster, request, files)) as pool,
+        ):
             pool.gather(processes, LaunchConfig.gather_seconds)
             if pool.capacity == 0:
                 logger.warning("Waiting for free resources on the Ray cluster.")
             spec = begin(directory, spec, confirm_seeds=confirm_seeds, device=device)
+            if spec.script and not cluster.ships_code:  # The trials run in the user's directory.
+                originals = after_runners.enter_context(keeping_originals(cluster.directory))
+                environment[SHARED_ORIGINALS_VARIABLE] = str(originals)
 
             def show() -> None:
                 look(Running(directory=directory, spec=spec, processes=max(1, pool.capacity)))
 
-            _run_runners(pool, out, arguments, processes, show)
+            _run_runners(pool, out, arguments, environment, processes, show)
     return directory
 
 
 def _run_runners(
-    pool: ActorPool, out: Path, arguments: Sequence[str], count: int, show: Callable[[], None]
+    pool: ActorPool,
+    out: Path,
+    arguments: Sequence[str],
+    environment: Mapping[str, str],
+    count: int,
+    show: Callable[[], None],
 ) -> None:
     """Keep a runner in every actor until one finds the study finished."""
     runners: dict[RunnerLaunch, RayProcess] = {}
@@ -89,7 +103,7 @@ def _run_runners(
                 while len(runners) < min(count, pool.capacity):
                     launch = RunnerLaunch.create(out)
                     command = [RUNNER_MODULE, *arguments, "--runner", launch.name]
-                    runners[launch] = pool.start("-m", command, RUNNER_ENVIRONMENT, launch.log)
+                    runners[launch] = pool.start("-m", command, environment, launch.log)
                 show()
                 time.sleep(POLL_SECONDS)
         finally:

@@ -410,7 +410,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             after = before + self._window
             if self._ends_epoch and trainer.check_val_every_n_epoch:
                 interval = min(interval, after)  # More workers can make an epoch shorter than this.
-        self._is_validation_due = before // interval < after // interval
+        self._is_validation_due = before // interval < after // interval or run.is_at_advised_end
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
         if self._is_in_batch:  # Lightning's first call after every kind of batch

@@ -185,6 +185,11 @@ class ShoalStrategy(SingleDeviceStrategy):
                 )
             }
         )
+        run.framework_trainer = trainer
+        if (steps := run.overrides.max_steps) is not None:
+            fit_loop.epoch_loop.max_steps = steps
+            is_sized = run.epoch_batches < math.inf
+            fit_loop.max_epochs = math.ceil(steps / run.epoch_steps) if is_sized else -1
         fit_loop.trainer_run = run
         fit_loop.epoch_loop.__class__ = ElasticEpochLoop
         fit_loop.epoch_loop.val_loop.__class__ = ElasticValidationLoop

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from shoal.control.metric_names import name_metric
 from shoal.fleet.metrics import MetricMerger
 from shoal.integrations.base import TrainerRun
 from shoal.integrations.lightning.metrics import (
@@ -46,7 +47,10 @@ class ElasticValidationLoop(_EvaluationLoop):
             if self.trainer.sanity_checking:
                 return super().run()
             with workers.showing(workers.exchange_output_model()):
-                return super().run()
+                results = super().run()
+        for scores in results:
+            self._trainer_run.log_scores({name_metric(k, "val"): v for k, v in scores.items()})
+        return results
 
     def reset(self) -> None:
         super().reset()

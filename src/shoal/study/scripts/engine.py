@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -76,6 +76,20 @@ class ScriptTrial:
             metrics[self._goal.metric] = Measured(value)
         # A small batch's loss is too noisy for the rule that a tenfold loss has diverged.
         return Evaluation(step=step, metrics=metrics, diverged=not math.isfinite(report.loss))
+
+    def train_to_goal(
+        self, points: Iterable[int], check: Callable[[], object] = lambda: None
+    ) -> int | None:
+        """Return the first of the steps ``points`` that meets the goal. ``check`` may interrupt."""
+        for step in points:
+            check()
+            evaluation = self.advance(step)
+            if evaluation.diverged:
+                break
+            value = evaluation.metrics.get(self._goal.metric)
+            if value is not None and self._goal.is_met_by(value):
+                return step
+        return None
 
     def _is_due(self, step: int) -> bool:
         """Evaluations can cost more than the training, so they thin out far from the goal.

@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 
 from shoal._support.journal import Journal, read
+from shoal.control.metric_names import name_metric
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.launcher.goal import name_metric
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.grid import Grid
 from shoal.study.scripts.engine import ScriptTrial
@@ -184,18 +184,8 @@ class Pilot:
         trial = ScriptTrial(
             self._server, self._script, goal, global_batch=batch, lr_factor=factor, seed=0
         )
-        steps = None
         with closing(trial):
-            for step in GRID.points(limit)[1:]:
-                self._check()
-                evaluation = trial.advance(step)
-                if evaluation.diverged:
-                    break
-                if goal.metric in evaluation.metrics and goal.is_met_by(
-                    evaluation.metrics[goal.metric]
-                ):
-                    steps = step
-                    break
+            steps = trial.train_to_goal(GRID.points(limit), self._check)
         result = self._results[key] = {
             "key": key,
             "steps": steps,

@@ -25,6 +25,7 @@ from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 
 ORIGINALS_VARIABLE = "SHOAL_TRIAL_ORIGINALS"
+SHARED_ORIGINALS_VARIABLE = "SHOAL_TRIAL_SHARED_ORIGINALS"
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
 _LOG_LINES = 12
@@ -37,10 +38,11 @@ class BranchStart:
     Attributes:
         state: A file with the state of a checkpoint.
         weights: A file whose weights replace those of ``state``.
-        lr: The first group's peak rate. It rises for an eighth of the steps and then falls to 0.
+        lr: The first group's peak rate. It rises for an eighth of ``steps`` and then falls to 0.
     """
 
     state: Path
+    steps: int
     weights: Path | None = None
     lr: float = 0.0
 
@@ -87,12 +89,21 @@ class TrialReport:
 @contextlib.contextmanager
 def undoing_writes() -> Iterator[None]:
     """Afterwards, restore the files that this command's trials changed on this machine."""
-    originals = Path(tempfile.mkdtemp(prefix="shoal-originals-"))
-    os.environ[ORIGINALS_VARIABLE] = str(originals)
+    with keeping_originals() as originals:
+        os.environ[ORIGINALS_VARIABLE] = str(originals)
+        try:
+            yield
+        finally:
+            del os.environ[ORIGINALS_VARIABLE]
+
+
+@contextlib.contextmanager
+def keeping_originals(parent: Path | None = None) -> Iterator[Path]:
+    """Yield a new directory for the originals of what trials change, and restore them afterwards."""
+    originals = Path(tempfile.mkdtemp(prefix="shoal-originals-", dir=parent))
     try:
-        yield
+        yield originals
     finally:
-        del os.environ[ORIGINALS_VARIABLE]
         undo_changes(originals)  # If this fails, the directory keeps the originals.
         (originals / "lock").unlink(missing_ok=True)
         with contextlib.suppress(OSError):

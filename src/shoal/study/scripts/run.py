@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -24,6 +25,7 @@ def prepare_study(
     directory: Path,
     *,
     max_steps: int | None,
+    trials: int | None,
     device: str,
     log: Callable[[str], object],
     check: Callable[[], object],
@@ -48,8 +50,18 @@ def prepare_study(
                 f"{directory} holds the study of another command or goal. Resume that with `shoal study "
                 f"run {directory}`, or choose another directory with --out."
             )
-        return spec
+        return _set_trials(spec, trials)
     with closing(start_server(torch.device(device))) as server:
         script, global_batch = inspect_script(server, path, arguments, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
-        return pilot.design(goals, global_batch)
+        return _set_trials(pilot.design(goals, global_batch), trials)
+
+
+def _set_trials(spec: StudySpec, trials: int | None) -> StudySpec:
+    if trials is None:
+        return spec
+    if trials < spec.budget.feasible:
+        raise UsageError(
+            f"--trials must be at least {spec.budget.feasible} for this study, got {trials}."
+        )
+    return replace(spec, budget=replace(spec.budget, feasible=trials, draws=4 * trials))

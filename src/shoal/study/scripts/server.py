@@ -21,7 +21,12 @@ from shoal.check.file_changes import FileChangeRecorder
 from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError
 from shoal.launcher.worker_main import after_import, run_as_main, seed_generators
-from shoal.study.scripts.process import ORIGINALS_VARIABLE, TrialReport, TrialRequest
+from shoal.study.scripts.process import (
+    ORIGINALS_VARIABLE,
+    SHARED_ORIGINALS_VARIABLE,
+    TrialReport,
+    TrialRequest,
+)
 
 
 def serve(connection: Connection) -> None:
@@ -69,6 +74,15 @@ def _preload(environment: dict[str, str], libraries: list[str]) -> None:
     gc.freeze()  # A collection in a trial would copy the shared pages.
 
 
+class _SharedFileRecorder(FileChangeRecorder):
+    """Records for another machine, on which only the originals' file system has the same files."""
+
+    def _keep(self, path: Path, *, is_write: bool = False) -> None:
+        directory = next(parent for parent in (*path.parents, Path("/")) if os.path.isdir(parent))
+        if directory.stat().st_dev == self._originals.stat().st_dev:
+            super()._keep(path, is_write=is_write)
+
+
 def _run_trial(request: TrialRequest, channel: Connection) -> None:
     os.chdir(request.directory)
     os.environ[OVERRIDES_VARIABLE] = json.dumps(request.overrides.to_dict())
@@ -83,7 +97,9 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
         TrialFleet.install(module, request, channel, environment)
 
     after_import("shoal.fleet.init", install)
-    if originals := os.environ.get(ORIGINALS_VARIABLE):
+    if originals := os.environ.get(SHARED_ORIGINALS_VARIABLE):
+        _SharedFileRecorder(Path(originals), Path(originals), lambda path: None).install()
+    elif originals := os.environ.get(ORIGINALS_VARIABLE):
         FileChangeRecorder(Path(originals), Path(originals), lambda path: None).install()
     seed_generators(request.start_seed)
     try:

@@ -6,7 +6,6 @@ import math
 import os
 import sys
 import time
-import traceback
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
@@ -15,6 +14,7 @@ from typing import Any, ClassVar
 
 import torch
 
+from shoal.control.metric_names import name_metric
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.source import BatchSource
@@ -23,9 +23,9 @@ from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.trackers import to_scalars
 from shoal.fleet.training_step import TrainingStep
 from shoal.fleet.weights import load_model_state
-from shoal.launcher.goal import name_metric
 from shoal.scaling.schedules import linear_decay
 from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest
+from shoal.study.scripts.trainers import prepare_trainer
 
 Evaluate = Callable[[], Mapping[str, float]]
 
@@ -36,6 +36,7 @@ class TrialFleet(Fleet):
     A script evaluates too rarely to locate the goal, so its call of :meth:`evaluate` is repeated on
     request. A repetition counts only if it has once given the script's own value at the same step.
     Otherwise the script prepares its evaluations, for example by swapping in averaged weights.
+    Lightning and Hugging Face trainers validate on request by themselves.
     """
 
     _request: ClassVar[TrialRequest]
@@ -54,13 +55,6 @@ class TrialFleet(Fleet):
         init.Fleet = cls
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        callers = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None)]
-        if any(name.startswith("shoal.integrations.") for name in callers):
-            # A trainer plans its accumulation and schedules for its own batch size and length.
-            raise UsageError(
-                "Studies and probes cannot vary the batch size of a framework's trainer. Import its "
-                "logs with `shoal study import`, or describe its model and data as a Workload."
-            )
         super().__init__(*arguments, **options)
         if self._rounds is not None or TrialFleet._exists:
             raise UsageError(
@@ -73,7 +67,8 @@ class TrialFleet(Fleet):
         self._losses: list[tuple[float, float]] = []
         self._values: dict[str, float] = {}
         self._resumed_at = 0.0
-        self._repeat: Evaluate | None = None
+        self._repeat: Callable[[], Mapping[str, float] | None] | None = None
+        self._trainer: Any = None
         self._unverified: tuple[Evaluate, float] | None = None
         self._has_tried_repeat = False
         self._session.on_step.append(self._record_loss)
@@ -82,6 +77,11 @@ class TrialFleet(Fleet):
         self._unverified = None
         if step.weight:
             self._losses.append((step.loss, step.weight))
+
+    def register(self, name: str, obj: Any) -> Any:
+        if name == "trainer":  # an adapter's TrainerRun
+            self._trainer = getattr(obj, "framework_trainer", None)
+        return super().register(name, obj)
 
     def stop(self) -> None:
         """Do nothing: early stopping must not end a trial."""
@@ -124,12 +124,22 @@ class TrialFleet(Fleet):
             self._has_tried_repeat = True
             if math.isclose(repeat()[self._request.metric or ""], expected, rel_tol=1e-4):
                 self._repeat = repeat
-        while self.step_count >= self._command.step:
+        while self.step_count >= self._command.step and not self._awaits_epoch_report:
             self._channel.send(self._build_report(source, self._command))
             self._wait()
         return super().begin_step(source)
 
+    @property
+    def _awaits_epoch_report(self) -> bool:
+        """Whether the code after this epoch's batches may still report the metric for this step."""
+        epoch = self._session.epochs.current
+        is_over = epoch is not None and self._progress.epoch > epoch
+        is_last = self._session.wants_stop  # The script would go on to its saving code.
+        return bool(self._request.metric) and self._repeat is None and is_over and not is_last
+
     def _begin(self) -> None:
+        if self._trainer is not None:
+            self._repeat = prepare_trainer(self._trainer)
         if self._request.branch is not None:
             self._load_branch(self._request.branch)
         self._wait()
@@ -144,7 +154,8 @@ class TrialFleet(Fleet):
     def _build_report(self, source: BatchSource, command: Command) -> TrialReport:
         seconds = time.perf_counter() - self._resumed_at
         if command.evaluate and self._repeat is not None:
-            self._values |= self._repeat()
+            values = self._repeat()  # A trainer logs them instead.
+            self._values |= values or {}
         if command.save is not None:
             torch.save(self._session.replica.snapshot()["model"], command.save)
         weight = sum(weight for _, weight in self._losses)
@@ -198,9 +209,8 @@ class TrialFleet(Fleet):
                 f"The checkpoint does not fit the script ({' '.join(str(error).split())}). Restore "
                 "the script that the run trained."
             ) from error
-        steps = self._request.overrides.max_steps or 1
         # Without the decay, a larger batch would gain from its lower noise alone.
-        shape = linear_decay(steps, 8 * steps)
+        shape = linear_decay(branch.steps, 8 * branch.steps)
         rates = state["base_lrs"]
         saved = state["optimizer"]["param_groups"]
 
