@@ -5,16 +5,17 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from pathlib import Path
 
 from benchmarks import (
     adapters,
+    advice,
     data,
     elastic,
     goodput,
     order,
     probe,
     recipes,
-    script_study,
     slow_link,
     study,
     sync,
@@ -36,18 +37,24 @@ def main() -> None:
         "sync": sync,
         "recipes": recipes,
         "probe": probe,
-        "script-study": script_study,
+        "advice": advice,
     }
     parser.add_argument("name", choices=sorted([*known, "order"]))
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())
     parser.add_argument("--rows", help=f"groups of rows, separated by commas. {listed}")
     parser.add_argument("--quick", action="store_true", help="fewer repeats")
     parser.add_argument("--pairs", type=int, help="runs of each system in goodput and slow-link")
+    parser.add_argument("--out", type=Path, help="for advice: keep results here, and resume")
+    parser.add_argument("--data", type=Path, help="for advice: the directory of CIFAR-10")
     parser.add_argument("--json", action="store_true", help="print one JSON document to stdout")
     arguments = parser.parse_args()
     options = {} if arguments.pairs is None else {"pairs": arguments.pairs}
     if options and (arguments.pairs < 1 or arguments.name not in ("goodput", "slow-link")):
         parser.error("--pairs must be at least 1, and applies only to goodput and slow-link.")
+    if arguments.name == "advice":
+        options = {"out": arguments.out, "data": arguments.data}
+    elif arguments.out or arguments.data:
+        parser.error("--out and --data apply only to advice.")
     if arguments.name == "order":
         rows = order.run()
     else:
