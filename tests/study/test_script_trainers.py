@@ -138,7 +138,9 @@ def test_advised_run_checks_its_goal_at_its_end_and_can_be_probed(framework, mon
         runpy.run_path("train.py")
     state = Checkpointer(Path("run/checkpoints"), every_seconds=1).load_newest()
     weight = state["model"]["weight"]
-    goal = check_goal(Path("run"), [{"kind": "start", "overrides": overrides | {"predicted_steps": 4}}], [])
+    goal = check_goal(
+        Path("run"), [{"kind": "start", "overrides": overrides | {"predicted_steps": 4}}], []
+    )
     assert state["progress"]["step"] == 6 and goal is not None
     assert goal["best"] == pytest.approx(descend([], weight), rel=1e-4)
     with open_branches(["train.py"], {}, state, 1, 48) as train:
