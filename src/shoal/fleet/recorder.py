@@ -44,6 +44,8 @@ class RunRecorder:
         # This worker's time per step without waiting for peers, averaged over about ten steps.
         self._compute_seconds = 0.0
         self._counted_seconds = 0.0
+        # The estimate of the last local step, by the cursor that it is valid for.
+        self._estimated_samples: dict[int, int] = {}
 
     def add_changes(self, changes: list[Change]) -> None:
         """Hold membership changes until the next commit, when their cost is known."""
@@ -67,6 +69,8 @@ class RunRecorder:
         }
         if total_samples is not None:
             status["total_samples"] = total_samples
+        if progress.cursor in self._estimated_samples:
+            status["estimated_samples"] = self._estimated_samples[progress.cursor]
         if plan is not None:
             status["global_batch"] = plan.global_batch
         if last is not None:
@@ -153,7 +157,10 @@ class RunRecorder:
             "loss": step.loss,
             **common,
         }
+        self._estimated_samples = {} if samples is None else {progress.cursor: samples}
         total = self.seconds_by_phase.get("compute", 0.0)
+        if self._phase == "compute":  # local steps stay in this phase until a round
+            total += time.monotonic() - self._phase_start
         weight = 0.1 if self._compute_seconds else 1.0
         self._compute_seconds += weight * (total - self._counted_seconds - self._compute_seconds)
         self._counted_seconds = total

@@ -63,6 +63,9 @@ class RunStatusTracker:
             (m.row for m in members), key=lambda r: get_number(r, "samples", -1), default={}
         )
         samples = get_number(row, "samples", 0)
+        # Under a sync rule, `samples` moves only at sync points, which can be an epoch apart.
+        estimates = (get_number(m.row, "estimated_samples", 0) for m in members)
+        samples = max([samples, *estimates])
         if samples > 0 and (not self._history or samples != self._history[-1][1]):
             self._history.append((now, samples))
         while len(self._history) > 2 and now - self._history[1][0] > RATE_SECONDS:
