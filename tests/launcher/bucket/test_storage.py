@@ -94,6 +94,14 @@ def test_an_unusable_bucket_is_refused_before_training(url, tmp_path, monkeypatc
     assert os.listdir() == ["train.py"]
 
 
+def test_a_plain_http_endpoint_names_the_variable_that_allows_it(url, monkeypatch, capsys):
+    monkeypatch.delenv("AWS_ALLOW_HTTP")
+    assert main(["status", url]) == 2
+    assert "needs AWS_ALLOW_HTTP=true" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="needs AWS_ALLOW_HTTP=true"):
+        Bucket(url).check()
+
+
 @pytest.mark.parametrize(("status", "error"), [(501, UsageError), (503, ResumableStop)])
 def test_a_store_that_rejects_conditional_writes_is_not_awaited(url, monkeypatch, status, error):
     """Some stores answer ``If-None-Match`` with 501 Not Implemented, which is no outage."""

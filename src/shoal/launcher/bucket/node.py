@@ -166,7 +166,7 @@ class _BucketNode:
                 role = partial(self._join, record)
             if observer.is_free and (has_part or not only_joins):
                 role = self._supervise
-            problem = str(observer.error or "the lease is neither renewed nor free")
+            problem = str(observer.error or "no machine supervises the run yet")
             if role is not None:
                 try:
                     if (result := role()) is not None:

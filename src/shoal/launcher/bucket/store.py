@@ -173,6 +173,8 @@ def _translating_errors() -> Iterator[None]:
 def _summarize(error: Exception) -> str:
     """Shorten an error. S3's replies can quote the key's ID and the signed request."""
     text = str(error)
+    if re.search(r" http://\S+ .*builder error", text):
+        return "the endpoint uses plain HTTP, which needs AWS_ALLOW_HTTP=true"
     code = re.search(r"<Code>(\w+)</Code>", text)
     text = code[1] if code else re.sub(r"\?\S+", "", re.split(r"[\n<]", text)[0])
     for name, value in os.environ.items():
