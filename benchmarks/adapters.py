@@ -39,13 +39,16 @@ def compare(framework: str, pairs: int) -> dict[str, object]:
     peer = "alone" if framework == "validation" else "ddp"
     seconds: dict[str, list[float]] = {"shoal": [], peer: []}
     with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        jobs, links = [], {}
+        jobs, servers, links = [], {}, {}
         for side in seconds:
             path = Path(directory, side)
-            server = stack.enter_context(socket.create_server(str(path), family=socket.AF_UNIX))
+            server = servers[side] = stack.enter_context(
+                socket.create_server(str(path), family=socket.AF_UNIX)
+            )
             server.settimeout(120)
             jobs.append(start_job(framework, path, (pairs + WARMUP_PAIRS) * BLOCK_STEPS + 1))
             stack.callback(stop_process, jobs[-1])
+        for side, server in servers.items():
             workers = 1 if side == "alone" else WORKERS
             links[side] = [stack.enter_context(server.accept()[0]) for _ in range(workers)]
         for pair in range(pairs + WARMUP_PAIRS):
