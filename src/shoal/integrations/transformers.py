@@ -221,11 +221,6 @@ class ShoalTrainer(Trainer):
         self._initial_num_input_tokens_seen = self.state.num_input_tokens_seen
         self._last_update: tuple[Any, Any] = (None, None)
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
-        if self._trained_module is not self.model_wrapped and is_first_worker():
-            _log.warning(
-                "The optimizer has parameters outside the model, such as those of a loss. shoal clears "
-                "their gradients after each step. Trainer would keep adding to them, so results differ."
-            )
         run.open(
             _TransformersState(self),
             self._trained_module,
