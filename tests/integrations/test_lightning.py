@@ -303,6 +303,14 @@ def test_a_stateful_loader_continues_after_max_steps():
     record = callbacks.LambdaCallback(on_train_batch_start=lambda *args: seen.append(args[2][0]))
     train(ShoalStrategy(), max_steps=4, ckpt_path="own.ckpt", extra=[record])
     assert_close(torch.cat(seen), DATA[8:16][0])
+    Module.train_dataloader = lambda _: [Loader(), DataLoader(DATA, 4)]
+    with pytest.raises(shoal.UsageError, match="only some have a state"):
+        train(ShoalStrategy(), max_steps=4, ckpt_path="own.ckpt")
+
+
+def test_a_validation_inside_an_accumulation_is_reported(caplog):
+    fit(ShoalStrategy(), val_check_interval=3, max_epochs=1)
+    assert "val_check_interval=3 is not a multiple of the 2 batches" in caplog.text
 
 
 def test_callbacks_can_be_copied_during_a_fit():

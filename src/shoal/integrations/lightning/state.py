@@ -7,7 +7,7 @@ import warnings
 from pathlib import Path
 from typing import Any
 
-from shoal.integrations.base import TrainerRun
+from shoal.integrations.base import TrainerRun, refuse
 from shoal.integrations.lightning.package import PossibleUserWarning, callbacks, loggers
 
 
@@ -103,8 +103,13 @@ def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any
         batches = steps * run.reference_batches
     if own_batches and progress.is_last_batch and run.epoch_batches < math.inf:
         batches = int(run.epoch_batches)
-    can_continue = is_stateful or hasattr(trainer.train_dataloader, "load_state_dict")
-    if own_batches and not (progress.is_last_batch or can_continue):
+    loaders = loop.last_fetcher.combined_loader.flattened
+    can_continue = [hasattr(loader, "load_state_dict") for loader in loaders]
+    if own_batches and not progress.is_last_batch:
+        name = "a resume inside an epoch with several loaders of which only some have a state"
+        is_mixed = any(can_continue) and not all(can_continue)
+        refuse({name: (is_mixed, "Pass a checkpoint from an epoch's end.")})
+    if own_batches and not (progress.is_last_batch or all(can_continue)):
         warnings.warn(
             "You're resuming from a checkpoint that ended before the epoch ended. shoal skips the "
             f"{batches} batches that were trained, where Lightning would start the loader again.",
