@@ -301,3 +301,8 @@ def test_summary_per_group(tmp_path):
     assert (one["workers"], one["times_empty"]) == (["w1", "w3", "w4"], 1)
     assert (one["steps"], one["samples_used"], one["loss"]) == (3, 24, 16.0)  # a, b, n
     assert "groups" not in build_summary(tmp_path / "metrics", 0)
+
+    # The larger part has 24 samples, and the smaller is complete with 16.
+    account = {"kind": "account", "time": 61.0, "used": 40, "discarded": 0, "planned": 40}
+    write(tmp_path / "events.jsonl", account, {"kind": "end", "time": 62.0, "total_samples": 24})
+    assert [group["samples_missed"] for group in build_summary(tmp_path, 0)["groups"]] == [0, 0]

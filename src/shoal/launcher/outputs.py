@@ -121,10 +121,12 @@ class RunOutputs:
     def close_display(self) -> None:
         self._display.close()
 
-    def finish(self, exit_code: int, total_samples: int | None) -> None:
+    def finish(self, exit_code: int, total_samples: int | None, *, is_handing_over: bool) -> None:
         """Close the journals and write the summary. ``total_samples`` is the planned total."""
         self.record("end", exit_code=exit_code, total_samples=total_samples)
-        if exit_code == RESUMABLE:
+        if is_handing_over:
+            self.print("Another machine takes over and continues the run.")
+        elif exit_code == RESUMABLE:
             where = self._config.bucket_url or self._run_dir
             self.print(f"The run stopped early. Continue it with --resume --run-dir {where}")
         for journal in (self._journal, *self._metrics.values()):

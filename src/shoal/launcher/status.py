@@ -122,7 +122,7 @@ def format_status(status: dict[str, Any]) -> str:
     if status["read_error"]:
         lines.append(f"{status['read_error']} These are the last values that were read.")
     elif status["state"] == "unreachable":
-        lines.append("No supervisor answers. It was lost, or another machine is taking over.")
+        lines.append("No supervisor answers. It is writing the report, handing over, or lost.")
     if status["checkpoint_step"] is None:
         lines.append("No durable checkpoint yet.")
     else:

@@ -54,6 +54,9 @@ def build_summary(
         expected = account["planned"] or account["used"] + account["discarded"]
     if account and expected is not None:
         used, repeated, missed = account["used"], 0, max(0, expected - account["used"])
+        for group in groups:
+            # The parts can differ in size, and another group may have trained the rest of this one's.
+            group["samples_missed"] = min(missed, int(get_number(group, "samples_missed", 0)))
     unlogged_steps, unlogged_samples = _count_unlogged(chain)
     last = chain[-1] if chain else {}
     goal = check_goal(run_dir, events, chain)

@@ -342,10 +342,10 @@ class Supervisor:
                 for m in self.registry.members()
                 if (total := get_number(m.row, "total_samples", 0))
             ]
-            self._outputs.finish(code, int(max(reports)[1]) if reports else None)
-            if self.registry.is_handing_over:
-                self._outputs.print("Another machine takes over and continues it.")
-            elif self._on_finish is not None:
+            total_samples = int(max(reports)[1]) if reports else None
+            is_handing_over = self.registry.is_handing_over
+            self._outputs.finish(code, total_samples, is_handing_over=is_handing_over)
+            if not is_handing_over and self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
         if self._shutdown.message:
             with contextlib.suppress(OSError):
