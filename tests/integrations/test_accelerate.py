@@ -1,6 +1,8 @@
 """The drop-in Accelerator gives the results of Accelerate's own."""
 
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import accelerate
 import pytest
@@ -177,6 +179,25 @@ def test_a_joiner_does_not_need_the_checkpoint_that_the_run_began_from(monkeypat
     assert_close(survivors(2, worker, ThreadScript(joins={1: 2})), [expected] * 2)
     with pytest.raises(shoal.UsageError, match="no complete checkpoint at deleted"):
         train({}, resume=("deleted", 1, 0))
+
+
+def test_a_scheduler_that_steps_before_the_optimizer_is_not_ignored():
+    accelerator, model, _, loader, _, scheduler = prepare({})
+    with pytest.raises(shoal.UsageError, match="after the optimizer"), accelerator.fleet:
+        for _ in accelerator.epochs(1):
+            for x, _ in loader:
+                accelerator.backward(model(x).sum())
+                scheduler.step()
+
+
+def test_three_workers_have_different_indices_before_training(monkeypatch):
+    support.plan_for(3, monkeypatch)
+    monkeypatch.setattr("shoal.integrations.accelerate.is_launched", lambda: True)
+    for rank in range(3):
+        client = partial(SimpleNamespace, rank=rank)
+        monkeypatch.setattr("shoal.integrations.accelerate.SetupClient", client)
+        monkeypatch.setenv("SHOAL_WORKER", f"w{rank}")
+        assert Accelerator(cpu=True).process_index == rank
 
 
 def test_loops_that_shoal_cannot_drive_are_named():

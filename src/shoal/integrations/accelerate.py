@@ -36,6 +36,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from shoal.control.overrides import RunOverrides
+from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -68,8 +69,10 @@ class Accelerator(FleetAccelerator):
                 "split_batches": (self.split_batches, 'Pass shoal={"batch_policy": "constant:N"}.'),
             }
         )
-        self.rank = 0 if is_first_worker() else 1
         self.processes = count_start_workers()
+        # Only the first worker acts as the primary before it has joined, not its replacement.
+        start_rank = SetupClient().rank if is_launched() and self.processes > 2 else 1
+        self.rank = 0 if is_first_worker() else max(1, start_rank)
         self._options = shoal or {}
         self._train_loader: PreparedLoader | None = None
         self._run: TrainerRun | None = None
@@ -158,7 +161,14 @@ class Accelerator(FleetAccelerator):
 
     def _count_scheduler_steps(self) -> int:
         # Accelerate steps a scheduler once per process, also between epochs.
-        return self.processes if self._step is None else self._scheduler_steps
+        if self._step is None:
+            return self.processes
+        if self._step.state is StepState.REDUCED and self._open().updates is None:
+            raise UsageError(
+                "scheduler.step() was called before optimizer.step(). shoal may have to repeat the "
+                "step, so call the scheduler after the optimizer."
+            )
+        return self._scheduler_steps
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Also give the objects' state to joiners, and keep it in the run's own checkpoints."""
