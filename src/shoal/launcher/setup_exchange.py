@@ -22,17 +22,19 @@ class SetupExchange:
         self._registry = registry
         self._changed = threading.Condition()
         self._holders: list[str] = []
+        self._placed: set[str] = set()  # the workers that have been told a position
         self._parts: dict[str, dict[int, str]] = {}
         self._results: dict[str, list[str | None]] = {}
 
     def position(self, name: str) -> tuple[int, int]:
         """Return a worker's rank and the size. Workers beyond that size share the last rank."""
         with self._changed:
-            if not any(map(self._registry.is_alive, self._holders)):
+            if not any(map(self._registry.is_alive, [*self._holders, *self._placed])):
                 self._holders = [""] * max(self._wanted(), 1)
                 self._parts.clear()
                 self._results.clear()
             holders = self._fill_ranks()
+            self._placed.add(name)
             return holders.index(name) if name in holders else len(holders) - 1, len(holders)
 
     def gather(
@@ -76,7 +78,8 @@ class SetupExchange:
 
     def _fill_ranks(self) -> list[str]:
         """Give the free ranks to workers that have none, in the order of the fleet's own ranks."""
-        waiting = [m for m in self._registry.active() if m.name not in self._holders]
+        taken = self._placed.union(self._holders)
+        waiting = [m for m in self._registry.active() if m.name not in taken]
         names = iter(m.name for m in sorted(waiting, key=lambda m: bool(m.host)))
         is_alive = self._registry.is_alive
         self._holders = [name if is_alive(name) else next(names, "") for name in self._holders]

@@ -7,10 +7,12 @@ created with.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import nn
@@ -19,6 +21,11 @@ from torch.nn.parallel import DistributedDataParallel
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.peers import find_caller
+from shoal.fleet.step.executor import CommittedStep
+
+_log = logging.getLogger(__name__)
+
+_wrapped_at: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
 
 
 class PassThroughDataParallel(DistributedDataParallel):
@@ -58,6 +65,38 @@ def _wrap_module(wrapper: Any, module: nn.Module, *_args: Any, **_kwargs: Any) -
     nn.Module.__init__(wrapper)
     wrapper.module = module
     wrapper.require_backward_grad_sync = True
+    _wrapped_at[wrapper] = find_caller()
+
+
+class UnaveragedModuleCheck:
+    """Warns if the script updates a wrapped module that is not part of the fleet's model."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model = model
+        # The wrapper's line, a parameter, and the count of its in-place changes after the first step.
+        self._watched: list[tuple[str, nn.Parameter, int]] | None = None
+
+    def __call__(self, step: CommittedStep) -> None:
+        if self._watched is None:
+            known = set(self._model.parameters())
+            self._watched = [
+                (place, parameter, parameter._version)
+                for wrapper, place in list(_wrapped_at.items())
+                for parameter in wrapper.parameters()
+                if parameter.requires_grad and parameter not in known
+            ]
+        if step.plan.membership.workers == 1:
+            return
+        for place, parameter, version in self._watched:
+            if parameter._version != version:
+                _log.warning(
+                    "The script trains the DistributedDataParallel module from %s, but shoal averages "
+                    "only the gradients of the model that shoal.init got. Pass both in one "
+                    "nn.ModuleList, or remove the wrapper and follow the porting guide's GAN recipe.",
+                    place,
+                )
+                self._watched = []
+                return
 
 
 class _Functions:

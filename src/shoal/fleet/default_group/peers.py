@@ -73,6 +73,9 @@ def _label(call: str, payload: bytes) -> bytes:
     return call.encode() + b"\0" + payload
 
 
+_BARRIER = _label("barrier()", b"")
+
+
 def _remove_labels(parts: Sequence[bytes], names: Sequence[str]) -> list[bytes]:
     split = [part.partition(b"\0") for part in parts]
     calls = [call.decode() or "no collective" for call, _, _ in split]
@@ -95,11 +98,16 @@ class SetupPeers:
 
     def gather(self, call: str, payload: bytes) -> list[bytes]:
         size = self._position[1]
-        if self._gather is None or size == 1:
+        if self._gather is None:
             return [payload] * size
-        parts = self._gather(_label(call, payload))
+        own = _label(call, payload)
+        parts = self._gather(own)
+        # A later worker gets recorded results. It may skip a barrier, as after a finished download.
+        while own != _BARRIER and set(parts) - {None} == {_BARRIER}:
+            parts = self._gather(own)
         present = {f"rank {rank}": part for rank, part in enumerate(parts) if part is not None}
-        payloads = iter(found := _remove_labels(list(present.values()), list(present)))
+        found = _remove_labels([*present.values(), own], [*present, "this worker"])[:-1]
+        payloads = iter(found)
         if len(found) < size:
             warn_about_missing(call, len(found), size)
         return [found[0] if part is None else next(payloads) for part in parts]

@@ -17,7 +17,7 @@ from torch._C._distributed_c10d import HashStore
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
-from shoal.fleet.default_group.overrides import disable_ddp, override_torch
+from shoal.fleet.default_group.overrides import UnaveragedModuleCheck, disable_ddp, override_torch
 from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers, find_caller
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.sequence import FinishedWorld, reserve_worker_name, sequence
@@ -167,6 +167,11 @@ def _gather_with_torch(gather: Any, group: dist.ProcessGroup, payload: bytes) ->
     return parts
 
 
+def _replay(client: SetupClient, payload: bytes) -> list[bytes | None]:
+    """Count a worker that skipped the call as gone: one that ended a fleet alone has recorded nothing."""
+    return [part or None for part in client.gather(payload)]
+
+
 def list_early_reads() -> list[tuple[str, str]]:
     """Return what the script read before training, ``"rank"`` or ``"world size"``, and where."""
     return list(_registration.early_reads)
@@ -177,6 +182,7 @@ def attach(loop: TrainingLoop) -> FleetPeers:
     disable_ddp(loop.session.executor.model)
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
     loop.session.on_membership_change.append(partial(_registration.warn_about_early_reads, fleet))
+    loop.session.on_step.append(UnaveragedModuleCheck(loop.session.executor.model))
     if _registration.group is not None:
         fleet.enable()
         fleet.warn_about_scope()
@@ -196,7 +202,8 @@ def detach(loop: TrainingLoop) -> None:
         prefix = f"after-{sequence.number}"
         if isinstance(session.world, FinishedWorld):  # The calls that follow it are recorded.
             client = SetupClient(prefix)
-            state.outside = SetupPeers(client.rank, client.size, client.gather)
+            replay = partial(_replay, client) if client.size > 1 else None
+            state.outside = SetupPeers(client.rank, client.size, replay)
             continue
         is_member = not (session.has_left or session.is_alone)
         gather = SetupClient(prefix, membership.names).gather if is_member else None

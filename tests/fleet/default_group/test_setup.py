@@ -1,0 +1,82 @@
+"""Collectives outside a fleet, for workers that start after the others have made them."""
+
+from functools import partial
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+import shoal
+from shoal.fleet.default_group.peers import SetupPeers
+from shoal.fleet.default_group.registration import _replay
+from shoal.launcher.setup_exchange import SetupExchange
+
+
+class Run:
+    """The part of a ``WorkerRegistry`` that the exchange reads. All workers are past their set-up."""
+
+    minimum = 1
+    stopping = finished = False
+
+    def __init__(self, *names):
+        self.names = list(names)
+        self.exchange = SetupExchange(self)
+
+    @property
+    def expected_local(self):
+        return len(self.names)
+
+    def is_alive(self, name):
+        return name in self.names
+
+    def get(self, name):
+        return SimpleNamespace(name=name, host="", alive=self.is_alive(name), at_barrier=True)
+
+    def active(self):
+        return [self.get(name) for name in self.names]
+
+    def connect(self, name):
+        """Return a worker's rank, size and gather."""
+        rank, size = self.exchange.position(name)
+        keys = count()
+
+        def gather(payload):
+            parts = self.exchange.gather(str(next(keys)), rank, payload.hex(), (), 0)
+            return [None if part is None else bytes.fromhex(part) for part in parts]
+
+        return rank, size, gather
+
+
+def test_a_run_that_starts_with_one_worker_records_its_calls():
+    run = Run("w0")
+    first = SetupPeers(*run.connect("w0"))
+    first.gather("barrier()", b"")
+    first.gather("broadcast()", b"w0")
+    run.names.append("w1")
+    assert SetupPeers(*run.connect("w1")).gather("broadcast()", b"w1") == [b"w0"]
+    with pytest.raises(shoal.UsageError, match="this worker called all_reduce"):
+        SetupPeers(*run.connect("w1")).gather("all_reduce()", b"w1")
+
+
+def test_the_start_up_size_outlasts_the_workers_that_the_run_started_with():
+    run = Run("w0")
+    run.connect("w0")
+    run.names.append("w1")
+    run.connect("w1")
+    run.names = ["w1", "w2"]
+    assert run.exchange.position("w2") == (0, 1)
+
+
+def test_a_replacement_gets_the_free_rank_although_an_additional_worker_is_older():
+    run = Run("w0", "w1")
+    run.connect("w0")
+    run.names.append("w2")
+    assert run.exchange.position("w2") == (1, 2)
+    run.names = ["w1", "w2", "w3"]
+    assert run.exchange.position("w3") == (0, 2)
+
+
+def test_a_replacement_passes_a_call_that_the_survivor_of_a_fleet_made_alone():
+    rank, size, gather = Run("w1", "w2").connect("w2")
+    peers = SetupPeers(rank, size, partial(_replay, SimpleNamespace(gather=gather)))
+    assert peers.gather("barrier()", b"") == [b"", b""]
