@@ -51,7 +51,11 @@ def install_excepthook() -> None:
             previous(kind, error, trace)
             return
         # torch.distributed wraps this hook and replaces sys.stderr with a buffer.
-        print(f"shoal: {error}", file=sys.__stderr__ or sys.stderr, flush=True)
+        stream = sys.__stderr__ or sys.stderr
+        stream.write(
+            f"shoal: {error}\n"
+        )  # The script may have replaced print to silence this rank.
+        stream.flush()
         sys.stdout.flush()
         # Returning would always exit with status 1.
         atexit._run_exitfuncs()

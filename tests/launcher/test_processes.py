@@ -160,6 +160,30 @@ def test_broken_script_ends_with_one_traceback(run):
     assert json.loads((one.run_dir / "summary.json").read_text())["exit_code"] == 1
 
 
+@pytest.mark.parametrize(
+    ("launcher", "error", "last_line"),
+    [
+        ([worker_main.__file__], "KeyError('absent')", "KeyError: 'absent'"),
+        ([worker_main.__file__], "errors.UsageError('Wrong.')", "shoal: Wrong."),
+        ([], "errors.UsageError('Wrong.')", "shoal: Wrong."),
+    ],
+)
+def test_errors_appear_although_the_script_silences_print(tmp_path, launcher, error, last_line):
+    script = tmp_path / "train.py"
+    script.write_text(
+        "import builtins\nfrom shoal import errors\nerrors.install_excepthook()\n"
+        f"builtins.print = lambda *args, **kwargs: None\nraise {error}\n"
+    )
+    done = subprocess.run(
+        [sys.executable, *launcher, str(script)],
+        env={**os.environ, worker_main.PARENT_VARIABLE: str(os.getpid())},
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode != 0
+    assert done.stderr.splitlines()[-1:] == [last_line]
+
+
 def test_worker_skips_final_garbage_collection(tmp_path):
     script = tmp_path / "train.py"
     script.write_text("import atexit, gc\natexit.register(lambda: print(gc.get_freeze_count()))\n")

@@ -764,7 +764,7 @@ class Fleet:
             self.close()
         except ShoalError as error:
             set_exit_code(error.exit_code)
-            print(f"shoal: {error}", file=sys.stderr)
+            sys.stderr.write(f"shoal: {error}\n")
 
     def __enter__(self) -> Fleet:
         return self

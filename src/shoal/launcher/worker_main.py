@@ -245,21 +245,18 @@ def main(script: str, arguments: list[str]) -> int:
             raise
         status = expected_exit_code(error)
         sys.stdout.flush()
+        # DDP scripts often replace print to silence all ranks but 0, and traceback calls print too.
         if status is None:
             trace = strip_launcher_frames(error.__traceback__)
-            traceback.print_exception(type(error), error, trace)
+            sys.stderr.writelines(traceback.format_exception(type(error), error, trace))
             if not lacks_process_group(error):
                 return 1
-            print(f"shoal: {NO_PROCESS_GROUP}", file=sys.stderr, flush=True)
+            sys.stderr.write(f"shoal: {NO_PROCESS_GROUP}\n")
             return USAGE
         if status == RESUMABLE and was_unneeded():
-            print(
-                "shoal: This worker is no longer needed and exits without training.",
-                file=sys.stderr,
-                flush=True,
-            )
+            sys.stderr.write("shoal: This worker is no longer needed and exits without training.\n")
             return 0
-        print(f"shoal: {error}", file=sys.stderr, flush=True)
+        sys.stderr.write(f"shoal: {error}\n")
         return status
     finally:
         # Skip the final garbage collections, which spend about a second on torch's objects while
