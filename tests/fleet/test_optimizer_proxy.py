@@ -69,6 +69,48 @@ def test_code_after_an_unchecked_step_takes_effect_once(script):
         torch.testing.assert_close(result, (model.state_dict(), average.state_dict()))
 
 
+class CenteredLoss(nn.Module):
+    """Updates its buffers in the forward pass, by assignment and in place."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros((), dtype=torch.float64))
+        self.norm = nn.BatchNorm1d(1, affine=False).double()
+
+    def forward(self, output):
+        loss = (output - self.center).square().mean()
+        self.center = 0.5 * self.center + 1
+        self.norm(X[:, :1])
+        return loss
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+@pytest.mark.parametrize("script", [*SCRIPTS.values(), ThreadScript(kills={1: 2})])
+def test_an_aborted_forward_pass_leaves_a_registered_module_unchanged(script):
+    def worker(world):
+        model, optimizer, _, _ = build()
+        criterion = CenteredLoss()
+        with shoal.init(model, optimizer, world=world, batch_policy="constant:4") as fleet:
+            fleet.register("criterion", criterion)
+            for _ in fleet.epochs(2):
+                for x in fleet.batches(DataLoader(X, batch_size=4)):
+                    fleet.optimizer.backward(criterion(model(x)))
+                    fleet.optimizer.step()
+        return model.state_dict(), criterion.state_dict()
+
+    model, optimizer, _, _ = build()
+    criterion = CenteredLoss()
+    for x in 2 * X.split(4):
+        optimizer.zero_grad()
+        criterion(model(x)).backward()
+        optimizer.step()
+    results = [r for r in run_workers(3, worker, script) if not isinstance(r, Ended)]
+    assert results
+    for result in results:
+        torch.testing.assert_close(result, (model.state_dict(), criterion.state_dict()))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", [None, Leader(sync_every=2)])
 def test_the_index_counts_micro_batches_as_enumerate_does(sync):

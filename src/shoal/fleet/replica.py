@@ -164,6 +164,8 @@ class Replica:
             obj = SchedulerState(obj)
         copy_to_host(obj.state_dict(), f"register({name!r})")
         self._registered[name] = obj
+        if isinstance(obj, torch.nn.Module):
+            self.executor.registered_buffers.modules.append(obj)
         if name in self._unclaimed:
             obj.load_state_dict(self._unclaimed.pop(name))
         if self._is_training:

@@ -28,7 +28,7 @@ from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
 from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
+from shoal.fleet.step.buffers import ModelBuffers, RegisteredBuffers, RunningStatistics
 from shoal.fleet.step.checksum import (
     CHECKSUM_SLOTS,
     DATA_MISMATCH,
@@ -125,6 +125,7 @@ class StepExecutor:
         self.rate: LearningRate[Any] | None = None
         self.norm = RunningStatistics(model)
         self.buffers = ModelBuffers(model, self.norm)
+        self.registered_buffers = RegisteredBuffers()
         self.collectives: StepCollectives | None = None
         self.reducer = GradientReducer(
             model,
@@ -221,6 +222,7 @@ class StepExecutor:
             self.norm.begin()
         if self.buffers.slots:
             self.buffers.begin()
+        self.registered_buffers.begin()
         if self._norm_sync is not None:
             self._norm_sync.begin(plan.membership.workers)
         if self.collectives is not None:
@@ -569,11 +571,13 @@ class StepExecutor:
         return self.rate.before_step(state, self._at)
 
     def _roll_back(self) -> None:
+        self.registered_buffers.abort()
         self.norm.abort()
         self.buffers.abort()
         self._end_step()
 
     def _end_step(self) -> None:
+        self.registered_buffers.end()
         self._plan = self._exact = self._unedited = self._meter = None
         self.launched = False
 
