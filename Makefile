@@ -64,7 +64,7 @@ bench: install
 	$(BIN)/python -m benchmarks goodput
 
 docs: install
-	$(BIN)/python docs/generate.py
+	PYTHONPATH=tests/startup $(BIN)/python docs/generate.py
 
 lint: install
 	$(BIN)/ruff check src tests benchmarks examples docs/generate.py
