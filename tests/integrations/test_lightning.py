@@ -308,9 +308,69 @@ def test_a_stateful_loader_continues_after_max_steps():
         train(ShoalStrategy(), max_steps=4, ckpt_path="own.ckpt")
 
 
-def test_a_validation_inside_an_accumulation_is_reported(caplog):
-    fit(ShoalStrategy(), val_check_interval=3, max_epochs=1)
-    assert "val_check_interval=3 is not a multiple of the 2 batches" in caplog.text
+class Positioned(Regression):
+    """Its validation score shows the batch that it follows."""
+
+    position = 0.0
+
+    def on_train_batch_end(self, outputs, batch, batch_idx):
+        self.position = float(batch_idx)
+
+    def validation_step(self, batch):
+        self.log("val", self.position)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"val_check_interval": 3, "module": Positioned},
+        {"val_check_interval": 1, "accumulate_grad_batches": 4},
+        {"val_check_interval": 0.4},
+        {"val_check_interval": 5, "check_val_every_n_epoch": None},
+        {"val_check_interval": 3, "check_val_every_n_epoch": 2},
+        {"val_check_interval": 3, "patience": 2, "accumulate_grad_batches": 4},
+        {"val_check_interval": 1, "accumulate_grad_batches": 3, "data": Stream()},
+        {"val_check_interval": 2, "accumulate_grad_batches": 3, "limit_train_batches": 5},
+    ],
+    ids=lambda options: ",".join(options),
+)
+def test_a_validation_inside_an_accumulation_precedes_the_update(options):
+    assert_close(outcome(fit(ShoalStrategy(), **options)), outcome(fit(**options)))
+
+
+def test_a_validation_inside_an_accumulation_under_leader():
+    train = partial(fit, val_check_interval=3, patience=3)
+    assert_close(outcome(train(ShoalStrategy(sync=shoal.sync.Leader()))), outcome(train()))
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_all_workers_validate_and_stop_inside_an_accumulation(script):
+    train = partial(fit, max_epochs=5, val_check_interval=3, patience=9)
+    strategy = partial(ShoalStrategy, batch_policy="constant:8")
+    expected = outcome(train())
+    for trainer in survivors(3, lambda world: train(strategy(world=world)), SCRIPTS[script]):
+        for key in ("weight", "counts", "lr", "history"):
+            assert_close(outcome(trainer)[key], expected[key])
+
+
+def test_two_workers_validate_inside_an_accumulation_as_under_ddp(monkeypatch):
+    train = partial(fit, module=Scheduled, data=TensorDataset(*DATA[:32]), val_check_interval=3)
+    expected = outcome(train(batch_size=8))
+    support.plan_for(2, monkeypatch)
+    for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
+        assert_close(outcome(trainer), expected)
+
+
+def test_a_checkpoint_from_inside_an_accumulation_resumes():
+    saver = callbacks.ModelCheckpoint("own", "{step}", save_top_k=-1)
+    train = partial(fit, module=Scheduled, val_check_interval=3)
+    train(ShoalStrategy(), extra=[saver], enable_checkpointing=True)
+    resumed, expected = (
+        outcome(train(ShoalStrategy(), ckpt_path="own/step=6.ckpt")),
+        outcome(train()),
+    )
+    for key in ("weight", "counts", "lr"):
+        assert_close(resumed[key], expected[key])
 
 
 def test_callbacks_can_be_copied_during_a_fit():

@@ -101,12 +101,14 @@ class EpochPosition:
     Attributes:
         is_validation_pending: the last step has left its validation to the end of the epoch, where
             the workers that were idle in it take part too.
+        validated_batches: the batches of the open step whose validations have run. A retry skips them.
     """
 
     epoch: int = -1
     steps: int = 0
     batches: int = 0
     is_validation_pending: bool = False
+    validated_batches: int = 0
 
 
 class TrainerRun:
@@ -390,7 +392,9 @@ class TrainerRun:
     @property
     def has_trained_epoch(self) -> bool:
         """Whether the hooks of an epoch's end are due. They are not if a stop preceded its first step."""
-        return bool(self.position.steps) or self.fleet.epoch > self.position.epoch
+        position = self.position
+        has_begun = position.steps or position.validated_batches
+        return bool(has_begun) or self.fleet.epoch > position.epoch
 
     @contextmanager
     def running_hooks(self, *, replay: bool) -> Iterator[None]:
@@ -457,6 +461,7 @@ class TrainerRun:
         """Count one step over ``batches`` batches, and return the reference steps that it began."""
         position, before = self.position, self._reference_steps
         position.steps += 1
+        position.validated_batches = 0
         position.batches += int(min(batches, self.batches_left))
         if not self.batches_left:
             position.batches = int(self.epoch_batches)

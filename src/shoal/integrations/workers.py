@@ -33,6 +33,7 @@ class Workers:
         shares: whether the running code has only a share of the data, and runs on all workers.
             Otherwise a framework's reductions and gathers return this worker's own value. If it is
             False, ``torch.distributed`` sees one worker too. It is None before training.
+        is_isolated: whether the running code must not communicate, because peers may be elsewhere.
         on_rank_change: tells the framework this worker's rank.
     """
 
@@ -48,6 +49,7 @@ class Workers:
         self._peers.enable()
         self.name = uuid.uuid4().hex
         self.shares: bool | None = None
+        self.is_isolated = False
         self.on_rank_change: Callable[[], None] = lambda: None
         self._gather_step: int | None = None
         self._unconfirmed: list[Callable[[], object]] = []
@@ -67,7 +69,13 @@ class Workers:
     def can_gather(self) -> bool:
         """Whether there are other workers at the same place. Inside an epoch of a sync rule, none is."""
         session = self._strategy.session
-        return not (session.is_alone or session.is_detached or session.is_between_sync_points)
+        is_apart = session.is_alone or session.is_detached or session.is_between_sync_points
+        return not (is_apart or self.is_isolated)
+
+    @property
+    def share_position(self) -> tuple[int, int]:
+        """This worker's place among those that :meth:`gather_shares` covers, and their number."""
+        return self._peers.position() if self.shares and self.can_gather else (0, 1)
 
     @contextmanager
     def sharing(self, shares: bool | None) -> Iterator[None]:
@@ -180,7 +188,7 @@ class Workers:
 
     def exchange_output_model(self) -> nn.Module:
         """Return the model that ``fleet.evaluate`` uses. Under a sync rule all workers must call it."""
-        model = self._strategy.output_model(None, exchange=True)
+        model = self._strategy.output_model(None, exchange=not self.is_isolated)
         self.follow()
         return model
 
@@ -188,12 +196,15 @@ class Workers:
         """Return the model that ``fleet.save`` writes, without communicating."""
         return self._strategy.output_model(None, exchange=False)
 
+    def is_other_model(self, model: nn.Module) -> bool:
+        """Whether an output model is not the one that this worker trains."""
+        return model is not self._strategy.session.executor.model
+
     @contextmanager
     def showing(self, model: nn.Module) -> Iterator[None]:
         """Put an output model's weights into the user's module for the duration of the block."""
-        own = self._strategy.session.executor.model
-        overlay = WeightOverlay(own)
-        if model is not own:
+        overlay = WeightOverlay(self._strategy.session.executor.model)
+        if self.is_other_model(model):
             overlay.apply(model)
         try:
             yield

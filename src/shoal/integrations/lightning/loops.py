@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from shoal.errors import UsageError
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, is_launched, refuse
+from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse
 from shoal.integrations.lightning.metrics import merge_logged, report_logged, synchronizing
 from shoal.integrations.lightning.package import _FitLoop, _TrainingEpochLoop, is_overridden
 
@@ -53,6 +53,10 @@ class _CombinedBatches(IterableDataset[Any]):
 
 class _StepAborted(Exception):
     """Unwinds Lightning's batch before it counts a step that was not committed."""
+
+
+class _StoppedInStep(Exception):
+    """A validation between two batches of a step has ended the run."""
 
 
 def _set_count(tracker: Any, count: int) -> None:
@@ -155,6 +159,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._is_in_batch = False
         self._takes_iterator = hasattr(trainer.fit_loop.last_fetcher, "iterator_wrapper")
         self._is_validation_due = False
+        self._ends_with_validation = False
         self._scheduler_steps = 0
         self._kept_gradient: tuple[Tensor, Tensor] | None = None
         self._has_own_backward = is_overridden("backward", trainer.lightning_module)
@@ -193,7 +198,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         module, metrics = trainer.lightning_module, trainer._logger_connector._callback_metrics
         if run.workers.can_gather:
             own = metrics, report_logged(self._results, module), is_validation_due
-            latest, reports, is_due = zip(*run.workers.gather(own), strict=True)
+            parts = run.workers.gather((*own, run.position.validated_batches))
+            latest, reports, is_due, validated = zip(*parts, strict=True)
+            run.position.validated_batches = max(validated)  # An idle worker has missed them.
             is_validation_due = any(is_due)
             if len(reports) > 1:
                 metrics.update(latest[0] | merge_logged(self._results, module, reports))
@@ -243,6 +250,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._first_total = progress.total.completed
         self._step_batches = run.step_batches
         self._ends_epoch = 0 < run.batches_left <= self._step_batches
+        if run.epoch_batches == math.inf and run.workers.step_together:
+            batches, processes = run.count_shares(self.step)  # A stream's last step may be shorter.
+            self._window = min(self._window, math.ceil(batches / processes))
         had_ended = progress.is_last_batch
         self._set_batch_progress(0)
         try:
@@ -250,6 +260,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         except StopIteration:
             run.skip_rest_of_epoch(self.step)
             progress.is_last_batch = True
+            return
+        except _StoppedInStep:
+            self.step.abort()  # Lightning makes no update from an incomplete accumulation either.
             return
         except _StepAborted:
             self.trainer.lightning_module._current_fx_name = None
@@ -281,7 +294,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             parameter = self.trainer.optimizers[0].param_groups[0]["params"][0]
             parameter.grad = torch.ones_like(parameter)
             self._kept_gradient = parameter, parameter.grad
-        for _ in range(len(step) - step.backward_calls):
+        inside = self._plan_validations()
+        count = len(step) - step.backward_calls
+        for done in range(count):
+            # The last backward pass sends the gradients, so a worker with fewer batches validates early.
+            while inside and (inside[0] <= done or done == count - 1):
+                self._validate_in_step(inside.pop(0))
             self._backward_calls = step.backward_calls
             self.is_accumulating = step.backward_calls < len(step) - 1
             with self.trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):  # pyright: ignore
@@ -297,6 +315,48 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             finally:
                 self._is_in_batch = False
         return fetcher
+
+    def _plan_validations(self) -> list[int]:
+        """Return the batches of this step that a validation follows, except the last one.
+
+        Batches are counted as by one DDP process. The last one's validation follows the update.
+        """
+        run, trainer, window = self.trainer_run, self.trainer, self._window
+        interval = trainer.val_check_batch or math.inf
+        if isinstance(trainer.val_check_interval, int):
+            processes = 1
+            before = self._first if trainer.check_val_every_n_epoch else self._first_total
+            after = before + window
+            if self._ends_epoch and trainer.check_val_every_n_epoch:
+                interval = min(interval, after)  # More workers can make an epoch shorter than this.
+        else:  # A fraction of the epoch counts the batches of all workers.
+            processes = self._step_batches / run.accumulation
+            before = run.position.batches
+            after = run.epoch_batches if self._ends_epoch else before + self._step_batches
+            after = int(min(after, run.limit_batches))
+        due = {
+            min(window, math.ceil((batch - before) / processes))
+            for batch in range(before + 1, after + 1)
+            if batch % interval == 0 and self._should_check_val_epoch()
+        }
+        self._ends_with_validation = window in due
+        return sorted(n for n in due if run.position.validated_batches < n < window)
+
+    def _validate_in_step(self, batches: int) -> None:
+        """Validate before the step's update, as Lightning does, and keep the accumulated gradients.
+
+        Every worker evaluates the whole set, since the others are at different places in their shares.
+        """
+        run, connector = self.trainer_run, self.trainer._logger_connector
+        with (
+            run.fleet.long_operation(),
+            overriding(run.workers, is_isolated=True),
+            overriding(connector, _first_loop_iter=connector._first_loop_iter),
+        ):
+            self.validate()
+        run.position.validated_batches = batches
+        if self.trainer.should_stop and self.trainer.fit_loop._can_stop_early:
+            raise _StoppedInStep
 
     def _make_fetcher(self, batch: Any, *, is_last: bool) -> Any:
         if not self._takes_iterator:
@@ -396,21 +456,13 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._count_step(is_committed=self.step.commit())
 
     def _count_step(self, *, is_committed: bool) -> None:
-        run, trainer = self.trainer_run, self.trainer
+        run = self.trainer_run
         if not is_committed:
             raise _StepAborted
-        before = run.position.batches
         reference_steps = run.advance(self._step_batches)
         self._scheduler_steps = reference_steps if self.max_steps == -1 else 1
         self.batch_progress.current.ready = self._first + self._window
-        interval = trainer.val_check_batch or math.inf
-        after = min(run.position.batches, run.limit_batches)
-        if isinstance(trainer.val_check_interval, int):
-            before = self._first if trainer.check_val_every_n_epoch else self._first_total
-            after = before + self._window
-            if self._ends_epoch and trainer.check_val_every_n_epoch:
-                interval = min(interval, after)  # More workers can make an epoch shorter than this.
-        self._is_validation_due = before // interval < after // interval or run.is_at_advised_end
+        self._is_validation_due = self._ends_with_validation or run.is_at_advised_end
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
         if self._is_in_batch:  # Lightning's first call after every kind of batch

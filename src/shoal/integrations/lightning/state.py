@@ -93,6 +93,11 @@ def start_from_counters(run: TrainerRun, trainer: Any, checkpoint: dict[str, Any
     is_stateful = bool(saved.get("combined_loader"))
     is_inside = epochs.started > epochs.processed or (is_stateful and not progress.is_last_batch)
     own_batches = progress.current.processed if is_inside else 0
+    if "shoal" not in checkpoint and not progress.is_last_batch:
+        # A checkpoint from inside an accumulation has no gradients, so that step starts again.
+        repeated = own_batches % run.accumulation
+        own_batches -= repeated
+        vars(progress.total).update({k: n - repeated for k, n in vars(progress.total).items()})
     steps = math.ceil(own_batches / run.accumulation)
     if "shoal" in checkpoint:
         run.planned_workers = checkpoint["shoal"]["workers"]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import csv
-import logging
 import math
 import os
 import warnings
@@ -31,8 +30,6 @@ from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
 from shoal.integrations.workers import Workers
-
-_log = logging.getLogger(__name__)
 
 _UNSUPPORTED_CALLBACKS = {
     callbacks.BatchSizeFinder: "Tune in a script of its own, without shoal.",
@@ -193,15 +190,6 @@ class ShoalStrategy(SingleDeviceStrategy):
             fit_loop.epoch_loop.max_steps = steps
             is_sized = run.epoch_batches < math.inf
             fit_loop.max_epochs = math.ceil(steps / run.epoch_steps) if is_sized else -1
-        interval = trainer.val_check_interval
-        if isinstance(interval, int) and interval % run.accumulation and trainer.enable_validation:
-            _log.warning(
-                "val_check_interval=%d is not a multiple of the %d batches of an optimizer step. shoal "
-                "validates after that step's update, and Lightning before it. Pass a multiple to get "
-                "Lightning's results.",
-                interval,
-                run.accumulation,
-            )
         fit_loop.trainer_run = run
         fit_loop.epoch_loop.__class__ = ElasticEpochLoop
         fit_loop.epoch_loop.val_loop.__class__ = ElasticValidationLoop
