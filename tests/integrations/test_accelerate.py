@@ -124,6 +124,101 @@ def test_two_workers_divide_the_schedule_and_the_evaluation(monkeypatch):
         assert seen < 0.6 * total
 
 
+def run_after_each_epoch(workers, function):
+    """Return each worker's results of ``function(accelerator)``, one for each epoch."""
+
+    def worker(world):
+        def hook(name, accelerator, _):
+            if name == "epoch":
+                results.append(function(accelerator))
+
+        results = []
+        train({"world": world}, hook=hook, data=TensorDataset(*DATA[:24]))
+        return results
+
+    return survivors(workers, worker, ThreadScript())
+
+
+def test_a_shuffled_loader_is_divided():
+    def read(accelerator):
+        own = torch.cat(list(accelerator.prepare(DataLoader(range(32), 4, shuffle=True))))
+        return accelerator.reduce(own.sum(), "sum").item(), accelerator.gather(own).tolist()
+
+    first, second = run_after_each_epoch(2, read)
+    assert first == second and first[0] != first[1]
+    for total, samples in first:
+        assert total == sum(range(32))
+        assert sorted(samples) == list(range(32))
+
+
+def test_a_sum_after_a_loader_that_cannot_be_divided_warns(caplog):
+    def read(accelerator):
+        batches = list(accelerator.prepare(DataLoader(range(8), 4, sampler=range(8))))
+        accelerator.reduce(sum(batches), "sum")
+
+    run_after_each_epoch(2, read)
+    assert caplog.text.count("counts each sample once per worker") == 2
+
+
+def train_with_second_loader(fleet, *, is_first=False, **options):
+    accelerator, model, optimizer, loader, _, _ = prepare(fleet, data=TensorDataset(*DATA[:32]))
+    other, rows = accelerator.prepare(DataLoader(range(40), 4, **options)), []
+    for _ in accelerator.epochs(2):
+        for pair in zip(*[other, loader][:: 1 if is_first else -1], strict=False):
+            indices, (x, y) = pair[:: 1 if is_first else -1]
+            rows.append(accelerator.gather(indices))
+            accelerator.backward(nn.functional.mse_loss(model(x + indices[:, None] / 40), y))
+            optimizer.step()
+    accelerator.end_training()
+    return torch.cat(rows).view(2, -1).tolist()
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+@pytest.mark.parametrize("shuffle", [False, True])
+def test_a_second_loader_in_the_training_loop_is_divided(shuffle, is_first):
+    def worker(world):
+        return train_with_second_loader({"world": world}, is_first=is_first, shuffle=shuffle)
+
+    for epochs in survivors(2, worker, ThreadScript()):
+        assert [len(set(samples)) for samples in epochs] == [32, 32]
+        assert epochs[0] != epochs[1] if shuffle else epochs == [list(range(32))] * 2
+
+
+def test_a_second_training_loader_that_cannot_be_divided_warns(caplog):
+    survivors(
+        2, lambda w: train_with_second_loader({"world": w}, sampler=range(40)), ThreadScript()
+    )
+    assert "Every worker trains on all batches" in caplog.text
+
+
+def test_a_second_loader_does_not_put_the_output_model_into_a_training_step():
+    with pytest.raises(shoal.UsageError, match="Do not prepare that loader"):
+        train_with_second_loader({"sync": shoal.sync.DiLoCo()})
+
+
+def test_inputs_are_split_between_the_workers():
+    def split(accelerator):
+        with accelerator.split_between_processes(list("abcde")) as letters:
+            whole = accelerator.gather_for_metrics(letters)
+        inputs = {"x": torch.arange(4), "y": [0, 1, 2, 3]}
+        with accelerator.split_between_processes(inputs, apply_padding=True) as padded:
+            return letters, whole, padded["x"].tolist(), padded["y"]
+
+    shares = [("ab", [0, 1]), ("cd", [2, 3]), ("e", [3, 3])]
+    for results, (letters, padded) in zip(run_after_each_epoch(3, split), shares, strict=True):
+        assert results == [(list(letters), list("abcde"), padded, padded)] * 3
+
+
+def test_a_function_runs_on_the_chosen_worker():
+    def call(accelerator):
+        decorators = [accelerator.on_last_process, accelerator.on_process(process_index=1)]
+        decorators.append(accelerator.on_local_process(local_process_index=0))
+        return [decorate(lambda: accelerator.process_index)() for decorate in decorators]
+
+    results = [epochs[-1] for epochs in run_after_each_epoch(3, call)]
+    assert results == [[None, None, 0], [None, 1, None], [2, None, None]]
+
+
 @pytest.mark.parametrize("event", ["validation", "epoch"])
 def test_a_new_primary_evaluates_logs_and_saves(event):
     rows = []

@@ -21,8 +21,10 @@ import json
 import math
 import os
 import shutil
-from collections.abc import Generator, Iterator
-from contextlib import contextmanager, nullcontext
+import zlib
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -86,6 +88,9 @@ class Accelerator(FleetAccelerator):
         self._scheduler_steps = 0
         self._accumulates = False
         self._rounds: EvaluationRounds | None = None
+        self._open_passes: list[_Pass] = []
+        self._has_read_whole = False
+        self._last_rank = self.processes - 1
         self._tracker_settings: list[Any] | None = None
         self._missing_checkpoint: object = None
         self._is_fast_forwarding = False
@@ -93,6 +98,21 @@ class Accelerator(FleetAccelerator):
     @property
     def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self.rank
+
+    @property
+    def is_last_process(self) -> bool:
+        return self.rank == self._last_rank
+
+    def on_last_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        return self._run_if(lambda: self.is_last_process, function)
+
+    def on_process(self, function: Any = None, process_index: int | None = None) -> Any:
+        if function is None:
+            return partial(self.on_process, process_index=process_index)
+        return self._run_if(lambda: self.rank == process_index or not self._last_rank, function)
+
+    def on_local_process(self, function: Any = None, local_process_index: int | None = None) -> Any:
+        return self.on_process(function, local_process_index)
 
     @property
     def fleet(self) -> Fleet:
@@ -212,7 +232,8 @@ class Accelerator(FleetAccelerator):
                 raise UsageError(
                     "The script broke out of the training loader and went on to the next epoch. To end "
                     "the run early, pass max_steps= to accelerator.epochs(). For shorter epochs, use "
-                    "a Subset or a sampler."
+                    "a Subset or a sampler. In a zip(), put the training loader first, and repeat a "
+                    "loader that is shorter."
                 )
 
     def _stop_after_break(self) -> None:
@@ -231,6 +252,7 @@ class Accelerator(FleetAccelerator):
     def _train(self, skip_batches: int) -> Iterator[Any]:
         run = self._open()
         self._is_epoch_open = False
+        self._end_evaluations()
         while step := run.fleet.begin_step(run.source):
             run.workers.follow()
             self._step = step
@@ -271,6 +293,7 @@ class Accelerator(FleetAccelerator):
         except GeneratorExit:
             self._has_broken_out = True
             raise
+        self._end_evaluations()
 
     def _train_manually(
         self, run: TrainerRun, updates: ManualUpdates, step: TrainingStep
@@ -300,8 +323,15 @@ class Accelerator(FleetAccelerator):
             )
         self._is_fast_forwarding = False
         updates = self._run.updates
+        has_used_output_model = any(one.shows_output_model for one in self._open_passes)
+        self._end_evaluations()
         refuse(
             {
+                "starting a second prepared loader for a training batch under this sync rule": (
+                    has_used_output_model,
+                    "The model then has the weights for evaluation. Do not prepare that loader, and "
+                    "shuffle it with another seed on each worker.",
+                ),
                 "arguments of accelerator.backward()": (
                     kwargs and not updates,
                     "Pass only the loss.",
@@ -349,14 +379,39 @@ class Accelerator(FleetAccelerator):
             return
         self._stop_after_break()
         workers = self.workers
-        rounds = EvaluationRounds(workers, self.fleet, prepared.loader, self.device)
-        with workers.showing(workers.exchange_output_model()), self.fleet.long_operation():
+        # The seed has no history, which a joiner would lack. Loaders that are open together differ.
+        place = self.fleet._progress.seed, self.fleet.step_count, len(self._open_passes)
+        seed = zlib.crc32(repr(place).encode())
+        rounds = EvaluationRounds(workers, self.fleet, prepared.loader, self.device, seed)
+        output = workers.exchange_output_model()
+        with ExitStack() as stack:
+            own = _Pass(stack, shows_output_model=workers.is_other_model(output))
+            self._open_passes.append(own)
+            stack.callback(self._open_passes.remove, own)
+            stack.enter_context(workers.showing(output))
+            stack.enter_context(self.fleet.long_operation())
             if rounds.is_split:
-                with overriding(self, _rounds=rounds):
-                    yield from rounds
+                stack.enter_context(overriding(self, _rounds=rounds))
             else:
-                with workers.sharing(False):
-                    yield from prepared.whole
+                stack.enter_context(workers.sharing(False))
+            self._has_read_whole = not rounds.is_split and workers.can_gather
+            for batch in rounds if rounds.is_split else prepared.whole:
+                yield batch
+                if own in self._open_passes:
+                    continue
+                rounds.follow_fleet()
+                if not rounds.is_split and self.fleet.workers > 1:
+                    self._warn_once(
+                        "Every worker trains on all batches of a second prepared loader, where DDP "
+                        "would divide them. Under AllReduce, shoal divides a DataLoader with one of "
+                        "torch's samplers, if its loop starts on several workers."
+                    )
+
+    def _end_evaluations(self) -> None:
+        """Training goes on, so a loader that is still open supplies it, as in ``zip(train, other)``."""
+        self._has_read_whole = False
+        while self._open_passes:
+            self._open_passes[-1].stack.close()
 
     # Other workers
 
@@ -366,8 +421,26 @@ class Accelerator(FleetAccelerator):
             return self._rounds.gather(value, drop_repeats=False)
         return super()._gather_values(value)
 
+    def gather(self, tensor: Any) -> Any:
+        self._warn_about_repeats()
+        return super().gather(tensor)
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        if reduction == "sum":
+            self._warn_about_repeats()
+        return super().reduce(tensor, reduction, scale)
+
+    def _warn_about_repeats(self) -> None:
+        if self._has_read_whole and self.workers is not None and self.workers.shares:
+            self._warn_once(
+                "Every worker has read the whole of the last prepared loader, because it is a stream or "
+                "has its own sampler. A sum or a gather after that loop counts each sample once per "
+                "worker. Gather inside the loop instead."
+            )
+
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
         if self._rounds is None:
+            self._warn_about_repeats()
             return super().gather_for_metrics(input_data, use_gather_object)
         gather = partial(self._rounds.gather, drop_repeats=True)
         return self._concatenate(input_data, gather, as_objects=use_gather_object)
@@ -387,6 +460,7 @@ class Accelerator(FleetAccelerator):
     def _update_rank(self) -> None:
         assert self.workers is not None
         self.rank = self.workers.rank
+        self._last_rank = self.fleet.workers - 1
         if self.is_main_process and self._tracker_settings is not None and not self.trackers:
             self.init_trackers(*self._tracker_settings)
 
@@ -469,6 +543,14 @@ class Accelerator(FleetAccelerator):
         self.workers = None
         for tracker in self.trackers:
             tracker.finish()
+
+
+@dataclass(eq=False)
+class _Pass:
+    """An open loop over a prepared loader. It is an evaluation until ``stack`` is closed."""
+
+    stack: ExitStack
+    shows_output_model: bool
 
 
 class PreparedLoader:

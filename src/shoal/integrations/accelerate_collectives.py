@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import copy
+import logging
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import wraps
+from types import SimpleNamespace
 from typing import Any
 
 import accelerate
@@ -13,6 +18,8 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from shoal.integrations.workers import Workers
+
+_log = logging.getLogger(__name__)
 
 
 class FleetAccelerator(accelerate.Accelerator):
@@ -28,6 +35,7 @@ class FleetAccelerator(accelerate.Accelerator):
     workers: Workers | None = None
     rank = 0
     processes = 1
+    _warnings: frozenset[str] = frozenset()
 
     @property
     def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -64,13 +72,44 @@ class FleetAccelerator(accelerate.Accelerator):
             print(*args, **kwargs)
 
     def on_main_process(self, function: Any = None) -> Callable[..., Any]:
+        return self._run_if(lambda: self.is_main_process, function)
+
+    @staticmethod
+    def _run_if(condition: Callable[[], bool], function: Any) -> Callable[..., Any]:
+        """Decide at each call, since ranks change."""
+
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            return function(*args, **kwargs) if self.is_main_process else None
+            return function(*args, **kwargs) if condition() else None
 
         return call
 
     on_local_main_process = on_main_process
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings |= {message}
+            _log.warning(message)
+
+    @contextmanager
+    def split_between_processes(self, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
+        """Divide ``inputs`` between the workers that a gather would cover here."""
+        rank, size = (0, 1) if self.workers is None else self.workers.share_position
+        if size == 1:
+            yield inputs
+            return
+        self._warn_once(
+            "split_between_processes() has divided its input between the workers. Combine the results "
+            "with accelerator.gather_for_metrics(), because accelerate.utils.gather_object() and the "
+            "other functions of that module see only one worker."
+        )
+        state: Any = SimpleNamespace(num_processes=size, process_index=rank, device=self.device)
+        split = accelerate.PartialState.split_between_processes
+        own = (
+            copy.copy(inputs) if isinstance(inputs, dict) else inputs
+        )  # Accelerate changes a dict.
+        with split(state, own, apply_padding) as share:
+            yield _pad_tensors(share, inputs, size) if apply_padding else share
 
     def _gather_values(self, value: Any) -> list[Any]:
         return [value] if self.workers is None else self.workers.gather_shares(value)
@@ -120,6 +159,16 @@ class FleetAccelerator(accelerate.Accelerator):
         if self.workers is None or not self.workers.shares:
             return tensor
         return recursively_apply(pad, tensor, error_on_other_type=True)
+
+
+def _pad_tensors(share: Any, whole: Any, workers: int) -> Any:
+    """Repeat the last row up to the longest share. Accelerate needs a process group for that."""
+    if isinstance(share, dict):
+        return {key: _pad_tensors(value, whole[key], workers) for key, value in share.items()}
+    if not isinstance(share, Tensor):
+        return share
+    missing = math.ceil(len(whole) / workers) - len(share)
+    return torch.cat([share, *[whole[-1:].to(share.device)] * missing])
 
 
 def _plain(value: Any) -> Any:

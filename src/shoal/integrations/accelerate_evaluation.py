@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from typing import Any
 
@@ -24,14 +25,22 @@ class EvaluationRounds:
         is_split: False if this worker has to evaluate the whole loader.
     """
 
-    def __init__(self, workers: Workers, fleet: Fleet, loader: Any, device: torch.device) -> None:
+    def __init__(
+        self, workers: Workers, fleet: Fleet, loader: Any, device: torch.device, seed: int
+    ) -> None:
+        """``seed`` gives a shuffled loader the same order on all workers."""
         self._workers = workers
+        self._fleet = fleet
         self._loader = loader
         self._device = device
+        self._seed = seed
+        self._sampler: Any = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
         self.is_split = (
             workers.can_gather
             and has_indexed_batches(loader)
-            and isinstance(getattr(loader.batch_sampler, "sampler", None), SequentialSampler)
+            and (
+                isinstance(self._sampler, SequentialSampler) or hasattr(self._sampler, "generator")
+            )
         )
         self._place = fleet.rank
         self._size = fleet.workers
@@ -40,7 +49,11 @@ class EvaluationRounds:
         self._scored: set[int | None] = set()
 
     def __iter__(self) -> Iterator[Any]:
-        batches = list(self._loader.batch_sampler)
+        batch_sampler = copy.copy(self._loader.batch_sampler)
+        if hasattr(self._sampler, "generator"):
+            batch_sampler.sampler = copy.copy(self._sampler)
+            batch_sampler.sampler.generator = torch.Generator().manual_seed(self._seed)
+        batches = list(batch_sampler)
         missing = list(range(len(batches)))
         while missing:
             place, size = self._place, self._size
@@ -55,6 +68,11 @@ class EvaluationRounds:
                 missing = [i for i in missing[:size] if i not in arrived] + missing[size:]
                 if (place, size) != (self._place, self._size):
                     break
+
+    def follow_fleet(self) -> None:
+        """Divide the remaining batches between the current workers."""
+        self._place = self._fleet.rank
+        self._size = self._fleet.workers
 
     def gather(self, value: Any, *, drop_repeats: bool) -> list[Any]:
         """Return the values of this round's batches, in their order."""
