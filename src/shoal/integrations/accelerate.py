@@ -100,7 +100,7 @@ class Accelerator(FleetAccelerator):
         return self.rank
 
     @property
-    def is_last_process(self) -> bool:
+    def is_last_process(self) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]
         return self.rank == self._last_rank
 
     def on_last_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
