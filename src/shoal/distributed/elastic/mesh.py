@@ -2,7 +2,7 @@
 
 A small Gloo reduction passes through two threads and several round trips. Here the training thread
 writes its row to each peer and reads theirs, which takes one trip. A worker that does not need a
-round's rows skips them later, so it waits for nobody.
+round's rows does not wait for them, and discards them when it next reads.
 
 The mesh belongs to one process group and does not detect failures itself. A forked child can keep a
 dead peer's connection open, so every wait also watches the group.

@@ -4,8 +4,8 @@ Invariant: the value, the version and the coverage of every copy include the sam
 
 Background workers reach it over HTTP (:mod:`.parameter_server_client`). In a synchronous round, each rank
 sends rank 0 two requests over the process group: a fetch, answered by the value and its version, and a
-push, followed by the change. If a peer dies during that, nobody commits. The next attempt first sends the
-newest surviving copy to the new rank 0.
+push, followed by the change. If a peer dies during the round, no worker commits it. The next attempt first
+sends the newest surviving copy to the new rank 0.
 """
 
 from __future__ import annotations
