@@ -1,8 +1,9 @@
-"""The three kinds of advice for five unedited scripts: how far they agree, and what they cost.
+"""The three kinds of advice for four unedited scripts and a recipe: how far they agree, and what they cost.
 
 Each script is trained once as it is. That run gives the noise scale, the checkpoint for the probe, the
 unit of cost, and the study's goal: its best validation loss in the first three quarters of its steps.
 A second run follows the study's advice, which shows the noise scale at a tuned learning rate.
+ResNet-8 is compared with the stored study of ``shoal reproduce cifar10``.
 
 The targets are 0.5 to 2 for each estimate over the study's B_crit, 0.7 to 1.3 for the median steps of
 fresh seeds over the predicted ones, and 25 trainings for the cost of the GPT-2 study and its advice.
@@ -11,6 +12,7 @@ With ``--out``, an interrupted benchmark resumes.
 
 from __future__ import annotations
 
+import csv
 import ctypes
 import json
 import math
@@ -38,8 +40,9 @@ from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialServer
 from shoal.study.spec_file import open_study
 
-GROUPS = ("overhead", *workloads.COMMANDS)
+GROUPS = ("overhead", *workloads.COMMANDS, "resnet8")
 SEEDS = range(1000, 1005)
+RESNET8_STEPS = Path(__file__).parents[2] / "results/cifar10/batch-size/steps.csv"
 _SET_CHILD_SUBREAPER = 36
 
 
@@ -47,6 +50,7 @@ class Stages:
     """Runs commands in a directory, and keeps each one's result and CPU seconds in ``stages.json``."""
 
     def __init__(self, directory: Path) -> None:
+        directory.mkdir(parents=True, exist_ok=True)
         self._directory = directory
         self._file = directory / "stages.json"
         self._stages = json.loads(self._file.read_text()) if self._file.exists() else {}
@@ -113,12 +117,34 @@ def train_fresh_seeds(study: Path, advice: TrainingAdvice, batch: int) -> list[f
     return steps
 
 
-def compare(name: str, directory: Path, cifar10: Path | None, *, quick: bool) -> list[Row]:
-    directory.mkdir(parents=True, exist_ok=True)
+def compare_resnet8(directory: Path, cifar10: Path | None) -> list[Row]:
+    """Train the recipe to the study's goal with the best settings at batch 32, and probe it there."""
+    if cifar10 is None:
+        raise SystemExit("The row resnet8 needs CIFAR-10. Pass its directory as --data.")
+    stages = Stages(directory)
+    stages.shoal("import", "study import", RESNET8_STEPS, "study")
+    (goal,) = stages.shoal("curve", "study curve", "study")["goals"]
+    critical = goal["fits"]["nesterov"]["b_crit"][:1]
+    searches = csv.DictReader(RESNET8_STEPS.read_text().splitlines())
+    best = next(search for search in searches if search["global_batch"] == "32")
+    settings = [f"optimizer.{key}={best[key]}" for key in ("lr", "momentum")]
+    settings += [f"max_steps={best['steps']}", "schedule.name=constant", "cpu_bf16=false"]
+    settings += ["local_batch=32", "micro_batch=16", "scaling.reference_batch=32"]
+    recipe = ["resnet8-cifar10", f"--data={cifar10.resolve()}", *(f"--set={s}" for s in settings)]
+    own = stages.shoal("run", "run", "--no-report", "--auto-resume", "--run-dir=run", *recipe)
+    probe = stages.shoal("probe", "advise", "run", "--probe")
+    estimates = {"noise_tuned": own["noise_scale"]["samples"][0], "probe": probe["global_batch"]}
+    return [
+        paired(f"resnet8_{kind}", "samples", [value or math.inf], critical, peer="study")
+        for kind, value in estimates.items()
+    ]
+
+
+def compare(name: str, directory: Path, *, quick: bool) -> list[Row]:
     stages = Stages(directory)
     script, text = workloads.COMMANDS[name]
     arguments = text.split()
-    stages.call("files", lambda: workloads.write_files(name, directory, cifar10))
+    stages.call("files", lambda: workloads.write_files(name, directory))
     options = ["--no-report", "--auto-resume"]
     own = stages.shoal("run", "run", *options, "--run-dir=run", "--seed=0", script, *arguments)
     goal = f"loss<{choose_goal(directory / 'run', own['steps']):.3g}"
@@ -166,10 +192,13 @@ def run(
     rows: list[Row] = []
     with TemporaryDirectory() as scratch:
         for name in groups:
+            directory = Path(out or scratch, name).resolve()
             if name == "overhead":
                 new = [row for kind in overhead.OPTIMIZERS for row in overhead.compare(kind)]
+            elif name == "resnet8":
+                new = compare_resnet8(directory, data)
             else:
-                new = compare(name, Path(out or scratch, name).resolve(), data, quick=quick)
+                new = compare(name, directory, quick=quick)
             for row in new:
                 print_row(row)
             rows += new

@@ -7,19 +7,15 @@ from torch import nn
 from torch.nn import functional
 
 import shoal
-from shoal.recipes.models import resnet8
 
 
 def build(name):
     if name == "mlp":
         model = nn.Sequential(nn.Flatten(), nn.Linear(196, 64), nn.ReLU(), nn.Linear(64, 10))
         return model, torch.optim.AdamW(model.parameters(), lr=0.01)
-    if name == "cnn":
-        features = [nn.Conv2d(1, 8, 4, 2, 1), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.ReLU()]
-        model = nn.Sequential(*features, nn.Flatten(), nn.Linear(400, 10))
-        return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, nesterov=True)
-    model = resnet8(10).to(memory_format=torch.channels_last)
-    return model, torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, nesterov=True)
+    features = [nn.Conv2d(1, 8, 4, 2, 1), nn.ReLU(), nn.Conv2d(8, 16, 3), nn.ReLU()]
+    model = nn.Sequential(*features, nn.Flatten(), nn.Linear(400, 10))
+    return model, torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, nesterov=True)
 
 
 def score(model, batch):
@@ -29,7 +25,7 @@ def score(model, batch):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("model", choices=["mlp", "cnn", "resnet8"])
+    parser.add_argument("model", choices=["mlp", "cnn"])
     parser.add_argument("--steps", type=int, required=True)
     parser.add_argument("--batch", type=int, required=True)
     args = parser.parse_args()

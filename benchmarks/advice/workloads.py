@@ -1,4 +1,4 @@
-"""Five training scripts, and the files that each needs in its working directory."""
+"""Four training scripts, and the files that each needs in its working directory."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import torch
 from torch.nn import functional
 
 from shoal.data import image_task
-from shoal.recipes.cifar10 import read_cifar10
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CLASSIFIER = Path(__file__).with_name("classifier.py")
@@ -21,31 +20,19 @@ COMMANDS = {
     "lightning": (EXAMPLES / "lightning_digits.py", "--epochs=8"),
     "mlp": (CLASSIFIER, "mlp --steps=300 --batch=64"),
     "cnn": (CLASSIFIER, "cnn --steps=300 --batch=64"),
-    "resnet8": (CLASSIFIER, "resnet8 --steps=160 --batch=32"),
 }
-_VALIDATION_SAMPLES = 500
+_VALIDATION_SAMPLES = 1000
 
 
-def write_files(name: str, directory: Path, cifar10: Path | None) -> None:
-    """Images are halved, to 14 x 14 for Fashion-MNIST and 16 x 16 for CIFAR-10, and not augmented."""
+def write_files(name: str, directory: Path) -> None:
+    """Fashion-MNIST's images are halved to 14 x 14."""
     if name == "gpt2":
         _write_gpt2(directory)
     elif name != "lightning":
-        if name == "resnet8":
-            train, validation = _read_cifar10(cifar10)
-        else:
-            task = image_task("fashion-mnist")
-            train, validation = task.train, [t[: 2 * _VALIDATION_SAMPLES] for t in task.validation]
-        halved = [(functional.avg_pool2d(x, 2), y.clone()) for x, y in (train, validation)]
+        task = image_task("fashion-mnist")
+        splits = task.train, [t[:_VALIDATION_SAMPLES] for t in task.validation]
+        halved = [(functional.avg_pool2d(x, 2), y.clone()) for x, y in splits]
         torch.save(halved, directory / "data.pt")
-
-
-def _read_cifar10(root: Path | None) -> list[list[torch.Tensor]]:
-    if root is None:
-        raise SystemExit("The row resnet8 needs CIFAR-10. Pass its directory as --data.")
-    _, splits = read_cifar10(root, holdout=_VALIDATION_SAMPLES, padding=0)
-    torch.manual_seed(0)
-    return [torch.utils.data.default_collate(list(splits[name])) for name in ("train", "val")]
 
 
 def _write_gpt2(directory: Path) -> None:

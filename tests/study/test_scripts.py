@@ -5,6 +5,7 @@ import re
 import shlex
 from contextlib import closing
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
-from shoal.study.scripts.pilot import Pilot, inspect_script, list_goals
+from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.trials.records import SearchKey, Trial
 
@@ -109,6 +110,17 @@ def test_only_an_evaluation_that_can_be_repeated_is(server, arguments):
         assert ("val/loss" in trial.advance(9).metrics) == (not arguments)
 
 
+def test_evaluations_are_dense_only_near_the_goal(server):
+    script, _ = inspect_script(server, Path("train.py"), [], None)
+    trial = ScriptTrial(server, script, GOAL, global_batch=8, lr_factor=1.0, seed=0)
+    with closing(trial):
+        assert trial.train_to_goal(GRID.points(script.max_steps))
+    near = 0.3 + 0.15 * (trial.values[0][1] - 0.3)
+    gaps = [(b / a, value < near) for (a, value), (b, _) in pairwise(trial.values)]
+    assert max(gap for gap, is_near in gaps if is_near) < 1.2 * GRID.ratio
+    assert max(gap for gap, _ in gaps[1:]) >= 2
+
+
 @pytest.mark.parametrize(
     ("goal", "message"),
     [
@@ -146,7 +158,8 @@ def test_script_that_cannot_be_studied(server, source, message):
 
 
 def test_study_advise_and_run(capsys):
-    study = ["study", "run", "train.py", "--goal", "fit>-0.3", "--processes", "1"]
+    Path("train.py").write_text(SCRIPT.replace("local_batch=8", "local_batch=16, micro_batch=8"))
+    study = ["study", "run", "train.py", "--goal", "fit>-0.3", "--processes", "1", "--confirm", "1"]
     assert main([*study, "--time-limit", "0.001s"]) == 75
     assert main(study) == 0
     assert Path("last.txt").read_text() == "mine" and not Path("final.txt").exists()
@@ -156,6 +169,7 @@ def test_study_advise_and_run(capsys):
     capsys.readouterr()
     assert main(["advise", "studies/train", "--json", "--no-report", "--budget", "1e3"]) == 0
     advice = json.loads(capsys.readouterr().out)
+    assert advice["local_batch"] == 8
     command = shlex.split(advice["command"])[4:]
     assert main(["run", "--run-dir=run", "--no-report", *command]) == 0
     goal = json.loads(Path("run/summary.json").read_text())["goal"]

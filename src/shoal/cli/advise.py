@@ -153,7 +153,8 @@ def advise(
     if script is not None:
         parameters = parameters or script.gradient_bytes / 4
         if run is None and not step_seconds:
-            local_batch = local_batch or min(script.local_batch, predictor.max_batch)
+            # Workers can share the micro-batches that the script accumulates.
+            local_batch = local_batch or min(script.micro_batch, predictor.max_batch)
             step_seconds = time_script(script, local_batch)
             source = "measured on this machine without coordination (--run is more accurate)"
     local_batch, step_time, notes = _time_step(

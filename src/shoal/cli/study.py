@@ -126,7 +126,7 @@ def run(
         typer.Option(
             "--confirm",
             metavar="SEEDS",
-            help="Fresh seeds per winner; 0 disables confirmation. 3 for a script.",
+            help="Fresh seeds per winner; 0 disables confirmation. 5 for a script.",
         ),
     ] = 10,
     open_page: Annotated[

@@ -149,7 +149,8 @@ def _status(
         in_progress=[
             RunningSearchTiming(
                 step=int(record.get("step", 0)),
-                trial_steps=int(record.get("trial_steps", 0)),
+                # A script's first steps include its start-up, so they do not show its speed.
+                trial_steps=0 if spec.script else int(record.get("trial_steps", 0)),
                 seconds=float(record.get("seconds", 0.0)),
             )
             for record in in_progress

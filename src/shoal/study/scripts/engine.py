@@ -17,7 +17,11 @@ from shoal.study.studied_script import StudiedScript
 from shoal.trials.records import Evaluation, Goal, Measured, SearchKey, Trial
 
 STEP_LOSS = "train/step_loss"
-_MAX_GAP = 1.5
+# The largest ratio between the steps of two evaluations, far from the goal and in the last part of
+# the way to it, where a noisy metric can cross it at any step.
+_FAR_GAP = 2.0
+_NEAR_GAP = 1.2
+_NEAR_SHARE = 0.15
 
 
 class ScriptTrial:
@@ -100,10 +104,11 @@ class ScriptTrial:
             return True
         (before, old), (last, value) = self.values[-2:]
         slope = (value - old) / math.log(last / before)
-        distance = self._goal.value - value
+        left, whole = (abs(self._goal.value - v) for v in (value, self.values[0][1]))
+        gap = _NEAR_GAP if left <= _NEAR_SHARE * whole else _FAR_GAP
         # A curve that stalls or turns away may be noise around the goal.
-        distance = abs(distance / slope) if slope and math.isfinite(slope) else math.inf
-        return math.log(step / last) >= min(math.log(_MAX_GAP), distance / 2)
+        distance = abs(left / slope) if slope and math.isfinite(slope) else math.inf
+        return math.log(step / last) >= min(math.log(gap), distance / 2)
 
     def close(self) -> None:
         """End the script."""

@@ -15,7 +15,7 @@ from shoal.study.scripts.pilot import Pilot, inspect_script, list_goals
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 
-CONFIRM_SEEDS = 3
+CONFIRM_SEEDS = 5
 
 
 def prepare_study(
