@@ -72,6 +72,11 @@ def test_running_search_overrides_the_autotuned_speed() -> None:
     assert found.seconds == pytest.approx(3 * TRIALS * BUDGET * 4e-3 - 4.0, rel=0.06)
 
 
+def test_first_steps_do_not_set_the_speed() -> None:
+    running = RunningSearchTiming(step=20, trial_steps=200, seconds=200.0)
+    assert left(point(8, in_progress=[running]))["sgd", 8].seconds is None
+
+
 def test_estimate_extrapolates_from_other_batch_sizes() -> None:
     known = point(64, ended=[FinishedSearchTiming(steps=90, trial_steps=2000, seconds=2.0)])
     found = left(point(8), known, point(512), point(8, "other"))
@@ -92,7 +97,7 @@ def test_progress_overrides_the_assumed_horizon() -> None:
         left(point(512, in_progress=[RunningSearchTiming(step=at, trial_steps=1000, seconds=1.0)]))[
             "sgd", 512
         ].seconds
-        for at in (1, 2500)
+        for at in (100, 2500)
     )
     assert few is not None and many is not None
     assert many == pytest.approx(3 * TRIALS * 2500 * 1e-3 - 1.0)

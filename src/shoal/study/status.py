@@ -22,6 +22,9 @@ from shoal.study.spec import StudySpec
 from shoal.study.spec_file import spec_from_canonical
 from shoal.trials.records import CONFIRM, Goal, SearchKey, hardest
 
+# Before this step, start-up and the dense evaluations take far longer than the training.
+_FIRST_TIMED_STEP = 100
+
 
 @dataclass(frozen=True, kw_only=True)
 class BatchStatus:
@@ -149,8 +152,7 @@ def _status(
         in_progress=[
             RunningSearchTiming(
                 step=int(record.get("step", 0)),
-                # A script's first steps include its start-up, so they do not show its speed.
-                trial_steps=0 if spec.script else int(record.get("trial_steps", 0)),
+                trial_steps=int(record.get("trial_steps", 0)),
                 seconds=float(record.get("seconds", 0.0)),
             )
             for record in in_progress
@@ -230,7 +232,8 @@ class BatchTimings:
     @property
     def speed(self) -> float | None:
         """Seconds per trial step, including evaluation once a search has reported."""
-        reported = [entry for entry in (*self.ended, *self.in_progress) if entry.trial_steps]
+        running = [entry for entry in self.in_progress if entry.step >= _FIRST_TIMED_STEP]
+        reported = [entry for entry in (*self.ended, *running) if entry.trial_steps]
         if reported:
             return math.fsum(e.seconds for e in reported) / sum(e.trial_steps for e in reported)
         return self.step_seconds
