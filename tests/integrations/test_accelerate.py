@@ -9,7 +9,8 @@ import pytest
 import torch
 from accelerate.state import AcceleratorState
 from accelerate.tracking import GeneralTracker
-from accelerate.utils import ProjectConfiguration
+from accelerate.utils import ProjectConfiguration, gather_object
+from accelerate.utils import reduce as average
 from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
@@ -207,6 +208,25 @@ def test_inputs_are_split_between_the_workers():
     shares = [("ab", [0, 1]), ("cd", [2, 3]), ("e", [3, 3])]
     for results, (letters, padded) in zip(run_after_each_epoch(3, split), shares, strict=True):
         assert results == [(list(letters), list("abcde"), padded, padded)] * 3
+
+
+def test_the_functions_of_accelerate_utils_reach_all_workers():
+    def communicate(accelerator):
+        rank, utils = accelerator.process_index, accelerate.utils
+        own = torch.tensor([rank + 1.0])
+        loader = accelerator.prepare(DataLoader(range(6), 2))
+        return [
+            gather_object([f"text {rank}"]),
+            average(own).item(),
+            utils.gather(utils.pad_across_processes(own.repeat(rank + 1))).tolist(),
+            utils.broadcast_object_list([rank], from_process=1),
+            utils.broadcast({"x": own})["x"].item() + own.item(),
+            sorted({i for batch in loader for i in gather_object(batch.tolist())}),
+        ]
+
+    expected = [["text 0", "text 1"], 1.5, [1, 0, 2, 2], [1], 2, list(range(6))]
+    assert run_after_each_epoch(2, communicate) == [[expected] * 3] * 2
+    assert gather_object(["alone"]) == ["alone"]
 
 
 def test_a_function_runs_on_the_chosen_worker():

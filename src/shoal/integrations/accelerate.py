@@ -44,6 +44,7 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
+from shoal.integrations.accelerate_functions import redirect_functions
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
 
 __all__ = ["Accelerator"]
@@ -216,6 +217,7 @@ class Accelerator(FleetAccelerator):
         run.planned_workers = self.processes  # The script has planned with this launch's number.
         self.workers = run.workers
         self.workers.shares = True
+        redirect_functions(self)
         self.workers.on_rank_change = self._update_rank
         self._last_epoch = total and total - 1
         self._max_steps = max_steps
@@ -414,6 +416,9 @@ class Accelerator(FleetAccelerator):
             self._open_passes[-1].stack.close()
 
     # Other workers
+
+    def _note_split(self) -> None:
+        """Do nothing: the functions of ``accelerate.utils`` reach all workers."""
 
     def _gather_values(self, value: Any) -> list[Any]:
         self._stop_after_break()

@@ -98,11 +98,7 @@ class FleetAccelerator(accelerate.Accelerator):
         if size == 1:
             yield inputs
             return
-        self._warn_once(
-            "split_between_processes() has divided its input between the workers. Combine the results "
-            "with accelerator.gather_for_metrics(), because accelerate.utils.gather_object() and the "
-            "other functions of that module see only one worker."
-        )
+        self._note_split()
         state: Any = SimpleNamespace(num_processes=size, process_index=rank, device=self.device)
         split = accelerate.PartialState.split_between_processes
         own = (
@@ -110,6 +106,13 @@ class FleetAccelerator(accelerate.Accelerator):
         )  # Accelerate changes a dict.
         with split(state, own, apply_padding) as share:
             yield _pad_tensors(share, inputs, size) if apply_padding else share
+
+    def _note_split(self) -> None:
+        self._warn_once(
+            "split_between_processes() has divided its input between the workers. Combine the results "
+            "with accelerator.gather_for_metrics(), because accelerate.utils.gather_object() and the "
+            "other functions of that module see only one worker under a Trainer."
+        )
 
     def _gather_values(self, value: Any) -> list[Any]:
         return [value] if self.workers is None else self.workers.gather_shares(value)
