@@ -361,6 +361,16 @@ def test_two_workers_validate_inside_an_accumulation_as_under_ddp(monkeypatch):
         assert_close(outcome(trainer), expected)
 
 
+@pytest.mark.parametrize(("samples", "fraction"), [(28, 0.5), (28, 1.0), (32, 0.4)])
+def test_a_fraction_of_an_epoch_is_rounded_as_under_ddp(samples, fraction, monkeypatch):
+    data = TensorDataset(*DATA[:samples])
+    train = partial(fit, data=data, val_check_interval=fraction, accumulate_grad_batches=1)
+    expected = outcome(train(batch_size=8))["history"]
+    support.plan_for(2, monkeypatch)
+    for trainer in survivors(2, lambda w: train(ShoalStrategy(world=w)), ThreadScript()):
+        assert_close(outcome(trainer)["history"], expected)
+
+
 def test_a_checkpoint_from_inside_an_accumulation_resumes():
     saver = callbacks.ModelCheckpoint("own", "{step}", save_top_k=-1)
     train = partial(fit, module=Scheduled, val_check_interval=3)

@@ -166,7 +166,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._has_own_zero_grad = is_overridden("optimizer_zero_grad", trainer.lightning_module)
         trainer.accumulate_grad_batches = run.accumulation
         trainer.fit_loop.max_batches = min(run.worker_batches, run.limit_batches)
-        batches = min(run.epoch_batches, run.limit_batches)
+        batches = trainer.fit_loop.max_batches
         if isinstance(trainer.val_check_interval, float) and batches < math.inf:
             trainer.val_check_batch = max(1, int(batches * trainer.val_check_interval))
 
@@ -329,18 +329,30 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             after = before + window
             if self._ends_epoch and trainer.check_val_every_n_epoch:
                 interval = min(interval, after)  # More workers can make an epoch shorter than this.
+            batches = [batch for batch in range(before + 1, after + 1) if batch % interval == 0]
         else:  # A fraction of the epoch counts the batches of all workers.
             processes = self._step_batches / run.accumulation
             before = run.position.batches
             after = run.epoch_batches if self._ends_epoch else before + self._step_batches
             after = int(min(after, run.limit_batches))
+            batches = [batch for batch in range(before + 1, after + 1) if self._ends_part(batch)]
         due = {
             min(window, math.ceil((batch - before) / processes))
-            for batch in range(before + 1, after + 1)
-            if batch % interval == 0 and self._should_check_val_epoch()
+            for batch in batches
+            if self._should_check_val_epoch()
         }
         self._ends_with_validation = window in due
         return sorted(n for n in due if run.position.validated_batches < n < window)
+
+    def _ends_part(self, batch: int) -> bool:
+        """Whether DDP on the planned workers validates after ``batch`` of all workers' batches."""
+        run, trainer = self.trainer_run, self.trainer
+        interval, length = trainer.val_check_batch or math.inf, trainer.fit_loop.max_batches
+        if batch == min(run.epoch_batches, run.limit_batches):  # DDP pads or drops up to `length`.
+            return length % interval == 0
+        processes = run.reference_batches / run.accumulation
+        own = math.floor(batch / processes)
+        return math.ceil(own * processes) == batch and own < length and own % interval == 0
 
     def _validate_in_step(self, batches: int) -> None:
         """Validate before the step's update, as Lightning does, and keep the accumulated gradients.
