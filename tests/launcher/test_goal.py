@@ -30,6 +30,18 @@ def test_verdicts(tmp_path, goal, text):
     assert text in format_goal(check_goal(tmp_path, [{"kind": "start"}, *events], STEPS))
 
 
+def test_a_step_counts_with_its_last_value_in_the_loop(tmp_path):
+    """As in a trial, whose script never reaches the evaluation of its test set."""
+    (tmp_path / "advice.json").write_text(json.dumps(ADVICE | {"goal": "val/loss<0.5"}))
+    train, val, test = (
+        {"kind": "evaluate", "name": "evaluate", "step": 30, "scores": {"loss": loss}}
+        for loss in (0.1, 0.6, 0.2)
+    )
+    finish = {"kind": "finish", "step": 30}
+    assert check_goal(tmp_path, [train, val, finish, test], STEPS)["best"] == 0.6
+    assert check_goal(tmp_path, [finish, test], STEPS)["best"] == 0.2
+
+
 def test_released_advice_has_no_goal(tmp_path):
     (tmp_path / "advice.json").write_text(json.dumps(ADVICE))
     assert check_goal(tmp_path, [], STEPS) is None

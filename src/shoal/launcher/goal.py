@@ -34,9 +34,10 @@ def check_goal(
         return None
     logged = [row for path in sorted(run_dir.glob("logged/*.jsonl")) for row in read(path)]
     reports = list(list_reports([*events, *logged]))
-    values = sorted(
-        (step, value) for step, name, value in reports if name.lower() == metric.lower()
-    )
+    # As in a trial, a step's last value counts. What follows the loop is often the test set's.
+    end = max((i for i, e in enumerate(events) if e.get("kind") == "finish"), default=len(events))
+    ordered = list_reports([*events[end:], *events[:end], *logged])
+    values = sorted({s: v for s, name, v in ordered if name.lower() == metric.lower()}.items())
     direction = 1 if sign == "<" else -1
     step = next((s for s, value in values if direction * value < direction * threshold), None)
     numbers = [value for _, value in values if value == value]
