@@ -2,6 +2,7 @@
 
 import json
 import re
+import runpy
 import shlex
 from contextlib import closing
 from dataclasses import replace
@@ -13,9 +14,11 @@ import torch
 
 from shoal.advise.script import open_branches
 from shoal.cli import main
+from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
+from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
 from shoal.trials.records import SearchKey, Trial
@@ -24,6 +27,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 SCRIPT = """
 import sys, torch, shoal
+from pathlib import Path
 
 x = torch.randn(1280, 32, generator=torch.Generator().manual_seed(1))
 y = x.sum(1) + 0.3 * torch.randn(1280, generator=torch.Generator().manual_seed(2))
@@ -49,8 +53,8 @@ for epoch in fleet.epochs(4):
     offset = "prepared" in sys.argv
     fleet.evaluate((x[:256], y[:256]), score)
     offset = 0
-    open("last.txt", "w").write("trial")
-open("final.txt", "w").write("saved")
+    Path("last.txt").write_text("trial")
+Path("final.txt").write_text("saved")
 """
 X = torch.randn(1280, 32, generator=torch.Generator().manual_seed(1))
 Y = X.sum(1) + 0.3 * torch.randn(1280, generator=torch.Generator().manual_seed(2))
@@ -65,8 +69,9 @@ def script(tmp_path, monkeypatch):
 
 
 @pytest.fixture(scope="module")
-def server():
-    with closing(TrialServer()) as server:
+def server(tmp_path_factory):
+    originals = tmp_path_factory.mktemp("originals")
+    with closing(TrialServer({ORIGINALS_VARIABLE: str(originals)})) as server:
         yield server
 
 
@@ -108,6 +113,99 @@ def test_only_an_evaluation_that_can_be_repeated_is(server, arguments):
     with closing(trial):
         trial.advance(2)
         assert ("val/loss" in trial.advance(9).metrics) == (not arguments)
+
+
+def open_trial(server, source, *, global_batch=256, lr_factor=1.0):
+    Path("train.py").write_text(source)
+    script, _ = inspect_script(server, Path("train.py"), [], None)
+    return closing(
+        ScriptTrial(server, script, GOAL, global_batch=global_batch, lr_factor=lr_factor, seed=0)
+    )
+
+
+def at_epoch_end(code):
+    return SCRIPT.replace('Path("last.txt").write_text("trial")', code)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        at_epoch_end("decay.step(); model.weight.data *= 0.9").replace(
+            "def loss", "decay = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)\ndef loss"
+        ),
+        SCRIPT.replace(
+            "offset = 0", "offset = 0; optimizer.param_groups[0]['lr'] = 0.01 * (1 + epoch)", 1
+        ),
+    ],
+    ids=["scheduler", "warm-up by epoch"],
+)
+def test_trial_has_the_epochs_of_an_advised_run(server, monkeypatch, source):
+    with open_trial(server, source, lr_factor=2.0) as trial:
+        assert "val/loss" in trial.advance(2).metrics
+        value = trial.advance(12).metrics["val/loss"].value
+    overrides = {"global_batch": 256, "lr_factor": 2.0, "max_steps": 12}
+    monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps(overrides))
+    Path("train.py").write_text(source.replace("fleet.evaluate", "scores = fleet.evaluate"))
+    run = runpy.run_path("train.py")
+    run["fleet"].close()
+    assert value == pytest.approx(run["scores"]["loss"], rel=1e-5)
+
+
+def test_swapped_weights_end_the_repetitions_although_they_were_equal_at_first(server):
+    swap = "kept = model.weight.data; model.weight.data = kept / (1 + (fleet.step_count > 1))"
+    source = at_epoch_end("model.weight.data = kept").replace(
+        "fleet.evaluate", f"{swap}; fleet.evaluate"
+    )
+    with open_trial(server, source) as trial:
+        assert "val/loss" in trial.advance(5).metrics
+        assert not trial.can_evaluate
+
+
+def test_two_evaluations_with_one_name_are_reported(server):
+    Path("train.py").write_text(at_epoch_end("fleet.evaluate((x[256:], y[256:]), score)"))
+    script, batch = inspect_script(server, Path("train.py"), [], 8)
+    pilot = Pilot(server, script, Path("p.jsonl"), log=(lines := []).append, check=lambda: None)
+    with pytest.raises(UsageError, match="did not get"):
+        pilot.design([GOAL], batch)
+    assert "more than one fleet.evaluate" in lines[-1]
+
+
+def test_script_that_exits_at_an_infinite_loss_has_diverged(server):
+    check = "loss(model, batch).isfinite() or sys.exit('Loss is inf'); fleet.backward"
+    with open_trial(server, SCRIPT.replace("fleet.backward", check), lr_factor=1e6) as trial:
+        assert trial.advance(20).diverged
+
+
+def test_other_errors_name_the_trial_in_their_last_line(server):
+    """A runner's parent shows only that line."""
+    with (
+        open_trial(server, at_epoch_end("[0][epoch]")) as trial,
+        pytest.raises(UsageError, match=r"batch 256: IndexError.*--max-steps.*\Z"),
+    ):
+        trial.advance(20)
+
+
+def test_script_may_load_its_cache_but_not_another_trial(server):
+    def load(name):
+        return f"os.path.exists({name!r}) and torch.load({name!r})\n"
+
+    source = at_epoch_end("torch.save(model.state_dict(), 'last.pt')")
+    setup = f"import os, torch\n{load('cache.pt')}torch.save(0, 'cache.pt')\n{load('last.pt')}"
+    with open_trial(server, setup + source) as trial:
+        trial.advance(2)
+    with pytest.raises(UsageError, match=r"loads .*last.pt, which another trial"):
+        inspect_script(server, Path("train.py"), [], None)
+
+
+def test_ddp_script_has_the_variables_of_a_launched_worker(server):
+    setup = """
+import os, shoal
+assert os.environ["LOCAL_RANK"] == "0" and "RANK" not in os.environ
+shoal.init_process_group()
+assert (os.environ["RANK"], os.environ["WORLD_SIZE"]) == ("0", "1")
+"""
+    with open_trial(server, setup + SCRIPT) as trial:
+        assert "val/loss" in trial.advance(2).metrics
 
 
 def test_evaluations_are_dense_only_near_the_goal(server):

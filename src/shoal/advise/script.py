@@ -16,7 +16,8 @@ import torch
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
-from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer, undoing_writes
+from shoal.study.scripts.originals import undoing_writes
+from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer
 from shoal.study.spec import StudySpec
 from shoal.study.studied_script import StudiedScript
 
@@ -38,7 +39,7 @@ def time_script(script: StudiedScript, local_batch: int) -> float:
         directory=script.directory, command=command, start_seed=0, overrides=overrides
     )
     with (
-        undoing_writes(),
+        undoing_writes(script.directory),
         closing(TrialServer()) as server,
         closing(server.start(request)) as trial,
     ):
@@ -149,7 +150,7 @@ def open_branches(
     )
     with (
         TemporaryDirectory(prefix="shoal-probe-") as scratch,
-        undoing_writes(),
+        undoing_writes(request.directory),
         closing(TrialServer({"PYTHONHASHSEED": str(start.get("hash_seed", 0))})) as server,
     ):
         torch.save(dict(state), Path(scratch, "state.pt"))

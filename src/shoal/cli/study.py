@@ -170,8 +170,8 @@ def run(
         from shoal.study.execution.runner_pool import RunnersStopped
         from shoal.study.progress import StudyProgressDisplay
         from shoal.study.run import Running, run_study
+        from shoal.study.scripts.originals import undoing_writes
         from shoal.study.scripts.pilot import extend_batches
-        from shoal.study.scripts.process import undoing_writes
         from shoal.study.scripts.run import CONFIRM_SEEDS, prepare_study
         from shoal.study.summary import summarize_study
 
@@ -185,7 +185,6 @@ def run(
                 )
 
         check_ray_options(ray, ray_resource)
-        cleanup.enter_context(undoing_writes())
         if study.suffix == ".py":
             if goal is None or full:
                 raise UsageError(
@@ -193,6 +192,7 @@ def run(
                 )
             directory = out or Path("studies") / study.stem
             device = device or "auto"  # As the script itself would choose
+            cleanup.enter_context(undoing_writes(Path.cwd()))
             spec = prepare_study(
                 study,
                 arguments or (),
@@ -211,6 +211,8 @@ def run(
         else:
             spec, there = _spec(study, full=full)
             directory = out or there or Path("studies") / spec.name
+            if spec.script:
+                cleanup.enter_context(undoing_writes(spec.script.directory))
         source = context.get_parameter_source("confirm")
         if spec.script and source is not None and source.name == "DEFAULT":
             has_begun = (directory / "study.json").exists()

@@ -58,3 +58,13 @@ class RunOverrides:
     def from_environment(cls) -> RunOverrides:
         """Return the overrides that the launcher gave this worker."""
         return cls(**json.loads(os.environ.get(OVERRIDES_VARIABLE) or "{}"))
+
+
+def is_under_torchrun() -> bool:
+    """Whether ``RANK`` and ``WORLD_SIZE`` come from another launcher, rather than from shoal."""
+    return "RANK" in os.environ and "WORLD_SIZE" in os.environ and not is_started_by_shoal()
+
+
+def is_started_by_shoal() -> bool:
+    """Whether this process is a worker of ``shoal run``, or a trial of a study or a probe."""
+    return "SHOAL_CONTROL" in os.environ or bool(RunOverrides.from_environment().is_trial)

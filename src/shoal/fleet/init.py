@@ -16,7 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from shoal._support.open_files import require_open_files
 from shoal._support.urls import parse_url
-from shoal.control.overrides import RunOverrides
+from shoal.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.base import World
 from shoal.distributed.released import adopt_released_methods
 from shoal.distributed.single import SingleWorld
@@ -332,7 +332,7 @@ def _local_gpu(count: int) -> int:
 def _world(device: torch.device, model: nn.Module) -> World:
     if "SHOAL_CONTROL" in os.environ:
         return FinishedWorld() if sequence.enter() else _join_fleet(device, model)
-    if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
+    if is_under_torchrun():
         from shoal.distributed.static import StaticWorld
 
         world = StaticWorld.from_environment(device)

@@ -22,7 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import BatchSampler, DataLoader
 
-from shoal.control.overrides import RunOverrides
+from shoal.control.overrides import RunOverrides, is_under_torchrun
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import Constant, batch_policy
@@ -134,7 +134,6 @@ class TrainerRun:
         *,
         limit_batches: float = 1.0,
     ) -> None:
-        is_torchrun = "RANK" in os.environ and "WORLD_SIZE" in os.environ
         self._policy = batch_policy(
             options.get("batch_policy", "proportional"), options.get("scaling")
         )
@@ -159,7 +158,7 @@ class TrainerRun:
                     "Use the framework's scheduler.",
                 ),
                 "adapters under torchrun": (
-                    is_torchrun and not is_launched() and "world" not in options,
+                    is_under_torchrun() and "world" not in options,
                     "Start the script with `shoal run`.",
                 ),
             }

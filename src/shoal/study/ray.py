@@ -25,7 +25,7 @@ from shoal.study.execution.runner_pool import (
     RunnersStopped,
 )
 from shoal.study.run import Look, Running, begin, interruptible
-from shoal.study.scripts.process import SHARED_ORIGINALS_VARIABLE, keeping_originals
+from shoal.study.scripts.originals import SHARED_ORIGINALS_VARIABLE, keeping_originals
 from shoal.study.spec import StudySpec
 
 logger = logging.getLogger(__name__)

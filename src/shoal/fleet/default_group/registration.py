@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import HashStore
 
+from shoal.control.overrides import is_started_by_shoal, is_under_torchrun
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
@@ -107,7 +108,7 @@ def init_process_group() -> None:
         >>> dist.destroy_process_group()
     """
     install()
-    if "SHOAL_CONTROL" in os.environ and "RANK" not in os.environ:
+    if is_started_by_shoal() and "RANK" not in os.environ:
         for name, value in zip(
             ("RANK", "WORLD_SIZE"), _registration.outside.position(), strict=True
         ):
@@ -121,7 +122,7 @@ def install() -> None:
     if state.group is not None:
         return
     has_launcher = "SHOAL_CONTROL" in os.environ
-    is_torchrun = not has_launcher and "RANK" in os.environ and "WORLD_SIZE" in os.environ
+    is_torchrun = is_under_torchrun()
     if dist.is_initialized() and not is_torchrun:
         raise UsageError(
             "torch.distributed already has a default process group. Call shoal.init_process_group() "

@@ -63,6 +63,7 @@ class ScriptTrial:
         self.values: list[tuple[int, float]] = []
         self.reported: set[str] = set()
         self.can_evaluate = False
+        self.is_ambiguous = False
 
     def advance(self, step: int) -> Evaluation:
         """Train to ``step``. A trial that was restored trains its earlier steps again."""
@@ -74,6 +75,7 @@ class ScriptTrial:
         report = self._process.advance(step, evaluate=self._is_due(step))
         self.reported |= report.values.keys()
         self.can_evaluate = report.can_evaluate
+        self.is_ambiguous |= report.is_ambiguous
         metrics = {STEP_LOSS: Measured(report.loss)}
         if (value := report.values.get(self._goal.metric)) is not None:
             self.values.append((step, value))

@@ -200,6 +200,11 @@ class Pilot:
             journal.append(result)
         outcome = f"{steps:,} steps" if steps else f"not reached in {trial.step:,} steps"
         self._log(f"Pilot: global batch {batch}, lr factor {factor:g}: {outcome}")
+        if trial.is_ambiguous and factor == 1:
+            self._log(
+                f"Warning: more than one fleet.evaluate reports {goal.metric} at one step, and the study "
+                "takes the last. To choose another, give the calls different names with name=."
+            )
         return result
 
 

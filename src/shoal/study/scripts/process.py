@@ -8,24 +8,20 @@ its owner, and a trial never reaches the code after its training loop.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from multiprocessing.connection import Pipe
 from multiprocessing.reduction import send_handle
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from shoal.check.file_changes import undo_changes
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 
-ORIGINALS_VARIABLE = "SHOAL_TRIAL_ORIGINALS"
-SHARED_ORIGINALS_VARIABLE = "SHOAL_TRIAL_SHARED_ORIGINALS"
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
 _LOG_LINES = 12
@@ -76,6 +72,7 @@ class TrialReport:
         seconds: The time of those steps, without evaluations.
         values: The last value of each metric that was reported, by ``split/name``.
         can_evaluate: Whether the trial can compute its metric on request.
+        is_ambiguous: Whether the script has evaluated its metric twice at one step, with other results.
         facts: In the first report, what the script's first step shows about it.
     """
 
@@ -83,31 +80,12 @@ class TrialReport:
     seconds: float = 0.0
     values: Mapping[str, float] = field(default_factory=dict[str, float])
     can_evaluate: bool = False
+    is_ambiguous: bool = False
     facts: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
 
-@contextlib.contextmanager
-def undoing_writes() -> Iterator[None]:
-    """Afterwards, restore the files that this command's trials changed on this machine."""
-    with keeping_originals() as originals:
-        os.environ[ORIGINALS_VARIABLE] = str(originals)
-        try:
-            yield
-        finally:
-            del os.environ[ORIGINALS_VARIABLE]
-
-
-@contextlib.contextmanager
-def keeping_originals(parent: Path | None = None) -> Iterator[Path]:
-    """Yield a new directory for the originals of what trials change, and restore them afterwards."""
-    originals = Path(tempfile.mkdtemp(prefix="shoal-originals-", dir=parent))
-    try:
-        yield originals
-    finally:
-        undo_changes(originals)  # If this fails, the directory keeps the originals.
-        (originals / "lock").unlink(missing_ok=True)
-        with contextlib.suppress(OSError):
-            originals.rmdir()
+def _without_run(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in variables.items() if name not in _RUN_VARIABLES}
 
 
 class TrialServer:
@@ -116,8 +94,8 @@ class TrialServer:
     def __init__(self, environment: Mapping[str, str] | None = None) -> None:
         self._connection, theirs = Pipe()
         self._has_preloaded = False
-        variables = {k: v for k, v in os.environ.items() if k not in _RUN_VARIABLES}
-        variables = {"PYTHONHASHSEED": "0", **variables, "WANDB_MODE": "disabled"}
+        variables = {"PYTHONHASHSEED": "0", **_without_run(os.environ)}
+        variables |= {"LOCAL_RANK": "0", "WANDB_MODE": "disabled"}
         with theirs:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "shoal.study.scripts.server", str(theirs.fileno())],
@@ -141,7 +119,7 @@ class TrialServer:
         """Import the libraries that a trial has used, so that later trials start with them."""
         if not self._has_preloaded:
             self._has_preloaded = True
-            self._connection.send((facts["environment"], facts["libraries"]))
+            self._connection.send((_without_run(facts["environment"]), facts["libraries"]))
 
     def close(self) -> None:
         """End the server and its trials."""
@@ -178,19 +156,33 @@ class TrialProcess:
             self._connection.send(Command(step, evaluate, save))
             report: TrialReport = self._connection.recv()
         except (EOFError, ConnectionError):
-            self.log.seek(max(self.log.seek(0, os.SEEK_END) - 4000, 0))
-            lines = self.log.read().decode(errors="replace").splitlines()[-_LOG_LINES:]
-            batch = self._request.overrides.global_batch
-            raise UsageError(
-                f"{self._request.command[0]} ended before step {step:,} of a trial"
-                f"{f' at global batch {batch}' if batch else ''}. It must train with shoal.init "
-                "until shoal ends its loop. Its last output:\n" + "\n".join(lines)
-            ) from None
+            raise UsageError(self._explain_end(step)) from None
         self.step = step
         if report.facts:
             self.facts = report.facts
             self._server.preload(report.facts)
         return report
+
+    def _explain_end(self, step: int) -> str:
+        """The last line stands alone, because it is all that a runner passes on."""
+        self.log.seek(max(self.log.seek(0, os.SEEK_END) - 4000, 0))
+        output = self.log.read().decode(errors="replace").strip() or "no output"
+        *earlier, last = output.splitlines()[-_LOG_LINES:]
+        request = self._request
+        batch = request.overrides.global_batch
+        advice = (
+            "It must train in fleet.epochs, fleet.steps or an adapter until shoal ends its loop."
+        )
+        if request.metric:
+            advice += (
+                f" That can take {request.overrides.max_steps:,} steps. If a limit or a schedule of the "
+                "script ends earlier, extend it, or start a study with a smaller --max-steps."
+            )
+        summary = (
+            f"{request.command[0]} ended before step {step:,} of a trial"
+            f"{f' at global batch {batch}' if batch else ''}: {last.rstrip('.')}. {advice}"
+        )
+        return "\n".join(["A trial's last output:", *earlier, summary] if earlier else [summary])
 
     def close(self) -> None:
         """End the script where it waits."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import importlib
 import json
@@ -15,18 +16,29 @@ import warnings
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import recv_handle
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from shoal._support.processes import die_with_parent
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.control.overrides import OVERRIDES_VARIABLE
-from shoal.errors import DivergedError, ShoalError
-from shoal.launcher.worker_main import after_import, run_as_main, seed_generators
-from shoal.study.scripts.process import (
+from shoal.errors import DivergedError, ShoalError, UsageError
+from shoal.launcher.worker_main import (
+    after_import,
+    hide_ranks_from_accelerate,
+    run_as_main,
+    seed_generators,
+)
+from shoal.study.scripts.originals import (
     ORIGINALS_VARIABLE,
     SHARED_ORIGINALS_VARIABLE,
-    TrialReport,
-    TrialRequest,
+    TRAINED_FILES,
 )
+from shoal.study.scripts.process import TrialReport, TrialRequest
+
+if TYPE_CHECKING:
+    from shoal.study.scripts.trial_fleet import TrialFleet
+
+_LOADERS = (("torch", "load"), ("safetensors.torch", "load_file"))
 
 
 def serve(connection: Connection) -> None:
@@ -83,6 +95,58 @@ class _SharedFileRecorder(FileChangeRecorder):
             super()._keep(path, is_write=is_write)
 
 
+def _find_training_fleet() -> TrialFleet | None:
+    """Return the script's fleet once it has trained. Importing its module would import torch."""
+    module = sys.modules.get("shoal.study.scripts.trial_fleet")
+    fleet = module.TrialFleet.instance if module else None
+    return fleet if fleet is not None and fleet.step_count else None
+
+
+def _record_files(request: TrialRequest) -> None:
+    shared = os.environ.get(SHARED_ORIGINALS_VARIABLE)
+    if not (directory := shared or os.environ.get(ORIGINALS_VARIABLE)):
+        return
+    originals = Path(directory)
+    trained = originals / TRAINED_FILES
+
+    def note_write(path: Path) -> None:
+        if _find_training_fleet() is not None:
+            with trained.open("ab") as file:
+                file.write(os.fsencode(path) + b"\0")
+
+    def refuse_trained_files(name: str, module: Any) -> None:
+        load = getattr(module, name)
+
+        @functools.wraps(load)
+        def checked(*arguments: Any, **options: Any) -> Any:
+            file = arguments[0] if arguments else options.get("f", options.get("filename"))
+            path = file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)
+            if (
+                isinstance(path, str | os.PathLike)
+                and _find_training_fleet() is None
+                and trained.exists()
+                and os.fsencode(os.path.realpath(path)) in trained.read_bytes().split(b"\0")
+            ):
+                # An exception might be taken for a missing checkpoint, or be replaced by another.
+                print(
+                    f"It loads {path}, which another trial has written. Trials must start afresh, so "
+                    "pass the script an argument that turns off its own resuming or saving.",
+                    file=sys.stderr,
+                    flush=True,
+                )
+                os._exit(UsageError.exit_code)
+            return load(*arguments, **options)
+
+        setattr(module, name, checked)
+
+    (_SharedFileRecorder if shared else FileChangeRecorder)(
+        originals, originals, note_write
+    ).install()
+    # Files are restored only when the command ends. A branch replaces whatever the script has loaded.
+    for module, name in _LOADERS if request.branch is None else ():
+        after_import(module, functools.partial(refuse_trained_files, name))
+
+
 def _run_trial(request: TrialRequest, channel: Connection) -> None:
     os.chdir(request.directory)
     os.environ[OVERRIDES_VARIABLE] = json.dumps(request.overrides.to_dict())
@@ -97,19 +161,21 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
         TrialFleet.install(module, request, channel, environment)
 
     after_import("shoal.fleet.init", install)
-    if originals := os.environ.get(SHARED_ORIGINALS_VARIABLE):
-        _SharedFileRecorder(Path(originals), Path(originals), lambda path: None).install()
-    elif originals := os.environ.get(ORIGINALS_VARIABLE):
-        FileChangeRecorder(Path(originals), Path(originals), lambda path: None).install()
+    after_import("accelerate.state", hide_ranks_from_accelerate)
+    _record_files(request)
     seed_generators(request.start_seed)
     try:
         run_as_main(request.command[0])
     except DivergedError:
         channel.send(TrialReport(loss=math.nan))
+        return
     except (ShoalError, SystemExit) as error:
         print(error, file=sys.stderr)
     except BaseException:
         traceback.print_exc()
+    # Many scripts exit at a loss that is not finite, and many losses and metrics raise before one.
+    if (fleet := _find_training_fleet()) is not None and fleet.has_diverged():
+        channel.send(TrialReport(loss=math.nan))
 
 
 if __name__ == "__main__":

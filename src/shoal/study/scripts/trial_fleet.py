@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import torch
 
@@ -29,20 +29,35 @@ from shoal.study.scripts.trainers import prepare_trainer
 
 Evaluate = Callable[[], Mapping[str, float]]
 
+_DIVERGED_FACTOR = 10
+
+
+class _Evaluation(NamedTuple):
+    """The script's own call of ``fleet.evaluate``, the goal's metric in it, and the weights' norms."""
+
+    repeat: Evaluate
+    value: float
+    norms: list[float]
+
 
 class TrialFleet(Fleet):
     """Pauses between steps for commands, and collects the metrics that the script reports.
 
     A script evaluates too rarely to locate the goal, so its call of :meth:`evaluate` is repeated on
-    request. A repetition counts only if it has once given the script's own value at the same step.
-    Otherwise the script prepares its evaluations, for example by swapping in averaged weights.
-    Lightning and Hugging Face trainers validate on request by themselves.
+    request. A repetition counts only if it has once given the script's own value at the same step, and
+    as long as the script evaluates the weights that it trains. Otherwise the script prepares its
+    evaluations, for example by swapping in averaged weights. Lightning and Hugging Face trainers
+    validate on request by themselves.
+
+    To see that call early, the fleet interrupts the first loop over :meth:`batches` after one step. As
+    after a resume, the epoch's body then runs again with the remaining batches, and what the script did
+    to the model and the rates in between is undone. So a trial has the epochs of an advised run.
     """
 
     _request: ClassVar[TrialRequest]
     _channel: ClassVar[Connection]
     _environment: ClassVar[Mapping[str, str]]
-    _exists: ClassVar[bool] = False
+    instance: ClassVar[TrialFleet | None] = None
 
     @classmethod
     def install(
@@ -56,12 +71,12 @@ class TrialFleet(Fleet):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        if self._rounds is not None or TrialFleet._exists:
+        if self._rounds is not None or TrialFleet.instance is not None:
             raise UsageError(
                 "Studies and probes measure one all-reduce training. Give the script an option that "
                 "omits sync= and any further shoal.init, and pass it."
             )
-        TrialFleet._exists = True
+        TrialFleet.instance = self
         self._command: Command | None = None
         self._has_reported = False
         self._losses: list[tuple[float, float]] = []
@@ -69,14 +84,31 @@ class TrialFleet(Fleet):
         self._resumed_at = 0.0
         self._repeat: Callable[[], Mapping[str, float] | None] | None = None
         self._trainer: Any = None
-        self._unverified: tuple[Evaluate, float] | None = None
+        self._unverified: _Evaluation | None = None
         self._has_tried_repeat = False
+        self._is_ambiguous = False
+        self._first_loss: float | None = None
+        self._interrupts = False
+        self._interrupted: BatchSource | None = None
         self._session.on_step.append(self._record_loss)
 
     def _record_loss(self, step: CommittedStep) -> None:
         self._unverified = None
         if step.weight:
             self._losses.append((step.loss, step.weight))
+            if self._first_loss is None:
+                self._first_loss = step.loss
+
+    def has_diverged(self) -> bool:
+        """Whether the weights are not finite, or the last loss is over ten times the first."""
+        last = self._session.last_step
+        limit = _DIVERGED_FACTOR * abs(self._first_loss or math.inf)
+        is_finite = all(map(math.isfinite, self._measure_weights()))
+        return not is_finite or (last is not None and last.loss > limit)
+
+    def _measure_weights(self) -> list[float]:
+        weights = [p.detach() for p in self._model.parameters() if p.is_floating_point()]
+        return [float(torch.linalg.vector_norm(p, dtype=torch.float64)) for p in weights]
 
     def register(self, name: str, obj: Any) -> Any:
         if name == "trainer":  # an adapter's TrainerRun
@@ -86,14 +118,23 @@ class TrialFleet(Fleet):
     def stop(self) -> None:
         """Do nothing: early stopping must not end a trial."""
 
+    def epochs(self, *arguments: Any, **options: Any) -> Iterator[int]:
+        def repeat_interrupted(epochs: Iterator[int]) -> Iterator[int]:
+            for epoch in epochs:
+                yield epoch
+                if self._interrupted is not None:
+                    yield epoch
+                    self._interrupted = None
+
+        return repeat_interrupted(super().epochs(*arguments, **options))
+
     def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        if (
-            self._request.metric
-            and not self.step_count
-            and self._session.epochs.current is not None
-        ):
-            options["limit_steps"] = 1  # The script then shows at once how it evaluates.
+        is_in_epoch = self._session.epochs.current is not None
+        self._interrupts = bool(self._request.metric) and is_in_epoch and not self.step_count
         return super().batches(dataset, **options)
+
+    def source(self, dataset: Any, **options: Any) -> BatchSource:
+        return self._interrupted or super().source(dataset, **options)
 
     def log(self, values: Mapping[str, Any]) -> None:
         self._values |= {name_metric(key): value for key, value in to_scalars(values).items()}
@@ -110,24 +151,40 @@ class TrialFleet(Fleet):
         scores = call()
         self._resumed_at += time.perf_counter() - began
         self._values |= (values := select_numbers(scores))
-        if self._request.metric in values and not self._has_tried_repeat:
-            self._unverified = (lambda: select_numbers(call()), values[self._request.metric])
+        if (value := values.get(self._request.metric or "")) is not None:
+            if self._unverified is not None and math.isfinite(value):
+                self._is_ambiguous |= value != self._unverified.value
+            norms = self._measure_weights()
+            self._unverified = _Evaluation(lambda: select_numbers(call()), value, norms)
         return scores
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         if self._command is None:
             self._begin()
         assert self._command is not None
+        if self._interrupts and self.step_count:
+            self._interrupts = False
+            if (epoch := self.epoch) == self._session.epochs.current:
+                self._interrupted = source
+                self._loop.undo_rest_of_step()
+                self._session.executor.rates.hold(epoch)
+                return None
         if self._unverified is not None:
-            repeat, expected = self._unverified
+            self._verify(self._unverified)
             self._unverified = None
-            self._has_tried_repeat = True
-            if math.isclose(repeat()[self._request.metric or ""], expected, rel_tol=1e-4):
-                self._repeat = repeat
         while self.step_count >= self._command.step and not self._awaits_epoch_report:
             self._channel.send(self._build_report(source, self._command))
             self._wait()
         return super().begin_step(source)
+
+    def _verify(self, own: _Evaluation) -> None:
+        if own.norms != self._measure_weights() and self._trainer is None:
+            self._repeat = None
+        elif not self._has_tried_repeat:
+            value = own.repeat()[self._request.metric or ""]
+            if math.isclose(value, own.value, rel_tol=1e-4):
+                self._repeat = own.repeat
+        self._has_tried_repeat = True
 
     @property
     def _awaits_epoch_report(self) -> bool:
@@ -164,6 +221,7 @@ class TrialFleet(Fleet):
             seconds=seconds,
             values=self._values,
             can_evaluate=self._repeat is not None,
+            is_ambiguous=self._is_ambiguous,
             facts={} if self._has_reported else self._describe(source),
         )
         self._has_reported = True
