@@ -40,6 +40,7 @@ _log = logging.getLogger(__name__)
 
 WorkerData = Literal["same", "unchecked", "shard"]
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+_ENDLESS_DRAWS = 10**9  # Scripts ask for a billion draws or more to get an endless loader.
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -401,6 +402,11 @@ def run_sampler(
     It first repeats the ``missed`` epochs before this one.
     """
     sampler = settings.epoch_sampler()
+    if isinstance(sampler, RandomSampler) and len(sampler) >= _ENDLESS_DRAWS:
+        raise UsageError(
+            f"The sampler draws {len(sampler):,} indices in an epoch, and shoal holds them all in memory. "
+            "Give it num_samples=len(dataset), and loop over fleet.steps, which starts new epochs."
+        )
     setters = _epoch_setters(sampler)
     drawn: list[Any] = []
     generator = None

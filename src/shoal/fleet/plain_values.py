@@ -6,6 +6,7 @@ import dataclasses
 import logging
 import sys
 from argparse import Namespace
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -39,8 +40,9 @@ class RegisteredValue:
         self._is_used = True
         self._state["value"] = value
 
-    def __del__(self) -> None:
-        if not (self._is_used or sys.is_finalizing()):
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # The module's globals may be cleared by now.
+        if not (self._is_used or is_finalizing()):
             _log.warning(
                 "The result of fleet.register(%r, ...) was never used. Keep it, and read and assign its "
                 ".value: the script's own variable does not follow joins and resumes.",

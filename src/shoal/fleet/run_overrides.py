@@ -46,6 +46,9 @@ class EndAtStep:
     session: WorkerSession
     step: int
 
-    def __call__(self, _: CommittedStep) -> None:
-        if self.session.executor.progress.step >= self.step:
+    def __call__(self, committed: CommittedStep) -> None:
+        progress = self.session.executor.progress
+        left = max(0, self.step - progress.step)
+        self.session.end_samples = progress.cursor + left * committed.plan.global_batch
+        if not left:
             self.session.request_stop()

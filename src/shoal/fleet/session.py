@@ -189,6 +189,7 @@ class WorkerSession:
         self.evaluations = 0
         self.max_epochs: int | None = None
         self.max_steps: int | None = None
+        self.end_samples: int | None = None  # A planned end that schedules ignore.
         self.max_samples: int | None = None
         self.on_state_loaded: list[Callable[[], object]] = []
         self.on_membership_change: list[Callable[[], object]] = []
@@ -550,8 +551,11 @@ class WorkerSession:
         """Send this worker's progress and phase to the launcher."""
         if self.max_steps is not None and self.progress.step >= self.max_steps:
             self._total_samples = self.progress.cursor
+        total = self._total_samples
+        if self.end_samples is not None:
+            total = min(total or self.end_samples, self.end_samples)
         self.recorder.update_status(
-            self.progress, total_samples=self._total_samples, plan=plan, last=self.last_step
+            self.progress, total_samples=total, plan=plan, last=self.last_step
         )
         self.recorder.phase(phase)
 
