@@ -200,7 +200,11 @@ FIXED = {"sync": shoal.sync.Leader(sync_every=2), "shards": "fixed"}
     ("data", "options", "message"),
     [
         (DataLoader(IDS, 4, sampler=[]), {}, "sampler yielded no samples"),
-        (DataLoader(IDS, 4, sampler=RandomSampler(IDS, True, 10**10)), {}, "fleet.steps"),
+        (
+            DataLoader(IDS, 4, sampler=torch.utils.data.RandomSampler(IDS, True, 10**10)),
+            {},
+            "fleet.steps",
+        ),
         (DataLoader(IDS, 4, sampler=["a"]), {}, "integer indices"),
         (DataLoader(IDS, 4, sampler=[1]), {"shuffle": True}, "conflicts"),
         (DataLoader(IDS, 64, drop_last=True), {}, "drops all 54"),

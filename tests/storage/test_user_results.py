@@ -138,6 +138,14 @@ def test_mlflow(load, tmp_path, monkeypatch, store):
     assert [(r.global_batch, r.steps, r.lr) for r in rows] == [(8, 30, 0.1), (16, 20, 0.1)]
 
 
+@pytest.mark.parametrize("accumulation", [1, 4])
+def test_accumulation_beside_a_batch_size_is_pointed_out(load, accumulation):
+    settings = f"batch_size: 8\naccumulate_grad_batches: {accumulation}\n"
+    files = {"a/metrics.csv": "step,val_loss\n10,2\n20,.5\n", "a/hparams.yaml": settings}
+    _, notes = load(files, "val/loss<1")
+    assert ("not multiplied by accumulate_grad_batches" in notes) == (accumulation > 1)
+
+
 def test_table_of_runs_and_text_settings(load, tmp_path):
     files = {f"{run}/metrics.csv": "step,val_loss\n10,2\n20,.5\n" for run in "abc"}
     files["a/hparams.yaml"] = (

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.advise.script import open_branches
+from shoal.advise.script import open_branches, time_script
 from shoal.cli import main
 from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import UsageError
@@ -255,6 +255,16 @@ def test_script_that_cannot_be_studied(server, source, message):
         inspect_script(server, Path("train.py"), [], None)
 
 
+def test_step_time_leaves_out_the_scripts_own_evaluation(server):
+    # The script moves the clock on by an hour after every third step.
+    clock = (
+        "import time; hours = []; time.perf_counter = lambda: 3600 * len(hours) + time.monotonic()"
+    )
+    step = "fleet.step(); hours += [1] * (fleet.step_count % 3 == 0)"
+    Path("train.py").write_text(clock + SCRIPT.replace("fleet.step()", step))
+    assert time_script(inspect_script(server, Path("train.py"), [], None)[0], 8) < 600
+
+
 def test_study_advise_and_run(capsys):
     Path("train.py").write_text(SCRIPT.replace("local_batch=8", "local_batch=16, micro_batch=8"))
     study = ["study", "run", "train.py", "--goal", "fit>-0.3", "--processes", "1", "--confirm", "1"]
@@ -274,10 +284,13 @@ def test_study_advise_and_run(capsys):
     assert f"Goal val/fit>-0.3 {goal['status']}" in capsys.readouterr().out
     assert goal["status"] in ("met", "missed") and Path("final.txt").exists()
     assert goal["predicted_steps"] == round(advice["options"][0]["steps"][0])
+    assert json.loads(Path("run/summary.json").read_text())["samples_missed"] == 0
     assert goal["trained_steps"] == pytest.approx(1.5 * goal["predicted_steps"], abs=2)
     Path("train.py").write_text(SCRIPT.replace("0.005", "0.006"))
     assert main(["study", "run", "studies/train"]) == 2
     assert "changed after this study began" in capsys.readouterr().err
+    assert main(["advise", "studies/train", "--step-seconds=1", "--local-batch=8"]) == 0
+    assert "Warning: The script has changed" in capsys.readouterr().out
 
 
 def test_probe_branches_the_script_and_leaves_the_run_untouched(capsys):

@@ -301,6 +301,7 @@ def format_probe(result: ProbeResult) -> list[str]:
         f"The branches start at step {result.step:,} (loss {result.initial_loss:.4g}) and trained "
         f"{result.trained_samples:,} samples in total.",
         "This is one seed at one point of training, and it ignores communication.",
+        "The answer is for training on from here. For a run from the start it can be many times too large.",
     ]
     if result.is_lower_bound:
         lines.append("A larger batch needs more --probe-samples, and must fit the training set.")

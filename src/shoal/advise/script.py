@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -30,7 +31,10 @@ _log = logging.getLogger(__name__)
 
 
 def time_script(script: StudiedScript, local_batch: int) -> float:
-    """Return one worker's seconds per step, from about a second of training at a tiny rate."""
+    """Return one worker's seconds per step, from about a second of training at a tiny rate.
+
+    The median leaves out the steps after which the script evaluates or saves in its own way.
+    """
     overrides = RunOverrides(
         global_batch=local_batch, lr_factor=1e-3, max_steps=script.max_steps, is_trial=True
     )
@@ -46,7 +50,8 @@ def time_script(script: StudiedScript, local_batch: int) -> float:
         trial.advance(1)
         seconds = trial.advance(1 + _WARM_UP_STEPS).seconds / _WARM_UP_STEPS
         steps = min(max(round(1 / seconds), 5), 1000, script.max_steps - trial.step)
-        return trial.advance(trial.step + steps).seconds / steps
+        times = [trial.advance(trial.step + 1).seconds for _ in range(steps)]
+        return statistics.median(times or [seconds])
 
 
 def follow_advice(

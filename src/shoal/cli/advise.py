@@ -7,7 +7,7 @@ import math
 import reprlib
 import shlex
 import sys
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -132,7 +132,7 @@ def advise(
         return
     deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
     goals = [parse_goal(goal)] if goal else []
-    script = None
+    script, is_script_changed = None, False
     if is_archive(study):
         if recipe:
             raise UsageError("Imported results do not record their workload. Omit --recipe.")
@@ -146,6 +146,8 @@ def advise(
             local_batch = local_batch or recipe_batch
         summary = summarize_study(directory, goals=goals)
         script = spec.script
+        with suppress(UsageError):  # With a given step time, advice does not need the script.
+            is_script_changed = script is not None and script.fingerprint() != spec.fingerprint
         if script or not has_loadable_workload(spec):
             spec = None
     predictor = select_curve(summary.analysis, curve)
@@ -168,6 +170,11 @@ def advise(
         notes.append(
             f"The script's micro-batches have {script.micro_batch} samples. Make that a divisor of "
             f"{local_batch}, or some workers get fewer samples than others."
+        )
+    if is_script_changed:
+        predictor.warnings.append(
+            "The script has changed since the study. If it trains differently now, study it again "
+            "with another --out."
         )
     if summary.done < summary.searches:
         predictor.warnings.append(

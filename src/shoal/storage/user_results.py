@@ -174,6 +174,13 @@ def _merge_settings(log: RunLog, mapping: Mapping[str, str], notes: list[str]) -
             "the batch is per_device_train_batch_size times gradient_accumulation_steps. If the "
             "runs used several devices, give each run's global_batch with --runs"
         )
+    elif "global_batch" not in settings:
+        notes.extend(
+            f"the batch size is not multiplied by {key}. If the runs accumulated batches of that "
+            "size, give each run's global_batch with --runs"
+            for key in ("accumulate_grad_batches", "gradient_accumulation_steps")
+            if settings.get(key, "").isdecimal() and settings[key] != "1"
+        )
     return [(where, cells | settings | {"trial": log.name}) for where, cells in log.rows]
 
 
