@@ -60,12 +60,12 @@ trainer = L.Trainer(
     check_val_every_n_epoch=1,
     logger=False,
     default_root_dir="saved",
-    callbacks=[EarlyStopping("val_loss", patience=4)],
+    callbacks=[EarlyStopping("val_loss", stopping_threshold=1e9)],
 )
 trainer.fit(Module(), DataLoader(rows, batch_size=32), DataLoader(rows, batch_size=48))
 """,
     "transformers": """
-from transformers import TrainingArguments
+from transformers import EarlyStoppingCallback, TrainingArguments
 from shoal.integrations.transformers import ShoalTrainer
 
 arguments = TrainingArguments(
@@ -76,10 +76,13 @@ arguments = TrainingArguments(
     learning_rate=0.05,
     max_grad_norm=0,
     save_steps=1,
+    eval_strategy="epoch",
+    metric_for_best_model="loss",
     report_to="none",
     use_cpu=True,
 )
-ShoalTrainer(Line(), arguments, train_dataset=rows, eval_dataset=rows).train()
+stopping = [EarlyStoppingCallback(early_stopping_patience=0)]
+ShoalTrainer(Line(), arguments, train_dataset=rows, eval_dataset=rows, callbacks=stopping).train()
 """,
     "accelerate": """
 from shoal.integrations.accelerate import Accelerator
@@ -130,7 +133,7 @@ def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework
 
 @pytest.mark.filterwarnings("ignore")
 def test_advised_run_checks_its_goal_at_its_end_and_can_be_probed(framework, monkeypatch):
-    # The run ends in the middle of its second epoch.
+    # The run ends in the middle of its second epoch, although early stopping would end the first.
     overrides = {"global_batch": 12, "max_steps": 20, "end_step": 6, "goal": "val/loss<1e-9"}
     with monkeypatch.context() as patch:
         patch.setenv(OVERRIDES_VARIABLE, json.dumps(overrides))

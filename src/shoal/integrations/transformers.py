@@ -190,6 +190,8 @@ class ShoalTrainer(Trainer):
         run.framework_trainer = self
         args.gradient_accumulation_steps = run.accumulation
         args.max_steps = run.overrides.max_steps or args.max_steps
+        if run.overrides.end_step is not None:  # An advised run follows trials, which have none.
+            self.pop_callback(transformers.EarlyStoppingCallback)
         epochs, _, _, samples, *_ = self.set_initial_training_values(args, loader)
         self._ignored_keys = ignore_keys_for_eval
         self._open_fleet(epochs, resume_from_checkpoint)
