@@ -2,6 +2,8 @@
 
 import io
 import json
+import shutil
+from pathlib import Path
 
 import pytest
 import torch
@@ -137,6 +139,14 @@ def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, m
         [0.01 * (1 + t / 16) for t in range(8)]
     )
     assert sizes == [16] * 16 * 7 + [32] * 8 * 7
+
+
+@pytest.mark.slow
+def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
+    stored = Path(__file__).parents[3] / "results" / "cifar10"
+    out = shutil.copytree(stored, tmp_path / "out", ignore=shutil.ignore_patterns("work"))
+    result = run_paper(build_paper(None), ReproductionOptions(directory=out), io.StringIO())
+    assert {claim.id: claim.verdict for claim in result.claims}["elastic-goal"] == "shown"
 
 
 def test_a_resumed_run_still_kills_its_first_worker():

@@ -130,6 +130,8 @@ def _run_experiment(
     with context.resumable_jobs(cache, _count_runs(table)) as pool:
         runs = _Scheduler(table, pool, data, directory / "work" / name).collect()
     hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
+    if table["kind"] == "study" and pool.finished:
+        _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
     if runs is None:
         status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
         return ExperimentResult(
@@ -137,8 +139,6 @@ def _run_experiment(
             reasons={} if data else {c.id: f"{status} Pass --data to continue." for c in claims},
             raw={name: {"cpu_hours": hours}},
         )
-    if table["kind"] == "study":
-        _write_steps(directory / name / "steps.csv", runs["nesterov"])
     judged = {spec: judge(runs) for spec, judge in claims.items()}
     return ExperimentResult(
         claims=tuple(
