@@ -161,7 +161,7 @@ def test_prediction_follows_the_noise_through_training_from_one_workers_rows():
         steps = sum((1 + s / option["global_batch"]) / (1 + s / 64) for s in scales) / len(scales)
         assert option["steps"][0] == pytest.approx(steps)
     value = result["samples"][0]
-    steps = [(1 + scale / 128) / (1 + scale / 64) for scale in (4 * value, value / 4)]
+    steps = [(1 + scale / 128) / (1 + scale / 64) for scale in (5 * value, value / 5)]
     ends = [steps[0] * (0.8 + 0.2 * 7 / 6), steps[1] * (0.8 + 0.2 * 7 / 3)]
     assert twice["time"][1:] == pytest.approx(ends)
 

@@ -23,7 +23,7 @@ FEWEST_MEASUREMENTS = 16
 _PERIODS = 3
 _PAUSE_FACTOR = 5
 # The noise scale is a proxy. `python -m benchmarks advice` shows how far it is from a study's B_crit.
-_PROXY_FACTOR = 4
+_PROXY_FACTOR = 5
 
 
 class _Measurement(NamedTuple):
@@ -233,6 +233,7 @@ def format_noise(result: Row) -> list[str]:
     lines.append(
         "The times assume a learning rate tuned for each batch, and a core or a GPU for each worker. "
         "The noise scale is a rough guide, so their intervals allow it to be off by a factor of "
-        f"{_PROXY_FACTOR}. Before paying for more workers, confirm it with `shoal study run`."
+        f"{_PROXY_FACTOR}. It can be further too high if this run's learning rate is too low. Before "
+        "paying for more workers, confirm it with `shoal study run`."
     )
     return lines
