@@ -122,9 +122,6 @@ def compare_resnet8(directory: Path, cifar10: Path | None) -> list[Row]:
     if cifar10 is None:
         raise SystemExit("The row resnet8 needs CIFAR-10. Pass its directory as --data.")
     stages = Stages(directory)
-    stages.shoal("import", "study import", RESNET8_STEPS, "study")
-    (goal,) = stages.shoal("curve", "study curve", "study")["goals"]
-    critical = goal["fits"]["nesterov"]["b_crit"][:1]
     searches = csv.DictReader(RESNET8_STEPS.read_text().splitlines())
     best = next(search for search in searches if search["global_batch"] == "32")
     settings = [f"optimizer.{key}={best[key]}" for key in ("lr", "momentum")]
@@ -133,6 +130,9 @@ def compare_resnet8(directory: Path, cifar10: Path | None) -> list[Row]:
     recipe = ["resnet8-cifar10", f"--data={cifar10.resolve()}", *(f"--set={s}" for s in settings)]
     own = stages.shoal("run", "run", "--no-report", "--auto-resume", "--run-dir=run", *recipe)
     probe = stages.shoal("probe", "advise", "run", "--probe")
+    stages.shoal("import", "study import", RESNET8_STEPS, "study")
+    (goal,) = stages.shoal("curve", "study curve", "study")["goals"]
+    critical = goal["fits"]["nesterov"]["b_crit"][:1]
     estimates = {"noise_tuned": own["noise_scale"]["samples"][0], "probe": probe["global_batch"]}
     return [
         paired(f"resnet8_{kind}", "samples", [value or math.inf], critical, peer="study")
