@@ -126,7 +126,7 @@ def compare_resnet8(directory: Path, cifar10: Path | None) -> list[Row]:
     best = next(search for search in searches if search["global_batch"] == "32")
     settings = [f"optimizer.{key}={best[key]}" for key in ("lr", "momentum")]
     settings += [f"max_steps={best['steps']}", "schedule.name=constant", "cpu_bf16=false"]
-    settings += ["local_batch=32", "micro_batch=16", "scaling.reference_batch=32"]
+    settings += ["local_batch=32", "micro_batch=16"]
     recipe = ["resnet8-cifar10", f"--data={cifar10.resolve()}", *(f"--set={s}" for s in settings)]
     own = stages.shoal("run", "run", "--no-report", "--auto-resume", "--run-dir=run", *recipe)
     probe = stages.shoal("probe", "advise", "run", "--probe")

@@ -191,8 +191,8 @@ class ShoalStrategy(SingleDeviceStrategy):
             is_sized = run.epoch_batches < math.inf
             fit_loop.max_epochs = math.ceil(steps / run.epoch_steps) if is_sized else -1
         if run.overrides.end_step is not None:  # An advised run follows trials, which have none.
-            stopping = trainer.early_stopping_callbacks
-            trainer.callbacks = [c for c in trainer.callbacks if c not in stopping]
+            for callback in trainer.early_stopping_callbacks:
+                vars(trainer)["callbacks"].remove(callback)
         fit_loop.trainer_run = run
         fit_loop.epoch_loop.__class__ = ElasticEpochLoop
         fit_loop.epoch_loop.val_loop.__class__ = ElasticValidationLoop
