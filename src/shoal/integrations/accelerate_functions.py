@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import sys
 import threading
+import weakref
 from collections.abc import Callable
 from functools import wraps
+from types import ModuleType
 from typing import Any
 
 import accelerate.utils
@@ -59,7 +61,7 @@ def _replace(name: str, collective: Callable[..., Any]) -> tuple[int, Callable[.
 
     @wraps(original)
     def call(*args: Any, **kwargs: Any) -> Any:
-        accelerator = getattr(_current, "accelerator", None)
+        accelerator = getattr(_current, "accelerator", lambda: None)()
         workers = accelerator and accelerator.workers
         if not (workers and workers.shares and workers.can_gather):
             return original(*args, **kwargs)
@@ -83,9 +85,11 @@ _REPLACEMENTS = dict(
 
 def redirect_functions(accelerator: FleetAccelerator) -> None:
     """Send this thread's calls to ``accelerator``, also from modules that have imported them."""
-    _current.accelerator = accelerator
+    _current.accelerator = weakref.ref(accelerator)
     for module_name, module in list(sys.modules.items()):
-        if module_name == "accelerate.utils" or not module_name.startswith(_UNCHANGED):
-            for name, value in list(getattr(module, "__dict__", {}).items()):
+        is_changed = module_name == "accelerate.utils" or not module_name.startswith(_UNCHANGED)
+        if is_changed and isinstance(module, ModuleType):
+            # vars() would make a lazy module import itself.
+            for name, value in list(ModuleType.__getattribute__(module, "__dict__").items()):
                 if id(value) in _REPLACEMENTS:
                     setattr(module, name, _REPLACEMENTS[id(value)])
