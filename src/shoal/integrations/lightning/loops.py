@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -346,8 +346,11 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
     def _ends_part(self, batch: int) -> bool:
         """Whether DDP on the planned workers validates after ``batch`` of all workers' batches."""
-        run, trainer = self.trainer_run, self.trainer
-        interval, length = trainer.val_check_batch or math.inf, trainer.fit_loop.max_batches
+        run = self.trainer_run
+        # The Trainer's own length follows the current workers.
+        if (length := min(run.worker_batches, run.limit_batches)) == math.inf:
+            return False
+        interval = max(1, int(length * cast("float", self.trainer.val_check_interval)))
         if batch == min(run.epoch_batches, run.limit_batches):  # DDP pads or drops up to `length`.
             return length % interval == 0
         processes = run.reference_batches / run.accumulation
