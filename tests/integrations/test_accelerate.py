@@ -1,8 +1,9 @@
 """The drop-in Accelerator gives the results of Accelerate's own."""
 
+import sys
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import accelerate
 import pytest
@@ -227,6 +228,19 @@ def test_the_functions_of_accelerate_utils_reach_all_workers():
     expected = [["text 0", "text 1"], 1.5, [1, 0, 2, 2], [1], 2, list(range(6))]
     assert run_after_each_epoch(2, communicate) == [[expected] * 3] * 2
     assert gather_object(["alone"]) == ["alone"]
+
+
+class ModuleProxy:
+    """Passes for a module, as the ``lib`` of a cffi extension such as cryptography's does."""
+
+    __class__ = ModuleType
+
+
+@pytest.mark.parametrize("entry", [ModuleProxy(), None], ids=["proxy", "blocked"])
+def test_other_objects_in_sys_modules_are_left_alone(entry, monkeypatch):
+    monkeypatch.setitem(sys.modules, "extension.lib", entry)
+    results = run_after_each_epoch(2, lambda own: gather_object([own.process_index]))
+    assert results == [[[0, 1]] * 3] * 2
 
 
 def test_a_function_runs_on_the_chosen_worker():

@@ -88,7 +88,8 @@ def redirect_functions(accelerator: FleetAccelerator) -> None:
     _current.accelerator = weakref.ref(accelerator)
     for module_name, module in list(sys.modules.items()):
         is_changed = module_name == "accelerate.utils" or not module_name.startswith(_UNCHANGED)
-        if is_changed and isinstance(module, ModuleType):
+        # isinstance() would accept objects that only claim to be modules, such as cffi's.
+        if is_changed and issubclass(type(module), ModuleType):
             # vars() would make a lazy module import itself.
             for name, value in list(ModuleType.__getattribute__(module, "__dict__").items()):
                 if id(value) in _REPLACEMENTS:
