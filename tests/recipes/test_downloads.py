@@ -54,6 +54,14 @@ def test_the_folder_of_a_download_is_entered(dataset, folder, tmp_path):
     assert_same_samples(read(tmp_path), read(tmp_path / folder))
 
 
+def test_imagenet_archives_may_stay_beside_their_images(tmp_path):
+    read = write("imagenet", tmp_path)
+    expected = read(tmp_path)
+    for split in ("train", "val"):
+        (tmp_path / split / f"ILSVRC2012_img_{split}.tar").touch()
+    assert_same_samples(read(tmp_path), expected)
+
+
 def test_mnist_is_not_taken_for_fashion_mnist(tmp_path):
     read = write("fashion_mnist", tmp_path / "MNIST/raw")
     with pytest.raises(UsageError, match=r"If .*MNIST/raw holds this data set"):

@@ -153,10 +153,10 @@ def _check_imagenet_extracted(root: Path, split: str) -> None:
     if archive.is_file() and not folder.exists():
         commands.append(f"mkdir {split} && tar -xf {archive.name} -C {split}")
     if (commands and split == "train") or any(
-        not packed.with_suffix("").is_dir() for packed in folder.glob("*.tar")
+        not packed.with_suffix("").is_dir() for packed in folder.glob("n*.tar")
     ):
         commands.append(
-            f'for f in {split}/*.tar; do mkdir -p "${{f%.tar}}" && tar -xf "$f" -C "${{f%.tar}}"; done'
+            f'for f in {split}/n*.tar; do mkdir -p "${{f%.tar}}" && tar -xf "$f" -C "${{f%.tar}}"; done'
         )
     if commands:
         command = " && ".join([f"cd {shlex.quote(str(root))}", *commands])
