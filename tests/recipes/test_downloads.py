@@ -62,6 +62,14 @@ def test_imagenet_archives_may_stay_beside_their_images(tmp_path):
     assert_same_samples(read(tmp_path), expected)
 
 
+@pytest.mark.parametrize(("dataset", "folder"), [("mnist", "raw"), ("coco", "coco")])
+def test_a_folder_beside_the_data_is_not_entered(dataset, folder, tmp_path):
+    read = write(dataset, tmp_path)
+    expected = read(tmp_path)
+    (tmp_path / folder).mkdir()
+    assert_same_samples(read(tmp_path), expected)
+
+
 def test_mnist_is_not_taken_for_fashion_mnist(tmp_path):
     read = write("fashion_mnist", tmp_path / "MNIST/raw")
     with pytest.raises(UsageError, match=r"If .*MNIST/raw holds this data set"):

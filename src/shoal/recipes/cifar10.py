@@ -57,7 +57,8 @@ def read_cifar10(
             f"workload_parameters needs padding >= 0 and image_size from 1 to {_SIDE} + 2 * padding, "
             f"got {padding} and {image_size}."
         )
-    root = enter_folder(root, "cifar-10-batches-py", "cifar-10-batches-bin", "plain_text")
+    folders = "cifar-10-batches-py", "cifar-10-batches-bin", "plain_text"
+    root = enter_folder(root, *folders, holds="data_batch_1*")
     if next(root.glob("train-*.parquet"), None):
         train, test = (_read_parquet(root, split) for split in ("train", "test"))
     else:

@@ -77,7 +77,7 @@ def _read_idx(folder: str, root: Path, holdout: int = 5000) -> Splits:
     Args:
         folder: Where torchvision downloads this data set. The two have the same file names.
     """
-    root = enter_folder(root, f"{folder}/raw", "raw")
+    root = enter_folder(root, f"{folder}/raw", "raw", holds="train-images*")
 
     def read(name: str) -> tuple[Path, Tensor]:
         path = find_files(root, name, f"{name}.gz", name.replace("-idx", ".idx"))[0]
@@ -125,7 +125,7 @@ def read_imagenet(root: Path, image_size: int = 224, classes: int = 1000) -> Spl
 
     ``val`` may be flat, as downloaded, if the development kit or Kaggle's solution file is present.
     """
-    root = enter_folder(root, "ILSVRC/Data/CLS-LOC", "Data/CLS-LOC")
+    root = enter_folder(root, "ILSVRC/Data/CLS-LOC", "Data/CLS-LOC", holds="train")
     splits, names = {}, []
     for split in ("train", "val"):
         _check_imagenet_extracted(root, split)
@@ -232,7 +232,7 @@ def _read_multilabel(
 
 def read_coco(root: Path) -> Splits:
     """Read COCO 2017. Training leaves out crowds and images without a box."""
-    root = enter_folder(root, "coco", "coco2017")
+    root = enter_folder(root, "coco", "coco2017", holds="train2017")
     v2 = require("torchvision.transforms.v2")
     augment = [
         v2.RandomPhotometricDistort(),
@@ -285,7 +285,7 @@ def _read_boxes(transform: Any, split: str, index: int, record: Any) -> Any:
 
 def read_ade20k(root: Path, image_size: int = 480) -> Splits:
     """Read the scene parsing benchmark, ADEChallengeData2016. Validation uses whole images."""
-    root = enter_folder(root, "ADEChallengeData2016")
+    root = enter_folder(root, "ADEChallengeData2016", holds="images/training")
     v2, size = require("torchvision.transforms.v2"), image_size
     augment = [
         v2.RandomResize(size // 2, 2 * size),
@@ -326,7 +326,7 @@ def _read_text(
 
     A training epoch takes one random window of each line. Validation covers all the text.
     """
-    root = enter_folder(root, *folders)
+    root = enter_folder(root, *folders, holds=patterns[0])
     library = require("datasets")
     with reading(tokenizer):
         encoder = require("tokenizers").Tokenizer.from_file(tokenizer) if tokenizer else None

@@ -31,9 +31,13 @@ def reading(location: object) -> Iterator[None]:
         raise UsageError(f"Cannot read {location} ({reason}). Repair or replace it.") from error
 
 
-def enter_folder(root: Path, *folders: str) -> Path:
-    """Return the first of the folders that a download creates, or ``root`` if it has none."""
-    return next((root / name for name in folders if (root / name).is_dir()), root)
+def enter_folder(root: Path, *folders: str, holds: str) -> Path:
+    """Return the first of a download's ``folders`` and ``root`` that has a match of ``holds``.
+
+    Without a match, return the first that exists, so that the error describes its contents.
+    """
+    found = [*(root / name for name in folders if (root / name).is_dir()), root]
+    return next((folder for folder in found if any(folder.glob(holds))), found[0])
 
 
 def find_files(root: Path, *patterns: str) -> list[Path]:
