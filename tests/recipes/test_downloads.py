@@ -1,5 +1,6 @@
 """Data sets as people download them: each loads, or the error's advice makes it load."""
 
+import gzip
 import io
 import pickle
 import re
@@ -67,6 +68,18 @@ def test_a_folder_beside_the_data_is_not_entered(dataset, folder, tmp_path):
     read = write(dataset, tmp_path)
     expected = read(tmp_path)
     (tmp_path / folder).mkdir()
+    assert_same_samples(read(tmp_path), expected)
+
+
+def test_mnist_files_with_a_dot_beside_folders_with_a_hyphen(tmp_path):
+    read = write("mnist", tmp_path)
+    expected = read(tmp_path)
+    for path in list(tmp_path.iterdir()):
+        (tmp_path / path.stem.replace("-idx", ".idx")).write_bytes(
+            gzip.decompress(path.read_bytes())
+        )
+        path.unlink()
+        path.with_suffix("").mkdir()
     assert_same_samples(read(tmp_path), expected)
 
 

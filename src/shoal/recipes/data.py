@@ -80,7 +80,10 @@ def _read_idx(folder: str, root: Path, holdout: int = 5000) -> Splits:
     root = enter_folder(root, f"{folder}/raw", "raw", holds="train-images*")
 
     def read(name: str) -> tuple[Path, Tensor]:
-        path = find_files(root, name, f"{name}.gz", name.replace("-idx", ".idx"))[0]
+        dotted = name.replace("-idx", ".idx")
+        # Some copies have a directory with the file's usual name.
+        names = (dotted, f"{name}/*") if (root / name).is_dir() else (name, f"{name}.gz", dotted)
+        path = find_files(root, *names)[0]
         with reading(path):
             raw = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
             shape = np.frombuffer(raw, ">u4", raw[3], offset=4)
