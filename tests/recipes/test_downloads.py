@@ -145,8 +145,10 @@ def test_parquet_loads_or_is_named(tmp_path):
         READERS["mnist"](folder.parent)
 
 
-@pytest.mark.parametrize("labels", ["kaggle", "devkit"])
-def test_imagenet_as_downloaded(labels, tmp_path):
+@pytest.mark.parametrize(
+    ("labels", "is_moved"), [("kaggle", False), ("devkit", False), ("devkit", True)]
+)
+def test_imagenet_as_downloaded(labels, is_moved, tmp_path):
     from scipy.io import savemat
 
     source, root = tmp_path / "source", tmp_path / "download"
@@ -157,7 +159,8 @@ def test_imagenet_as_downloaded(labels, tmp_path):
     for number, image in enumerate(sorted(source.glob("val/*/*")), start=1):
         shutil.copy(image, tmp_path / f"val/ILSVRC2012_val_{number:08}.JPEG")
     for split in ("train", "val"):
-        shutil.make_archive(str(root / f"ILSVRC2012_img_{split}"), "tar", tmp_path / split)
+        folder = root / split if is_moved else root
+        shutil.make_archive(str(folder / f"ILSVRC2012_img_{split}"), "tar", tmp_path / split)
     follow_advice(read, root)
     follow_advice(read, root)
     with pytest.raises(UsageError, match=r"no labels.*devkit.*LOC_val_solution"):

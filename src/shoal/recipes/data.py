@@ -15,7 +15,7 @@ import shlex
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import Any
 
@@ -151,10 +151,12 @@ def read_imagenet(root: Path, image_size: int = 224, classes: int = 1000) -> Spl
 
 def _check_imagenet_extracted(root: Path, split: str) -> None:
     """ImageNet's archives contain no directories, and that of ``train`` holds an archive per class."""
-    folder, archive = root / split, root / f"ILSVRC2012_img_{split}.tar"
+    folder, archive = root / split, f"ILSVRC2012_img_{split}.tar"
     commands = []
-    if archive.is_file() and not folder.exists():
-        commands.append(f"mkdir {split} && tar -xf {archive.name} -C {split}")
+    if (root / archive).is_file() and not folder.exists():
+        commands.append(f"mkdir {split} && tar -xf {archive} -C {split}")
+    elif [path.name for path in islice(folder.glob("*"), 2)] == [archive]:
+        commands.append(f"tar -xf {split}/{archive} -C {split}")
     if (commands and split == "train") or any(
         not packed.with_suffix("").is_dir() for packed in folder.glob("n*.tar")
     ):
