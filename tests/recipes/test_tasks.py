@@ -13,6 +13,7 @@ from safetensors.torch import load_file
 
 import shoal.recipes
 from shoal.cli import main
+from shoal.errors import UsageError
 from shoal.recipes import tasks
 from shoal.recipes.config import parse_command, read_catalog
 from shoal.recipes.models import MODELS
@@ -202,7 +203,9 @@ def test_channels_last_changes_no_result(tmp_path):
         (True, "--set precision=fp32", torch.float32),
     ],
 )
-def test_bf16_follows_the_processor_and_only_in_training(has_bf16, options, dtype, monkeypatch):
+def test_bf16_follows_the_processor_and_only_in_training(
+    has_bf16, options, dtype, monkeypatch, capsys
+):
     monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_bf16)
     recipe, seen = smoke_recipe(f"resnet8-cifar10 {options}"), set()
     with open_workload(recipe) as workload:
@@ -210,6 +213,30 @@ def test_bf16_follows_the_processor_and_only_in_training(has_bf16, options, dtyp
         model[0].register_forward_hook(lambda m, _, out: seen.add((m.training, out.dtype)))
         train(recipe, workload, model, device="cpu")
     assert seen == {(True, dtype), (False, torch.float32)}
+    assert ("Training in bf16" in capsys.readouterr().out) == (dtype == torch.bfloat16)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "name"),
+    [("", "own"), ("image_size", "own 32"), ("image_size, **others", "own 32")],
+)
+def test_an_own_workload_gets_the_inherited_parameters_that_it_takes(arguments, name, tmp_path):
+    (tmp_path / "mine.py").write_text(
+        "import torch\nfrom shoal.study import Workload, cross_entropy\n"
+        f"def make({arguments}):\n"
+        "    name = f'own {image_size}' if locals() else 'own'\n"
+        "    assert 'model' in locals().get('others', ['model'])\n"
+        "    data, model = (torch.eye(2), torch.arange(2)), lambda: torch.nn.Linear(2, 2)\n"
+        "    return Workload(name=name, model=model, loss=cross_entropy, train=data, val=data)\n"
+    )
+    path = tmp_path / "mine.toml"
+    path.write_text('extends = "vgg11-imagenet"\nworkload = "mine.py:make"')
+    with open_workload(parse_command(str(path), ["--smoke"])) as workload:
+        assert workload.name == name
+    if "**" not in arguments:
+        mistaken = parse_command(str(path), ["--smoke", "--set=workload_parameters.model=mine"])
+        with pytest.raises(UsageError, match="argument 'model'"), open_workload(mistaken):
+            pass
 
 
 @pytest.mark.processes

@@ -49,6 +49,15 @@ class Recipe:
         is_built_in = self.settings["workload"].startswith("shoal.recipes.tasks:")
         return is_built_in and "data" not in self.settings.get("workload_parameters", {})
 
+    @property
+    def inherited_parameters(self) -> list[str]:
+        """The ``workload_parameters`` that come from the catalog, and not from the user."""
+        return [
+            name
+            for name in self.settings.get("workload_parameters", {})
+            if self.sources.get(f"workload_parameters.{name}", "user") != "user"
+        ]
+
     def override(self, values: Mapping[str, Any], source: str = "user") -> Recipe:
         """Merge in settings. A table with another ``name`` replaces the old table."""
         table = ConfigTable(values)
@@ -152,7 +161,13 @@ def parse_command(reference: str, arguments: Sequence[str] = ()) -> Recipe:
     recipe = load_recipe(reference, options.variant)
     with error_context(reference):
         if options.smoke:
-            recipe = replace(recipe.override(recipe.settings.get("smoke", {})), is_smoke=True)
+            smoke = recipe.override(recipe.settings.get("smoke", {}))
+            sources = {
+                k.removeprefix("smoke."): v
+                for k, v in recipe.sources.items()
+                if k.startswith("smoke.")
+            }
+            recipe = replace(smoke, sources={**smoke.sources, **sources}, is_smoke=True)
         for assignment in options.set:
             recipe = recipe.override(_parse_assignment(assignment))
         if options.data is not None:

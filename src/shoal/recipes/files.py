@@ -63,7 +63,7 @@ def _suggest_remedy(root: Path, patterns: tuple[str, ...]) -> str:
             "This recipe does not read parquet files. Download the data set's original files, or "
             "write a workload that calls datasets.load_dataset."
         )
-    return "Check the data directory."
+    return "Check the data directory. The recipes' documentation lists the layouts."
 
 
 def _suggest_extraction(paths: list[Path]) -> str | None:
@@ -80,7 +80,8 @@ def _suggest_extraction(paths: list[Path]) -> str | None:
         return None
     more = ", and likewise the other archives" if len(commands) > 3 else ""
     command = " && ".join(commands[:3])
-    return f"If it is still packed, extract it with `{command}`{more}. Then pass {paths[0].parent}."
+    folder = shlex.quote(str(paths[0].parent))
+    return f"If it is still packed, extract it with `{command}`{more}. Then pass {folder}."
 
 
 def check_file(path: Path, index: int) -> Path:

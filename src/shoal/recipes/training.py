@@ -40,7 +40,8 @@ def open_workload(recipe: Recipe) -> Iterator[Workload]:
         if root is not None:
             parameters |= write_smoke_data(parameters.get("dataset", ""), Path(root))
             print("Training on generated data, so the scores mean nothing.", flush=True)
-        yield load_workload(recipe.settings["workload"], parameters, base=recipe.base)
+        reference, inherited = recipe.settings["workload"], recipe.inherited_parameters
+        yield load_workload(reference, parameters, base=recipe.base, optional=inherited)
 
 
 def create_optimizer(
@@ -114,7 +115,9 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
 
     with create_fleet(recipe, workload, model.train(), **options) as fleet:
         clip = settings["optimizer"].get("clip")
-        run = partial(train_batches, fleet, workload, model, clip, cpu_bf16=uses_cpu_bf16(recipe))
+        if cpu_bf16 := uses_cpu_bf16(recipe) and next(model.parameters()).is_cpu:
+            print("Training in bf16. Turn that off with --set cpu_bf16=false.", flush=True)
+        run = partial(train_batches, fleet, workload, model, clip, cpu_bf16=cpu_bf16)
         scores = None
         if steps := SMOKE_STEPS if recipe.is_smoke else settings.get("max_steps"):
             batches = fleet.steps(data, max_steps=steps, **loading)

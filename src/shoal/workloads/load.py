@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
 from shoal._support.config import suggest
@@ -20,6 +20,7 @@ def load_workload(
     parameters: Mapping[str, object] | None = None,
     *,
     base: Path | None = None,
+    optional: Collection[str] = (),
 ) -> Workload:
     """Create a workload and load its data.
 
@@ -28,6 +29,7 @@ def load_workload(
             may import its sibling modules.
         parameters: Keyword arguments for the function.
         base: Directory for a relative path. Defaults to the working directory.
+        optional: Names of ``parameters`` to leave out if the function does not take them.
 
     Raises:
         UsageError: The reference or arguments are invalid, or the result is not a ``Workload``.
@@ -43,6 +45,9 @@ def load_workload(
             f"Unknown workload {reference!r}. {hint} Refer to your own as package.module:function "
             "or file.py:function."
         )
+    taken = inspect.signature(factory).parameters
+    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values()):
+        given = {key: value for key, value in given.items() if key in taken or key not in optional}
     _check_arguments(reference, factory, {**preset, **given})
     with wrap_user_errors(f"workload {reference!r}"):
         workload = factory(**{**preset, **given})

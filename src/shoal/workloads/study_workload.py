@@ -90,7 +90,7 @@ class Workload:
         val: Like ``train``. Goals and selection use this split.
         test: Like ``train``. It is reported but never used for selection.
         metrics: Functions like ``loss`` with non-negative values, where smaller is better. With
-            :func:`cross_entropy` the defaults are ``cross_entropy_error`` and
+            ``shoal.study.cross_entropy`` the defaults are ``cross_entropy_error`` and
             ``classification_error``; otherwise the default is ``loss``. A torchmetrics object, a
             ``SetMetric`` or a function that returns one number is computed on the whole split.
         collate: DataLoader's ``collate_fn``.
