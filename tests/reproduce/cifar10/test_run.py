@@ -187,3 +187,13 @@ def test_a_speedup_must_hold_in_every_seed(easgd_steps, verdicts):
     judged = [judge(runs) for judge in criteria.list_claims("leader-16").values()]
     assert [holds for holds, _ in judged] == verdicts
     assert judged[0][1]["level"] == 40
+
+
+def test_a_speedup_over_a_baseline_that_misses_the_level_is_a_lower_bound():
+    def run(error):
+        curve = [(100, error), (200, error)]
+        return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
+
+    for judge in criteria.list_claims("leader-16").values():
+        _, value = judge({"leader": [run(40.0)] * 3, "easgd": [run(41.0)] * 3})
+        assert value["speedup_at_least"] == pytest.approx(2)

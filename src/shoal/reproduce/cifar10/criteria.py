@@ -98,7 +98,9 @@ def _judge_speedup(baseline: str, model: str, at_least: float, runs: Runs) -> Ju
     is_faster, value = judge_difference(ours - theirs)
     speedup = math.exp(-value["difference"])
     holds = is_faster and bool((ours < theirs).all()) and speedup >= at_least
-    return holds, {"level": levels[-1], "speedup": speedup, "log_error": value["standard_error"]}
+    is_exact = all(steps_to_error(run["curves"][model], levels[-1]) for run in runs[baseline])
+    key = "speedup" if is_exact else "speedup_at_least"
+    return holds, {"level": levels[-1], key: speedup, "log_error": value["standard_error"]}
 
 
 def _judge_tie(runs: Runs) -> Judgement:
