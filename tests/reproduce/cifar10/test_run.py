@@ -146,7 +146,9 @@ def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
     stored = Path(__file__).parents[3] / "results" / "cifar10"
     out = shutil.copytree(stored, tmp_path / "out", ignore=shutil.ignore_patterns("work"))
     result = run_paper(build_paper(None), ReproductionOptions(directory=out), io.StringIO())
-    assert {claim.id: claim.verdict for claim in result.claims}["elastic-goal"] == "shown"
+    others = {claim.id: claim.verdict for claim in result.claims if claim.verdict != "shown"}
+    documented = ("leader-16-center", "leader-4-tie", "dynamic-fcn-linear", "dynamic-ssd-linear")
+    assert others == dict.fromkeys(documented, "not shown")
 
 
 def test_a_resumed_run_still_kills_its_first_worker():
