@@ -21,8 +21,8 @@ from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader
-from torch.utils.data._utils.pin_memory import pin_memory as pin_batch  # pyright: ignore
 
+from shoal.compat.torch_internals import pin_batch
 from shoal.data.order import Order
 from shoal.data.randomness import LOADER_STREAM, sample_seed
 from shoal.data.reading import (

@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 import torch
 
 from shoal._support.processes import die_with_parent, release_descriptors
+from shoal.compat.torch_internals import native
 
 _REFUSED_EVENTS = frozenset(
     {"os.remove", "os.rename", "os.rmdir", "os.truncate", "os.link", "os.symlink"}
@@ -65,7 +66,6 @@ def _run_child(function: Callable[[], bytes], sender: Any, parent: int) -> NoRet
         _protect_shared_memory()
         sys.dont_write_bytecode = True
         sys.addaudithook(_exit_before_side_effects)
-        native: Any = sys.modules["torch._C"]
         native.PyTorchFileWriter = _exit  # torch.save raises no audit event
         torch.set_num_threads(1)  # as in DataLoader's processes: the thread pool was not forked
         sender.send_bytes(function())

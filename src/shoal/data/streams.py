@@ -29,9 +29,9 @@ from itertools import chain
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from shoal.compat.torch_internals import tree_map_only
 from shoal.data.draws import loader_process_options, start_loader
 from shoal.data.loaders import LoaderSettings, set_epoch
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed

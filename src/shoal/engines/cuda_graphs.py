@@ -19,13 +19,12 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from shoal.compat.torch_internals import copy_all
 from shoal.engines.optimizers import StackedOptimizer
 from shoal.engines.parameter_stack import ParameterStack
 from shoal.engines.stacked import StackedProgram, StackedStep
 
 Work = Callable[[], None]
-
-_copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
 
 
 class GraphRecorder(Protocol):
@@ -105,7 +104,7 @@ class RecordedProgram:
             self._recorder.run(partial(self._program.step, fixed))
         else:
             made.call.samples.copy_(call.samples)
-            _copy_all(made.values, coefficients)
+            copy_all(made.values, coefficients)
             if made.replay is None:
                 made.replay = self._recorder.record(partial(self._program.step, made.call))
             made.replay()

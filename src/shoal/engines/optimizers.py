@@ -22,13 +22,12 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from shoal.compat.torch_internals import fused_adamw, fused_sgd
 from shoal.trials.curve_spec import OptimizerName
 
 Floats = npt.NDArray[np.float64]
 
 # The kernels behind fused=True have no public name.
-_fused_sgd = torch._fused_sgd_  # pyright: ignore[reportPrivateImportUsage]
-_fused_adamw = torch._fused_adamw_  # pyright: ignore[reportPrivateImportUsage]
 
 LONG_ROW = 16384
 """Row size from which rows are updated one at a time."""
@@ -144,7 +143,7 @@ class StackedOptimizer:
 
     def apply_row(self, step: int, row: int) -> None:
         """Update one large row."""
-        update = self._fused_adamw if self._kind == "adamw" else self._fused_sgd
+        update = self.fused_adamw if self._kind == "adamw" else self.fused_sgd
         update(row, self._rates[step][row])
 
     def _sgd(self, coefficients: Sequence[Tensor], rows: int) -> None:
@@ -169,11 +168,11 @@ class StackedOptimizer:
         scale = torch.sqrt(v, out=g).div_(root).add_(eps)
         p.addcmul_(torch.div(m, scale, out=g), size)
 
-    def _fused_sgd(self, row: int, lr: float) -> None:
+    def fused_sgd(self, row: int, lr: float) -> None:
         p, g, slots = self._rows[row]
         momentum, decay, *_ = self._hyperparameters[row]
         keeps = self._kind != "sgd" and momentum > 0  # the kernel rejects an unused momentum buffer
-        _fused_sgd(
+        fused_sgd(
             p,
             g,
             slots[0] if keeps else [],
@@ -186,11 +185,11 @@ class StackedOptimizer:
             is_first_step=False,
         )
 
-    def _fused_adamw(self, row: int, lr: float) -> None:
+    def fused_adamw(self, row: int, lr: float) -> None:
         p, g, (m, v) = self._rows[row]
         _, decay, beta1, beta2, eps = self._hyperparameters[row]
         self._counts[row][0] += 1
-        _fused_adamw(
+        fused_adamw(
             p,
             g,
             m,

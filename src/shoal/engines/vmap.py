@@ -10,15 +10,13 @@ from __future__ import annotations
 import warnings
 from typing import cast
 
-import torch
 from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
+from shoal.compat.torch_internals import copy_all
 from shoal.engines.parameter_stack import ParameterStack, RowLayout
 from shoal.engines.stacked import StackedStep
 from shoal.engines.task import BatchTask
-
-_copy_all = torch._foreach_copy_  # pyright: ignore[reportPrivateImportUsage]
 
 
 class VmapProgram:
@@ -51,7 +49,7 @@ class VmapProgram:
             y.view(rows, task.global_batch, *y.shape[1:]),
         )
         written = [stack.gradient_views[name][:rows] for name in self._names]
-        _copy_all(written, [cast(dict[str, Tensor], gradients)[name] for name in self._names])
+        copy_all(written, [cast(dict[str, Tensor], gradients)[name] for name in self._names])
         call.losses.copy_(values)
         call.update.apply(call.number, rows)
 

@@ -19,7 +19,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
+
+from shoal.compat.torch_internals import tree_leaves
 
 Values = dict[str, Any]
 

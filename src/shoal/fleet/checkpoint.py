@@ -33,8 +33,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
+from shoal.compat.torch_internals import tree_leaves
 from shoal.control.failover import LEASE_VARIABLE, check_lease
 from shoal.errors import UsageError
 from shoal.fleet.frozen import PREFIX, FrozenTensor, file_sha256, load_frozen

@@ -13,7 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves, tree_map_only
+
+from shoal.compat.torch_internals import tree_leaves, tree_map_only
 
 _log = logging.getLogger(__name__)
 

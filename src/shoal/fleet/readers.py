@@ -11,9 +11,9 @@ from dataclasses import replace
 from typing import Any
 
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import default_collate
 
+from shoal.compat.torch_internals import tree_leaves
 from shoal.data.draws import Draws, Upcoming
 from shoal.data.interleaving import InterleavedStep
 from shoal.data.loaders import (

@@ -12,9 +12,9 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
 from shoal._support.tensors import states_equal
+from shoal.compat.torch_internals import tree_leaves
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.attributes import ChangedAttributes

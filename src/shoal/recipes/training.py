@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils.data import Subset, TensorDataset
 
 from shoal._support.user_code import wrap_user_errors
+from shoal.compat.torch_internals import has_native_bf16
 from shoal.fleet.batch_policy import Advised
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.init import init
@@ -182,7 +183,7 @@ def uses_cpu_bf16(recipe: Recipe) -> bool:
     workers must agree.
     """
     is_wanted = recipe.settings.get("cpu_bf16", False) and "precision" not in recipe.settings
-    return is_wanted and getattr(torch.cpu, "_is_avx512_bf16_supported", bool)()
+    return is_wanted and has_native_bf16()
 
 
 def train_batches(

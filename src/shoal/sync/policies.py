@@ -25,8 +25,8 @@ from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm  # pyright: ignore[reportPrivateUsage]
 
+from shoal.compat.torch_internals import BatchNormBase
 from shoal.errors import UsageError
 from shoal.sync.base import Exchange, Outcome, Pull, SyncRule
 from shoal.sync.pulling import interpolate
@@ -138,7 +138,7 @@ def recompute_statistics(
         model, shared=[p for p in model.parameters() if not p.requires_grad]
     ).eval()
     layers = {
-        name: layer for name, layer in copied.named_modules() if isinstance(layer, _BatchNorm)
+        name: layer for name, layer in copied.named_modules() if isinstance(layer, BatchNormBase)
     }
     for layer in layers.values():
         layer.reset_running_stats()

@@ -29,10 +29,10 @@ from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, TypeVar, cast
 
 import numpy as np
-import torch
 from torch import Tensor
 
 from shoal._support.tensors import byte_view
+from shoal.compat.torch_internals import LossBase
 from shoal.workloads.metrics import SetMetric, WeightedMean, is_torchmetric
 
 _DOCSTRINGS = {
@@ -360,7 +360,7 @@ def _config_entries(value: Any) -> Mapping[str, object] | None:
         return own | {f.name: getattr(value, f.name, None) for f in dataclasses.fields(value)}
     # Datasets count by their samples. Their attributes include paths and caches.
     is_plain = own and not hasattr(kind, "__len__")
-    if is_plain or isinstance(value, Namespace | SimpleNamespace | torch.nn.modules.loss._Loss):
+    if is_plain or isinstance(value, Namespace | SimpleNamespace | LossBase):
         attributes = getattr(value, "__dict__", {})
         public = {k: v for k, v in attributes.items() if not k.startswith("_")}
         return own | public | attributes.get("_buffers", {})

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from shoal.compat.torch_internals import BatchNormBase
 from shoal.errors import UsageError
 from shoal.workloads.fingerprint import versioned
 
@@ -107,14 +107,14 @@ def ghost_batch_norm(model: nn.Module, *, ghost_batch: int = 32) -> nn.Module:
         UsageError: ``ghost_batch`` is below 2, or a layer is uninitialized, has no running
             statistics or has ``momentum=None``.
     """
-    if isinstance(model, _BatchNorm):
+    if isinstance(model, BatchNormBase):
         return _replacement(model, ghost_batch)
     for name, child in model.named_children():
         setattr(model, name, ghost_batch_norm(child, ghost_batch=ghost_batch))
     return model
 
 
-def _replacement(layer: _BatchNorm, ghost_batch: int) -> GhostBatchNorm:
+def _replacement(layer: BatchNormBase, ghost_batch: int) -> GhostBatchNorm:
     if layer.running_mean is None or layer.running_var is None or layer.momentum is None:
         raise UsageError(
             f"Cannot convert {layer} to GhostBatchNorm. Build it with track_running_stats=True "

@@ -19,11 +19,11 @@ import numpy as np
 import numpy.typing as npt
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.utils.data import default_collate
 
 from shoal._support.tensors import byte_view
 from shoal._support.user_code import wrap_user_errors
+from shoal.compat.torch_internals import BatchNormBase
 from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
 from shoal.trials.space import cast_like
@@ -424,7 +424,9 @@ class Workload:
                 )
         model = self.build(0)
         for name, module in model.named_modules():
-            if isinstance(module, _BatchNorm) and not (allow_batch_norm or self.allow_batch_norm):
+            if isinstance(module, BatchNormBase) and not (
+                allow_batch_norm or self.allow_batch_norm
+            ):
                 raise UsageError(
                     f"The model has batch normalization ({name or 'the model itself'}: "
                     f"{type(module).__name__}), so its objective depends on the batch size and "

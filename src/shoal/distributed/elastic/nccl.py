@@ -25,8 +25,8 @@ from typing import Any, Protocol
 import torch
 import torch.distributed
 from torch import Tensor
-from torch._C import _distributed_c10d as dist
 
+from shoal.compat.torch_internals import c10d as dist
 from shoal.distributed.elastic import threads
 from shoal.errors import ResumableStop, UsageError
 from shoal.transfer.sockets import interface_of

@@ -28,8 +28,9 @@ from typing import Any, Literal, Protocol, TypeVar
 
 import torch
 from torch import Tensor
-from torch._C import _distributed_c10d as dist
 
+from shoal.compat.torch_internals import c10d as dist
+from shoal.compat.torch_internals import create_gloo_options
 from shoal.control.http import join_address, listen, split_address
 from shoal.distributed.elastic import nccl, threads
 from shoal.distributed.elastic.peers import PeerInfo, RendezvousError, RendezvousMonitor
@@ -392,16 +393,13 @@ class GlooEndpoint:
     """
 
     def __init__(self, host: str, limit_seconds: float):
-        self._options = dist.ProcessGroupGloo._Options()  # pyright: ignore - stubs lack it
-        self._options._threads = 2
-        self._options._timeout = timedelta(seconds=limit_seconds)
         ports: set[int] = set()
         while len(ports) != 1:  # Retry if another thread opened a port at the same time.
             self._before = frozenset(own_sockets().values())
             device = dist.ProcessGroupGloo.create_device(hostname=host, lazy_init=False)
             found = own_sockets().items()
             ports = listening_ports({at for at, name in found if name not in self._before}) or {0}
-            self._options._devices = [device]
+            self._options = create_gloo_options(device, timedelta(seconds=limit_seconds))
         self.port = ports.pop()
 
     def connect(

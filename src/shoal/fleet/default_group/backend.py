@@ -13,11 +13,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch._C._distributed_c10d import (
-    _create_work_from_future,  # pyright: ignore[reportAttributeAccessIssue] - the stubs lack it
-)
 
 from shoal._support.tensors import byte_view
+from shoal.compat.torch_internals import create_work_from_future
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import Peers, find_caller, warn_about_missing
 from shoal.fleet.step.collectives import INLINE_BYTES, SUM_DTYPES
@@ -249,7 +247,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 def _completed(result: Any) -> Any:
     future: torch.futures.Future[Any] = torch.futures.Future()
     future.set_result(result)
-    return _create_work_from_future(future)
+    return create_work_from_future(future)
 
 
 def _dtype_name(tensor: Tensor) -> str:

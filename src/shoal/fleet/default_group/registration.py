@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import HashStore
 
+from shoal.compat.torch_internals import c10d
 from shoal.control.overrides import is_started_by_shoal, is_under_torchrun
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
@@ -144,7 +144,7 @@ def install() -> None:
         dist.group.WORLD = dist.new_group(backend=BACKEND)  # pyright: ignore[reportAttributeAccessIssue]
     else:
         state.group = group
-        dist.init_process_group(BACKEND, store=HashStore(), rank=0, world_size=1)
+        dist.init_process_group(BACKEND, store=c10d.HashStore(), rank=0, world_size=1)
     sys.excepthook = excepthook  # torch's would label every traceback with a fixed rank.
     state.early_reads = {}
     state.undo = override_torch(group)

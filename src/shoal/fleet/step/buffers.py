@@ -26,10 +26,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.parameter import is_lazy
 
 from shoal._support.tensors import byte_view
+from shoal.compat.torch_internals import NormBase, copy_all
 from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.reducer import AllReduceCall
 
@@ -42,12 +42,12 @@ BYTES = ":bytes"
 _EDITED = 4096
 
 
-def layers_with_statistics(model: nn.Module) -> list[_NormBase]:
+def layers_with_statistics(model: nn.Module) -> list[NormBase]:
     """Return the BatchNorm and InstanceNorm layers that track running statistics."""
     return [
         module
         for module in model.modules()
-        if isinstance(module, _NormBase) and isinstance(module.running_mean, Tensor)
+        if isinstance(module, NormBase) and isinstance(module.running_mean, Tensor)
     ]
 
 
@@ -72,11 +72,11 @@ class _PackedBuffers:
 
     def save_base(self) -> None:
         if self._slots:
-            torch._foreach_copy_(self._views, self._buffers())  # pyright: ignore[reportPrivateImportUsage]
+            copy_all(self._views, self._buffers())
 
     def restore_base(self) -> None:
         if self._slots:
-            torch._foreach_copy_(self._buffers(), self._views)  # pyright: ignore[reportPrivateImportUsage]
+            copy_all(self._buffers(), self._views)
 
     def _buffers(self) -> list[Tensor]:
         # User code turns tracking off by setting the buffers to None.
@@ -235,7 +235,7 @@ class ModelBuffers:
         edited = _find_changed(self._base, current)
         self._edited = edited if self._edited is None else self._edited | edited
         if edited.is_cuda:
-            torch._foreach_copy_(self._base, current)  # pyright: ignore[reportPrivateImportUsage]
+            copy_all(self._base, current)
             return
         for base, buffer in compress(zip(self._base, current, strict=True), edited.tolist()):
             base.copy_(buffer)

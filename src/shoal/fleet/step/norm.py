@@ -17,9 +17,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.overrides import TorchFunctionMode
 
+from shoal.compat.torch_internals import BatchNormBase
 from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ExchangeFailed, UsageError
@@ -63,7 +63,7 @@ def install_norm(
         world: The workers to synchronize with, or None if they do not step concurrently.
     """
     ghost_size = _parse_ghost_size(mode)
-    layers = [module for module in model.modules() if isinstance(module, _BatchNorm)]
+    layers = [module for module in model.modules() if isinstance(module, BatchNormBase)]
     synced = [m for m in layers if mode == "sync" or isinstance(m, nn.SyncBatchNorm)]
     synchronizer = None
     if synced and world is not None and not ghost_size:
@@ -193,7 +193,7 @@ class BatchNormSynchronizer:
         collectives: If the script has collectives of its own, they share one protocol with these.
     """
 
-    def __init__(self, world: World, layers: Sequence[_BatchNorm], device: torch.device) -> None:
+    def __init__(self, world: World, layers: Sequence[BatchNormBase], device: torch.device) -> None:
         self._world = world
         self._indices = {layer: i for i, layer in enumerate(layers)}
         # Two sums per feature, the count, the layer index and the number of contributors.

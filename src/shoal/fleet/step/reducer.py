@@ -25,6 +25,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
+from shoal.compat.torch_internals import copy_all, count_storage_users
 from shoal.distributed.base import Work
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.step.device import match_strides, upload
@@ -167,7 +168,7 @@ class GradientReducer:
 
     def _count_references(self) -> list[int]:
         """Count the references to each view, and then the tensors on each bucket's memory."""
-        tensors = map(torch._C._storage_Use_Count, self._storages)
+        tensors = map(count_storage_users, self._storages)
         return [*map(sys.getrefcount, self._views.values()), *tensors]
 
     def skip_copy(self) -> None:
@@ -423,7 +424,7 @@ class GradientReducer:
                 self._filled[i] = True
             parameter.grad = view
         if targets:
-            torch._foreach_copy_(targets, sources)  # pyright: ignore[reportPrivateImportUsage]
+            copy_all(targets, sources)
 
     def _send_next(self) -> None:
         bucket = self.buckets[self._next_bucket]

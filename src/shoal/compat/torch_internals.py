@@ -1,0 +1,106 @@
+"""Every private name of torch that shoal uses, with a fallback where one exists.
+
+Features are detected, not inferred from the version. A missing name without a fallback raises
+``UsageError`` when it is first used, so that it disables only the feature that needs it. ``shoal doctor``
+lists the missing names.
+"""
+
+from __future__ import annotations
+
+import operator
+import pkgutil
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from shoal.errors import UsageError
+
+OLDEST_TESTED = (2, 11)
+NEWEST_TESTED = (2, 16)
+
+missing: list[str] = []
+"""The names that this torch lacks and that have no fallback."""
+
+
+def _refuse(name: str) -> NoReturn:
+    raise UsageError(
+        f"shoal needs {name}, which torch {torch.__version__} does not have. Upgrade shoal, or "
+        "install torch {}.{} to {}.{}.".format(*OLDEST_TESTED, *NEWEST_TESTED)
+    )
+
+
+def _find(name: str, fallback: Any = None) -> Any:
+    """Return the object with this dotted name, or ``fallback``, or a class that cannot be called."""
+    try:
+        return pkgutil.resolve_name(name)
+    except (AttributeError, ImportError):
+        if fallback is not None:
+            return fallback
+        missing.append(name)
+        return type("Missing", (), {"__new__": lambda *_, **__: _refuse(name)})
+
+
+def _attribute(example: object, name: str) -> Callable[[Any], Any]:
+    """Return the function that reads a private attribute of objects like ``example``."""
+    if hasattr(example, name):
+        return operator.attrgetter(name)
+    missing.append(f"{type(example).__name__}.{name}")
+    return lambda _: _refuse(f"{type(example).__name__}.{name}")
+
+
+def _copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source)
+
+
+def _pin_tensors(batch: Any) -> Any:
+    return tree_map_only(Tensor, Tensor.pin_memory, batch)
+
+
+if TYPE_CHECKING:
+    from torch._C import _distributed_c10d as c10d
+    from torch.nn.modules.batchnorm import _BatchNorm as BatchNormBase
+    from torch.nn.modules.batchnorm import _NormBase as NormBase
+    from torch.utils._pytree import tree_leaves, tree_map_only
+else:
+    c10d = _find("torch._C._distributed_c10d", torch.distributed)
+    BatchNormBase = _find("torch.nn.modules.batchnorm._BatchNorm", nn.BatchNorm1d.__base__)
+    NormBase = _find("torch.nn.modules.batchnorm._NormBase", BatchNormBase.__base__)
+    tree_leaves = _find("torch.utils._pytree.tree_leaves")
+    tree_map_only = _find("torch.utils._pytree.tree_map_only")
+
+LossBase: type = _find("torch.nn.modules.loss._Loss", nn.MSELoss.__base__)
+copy_all: Callable[[Sequence[Tensor], Sequence[Tensor]], object] = _find(
+    "torch._foreach_copy_", _copy_each
+)
+pin_batch: Callable[[Any], Any] = _find(
+    "torch.utils.data._utils.pin_memory.pin_memory", _pin_tensors
+)
+fused_sgd = _find("torch._fused_sgd_")
+fused_adamw = _find("torch._fused_adamw_")
+has_native_bf16: Callable[[], bool] = _find("torch.cpu._is_avx512_bf16_supported", bool)
+create_work_from_future = _find("torch._C._distributed_c10d._create_work_from_future")
+count_storage_users = _find("torch._C._storage_Use_Count")
+native = _find("torch._C")
+"""The extension module, whose ``PyTorchFileWriter`` is what ``torch.save`` opens."""
+
+_GlooOptions = _find("torch.distributed.ProcessGroupGloo._Options")
+
+
+def create_gloo_options(device: Any, timeout: timedelta) -> Any:
+    """Return the options of a Gloo group on ``device``. The public constructor takes no address."""
+    options = _GlooOptions()
+    # These objects refuse unknown attributes, so a renamed one cannot be ignored silently.
+    for name, value in {"_devices": [device], "_threads": 2, "_timeout": timeout}.items():
+        set_option(options, name, value)
+    return options
+
+
+def set_option(options: Any, name: str, value: object) -> None:
+    """Set a private field of a process group's options."""
+    if not hasattr(options, name):
+        _refuse(f"{type(options).__qualname__}.{name}")
+    setattr(options, name, value)
