@@ -50,6 +50,12 @@ def one_thread() -> None:
     torch.set_num_threads(1)
 
 
+@pytest.fixture(autouse=True)
+def torch_seed() -> None:
+    """A fleet's data order follows torch's seed, which must not depend on earlier tests."""
+    torch.default_generator.manual_seed(0)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector: pytest.Collector):
     """Skip test modules that import torchft if it is not available."""

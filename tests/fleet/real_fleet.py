@@ -112,7 +112,7 @@ def train(
     model = Counter(samples, slot)
     rule = scaling or shoal.scaling.Unscaled()
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    fleet = shoal.init(model, optimizer, scaling=rule, batch_policy=policy, world=world)
+    fleet = shoal.init(model, optimizer, scaling=rule, batch_policy=policy, world=world, seed=0)
     if fail_at is not None:
         _fail_once(world, fleet, fail_at)
     numbers = torch.arange(samples)

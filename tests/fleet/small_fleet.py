@@ -89,7 +89,7 @@ def train(
     model = classifier() if model is None else model
     if isinstance(optimizer, str):
         optimizer = OPTIMIZERS[optimizer](model.parameters())
-    fleet = shoal.init(model, optimizer, world=world, **init)
+    fleet = shoal.init(model, optimizer, world=world, **{"seed": 0} | init)
     run = Run(model, optimizer, fleet)
     data = classes() if data is None else data
     for _ in fleet.epochs(epochs):
@@ -232,6 +232,7 @@ def count(
     """
     model = Counter(samples)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    init.setdefault("seed", 0)
     fleet = shoal.init(model, optimizer, world=world, scaling=scaling, batch_policy=policy, **init)
     numbers = torch.arange(samples)
     steps = {} if steps is None else steps

@@ -34,7 +34,7 @@ def test_zero_grad_between_micro_batches_keeps_accumulated_gradients() -> None:
     def run(zeroes: bool) -> Branches:
         model = Branches()
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-        fleet = shoal.init(model, optimizer, batch_policy="constant:8")
+        fleet = shoal.init(model, optimizer, batch_policy="constant:8", seed=0)
         x = torch.arange(8.0) - 3.5
         for _ in fleet.epochs(1):
             for batch in fleet.batches(x, local_batch=2):

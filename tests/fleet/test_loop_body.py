@@ -39,7 +39,9 @@ def plain_run():
 def fleet_run(world=None, *, evaluate=False, fail_at=None, **options):
     model = classifier()
     ema, optimizer, losses = AveragedModel(model), torch.optim.SGD(model.parameters(), lr=0.5), {}
-    with shoal.init(model, optimizer, world=world, batch_policy="constant:12", **options) as fleet:
+    with shoal.init(
+        model, optimizer, world=world, batch_policy="constant:12", seed=0, **options
+    ) as fleet:
         fleet.register("ema", ema)
         for _ in fleet.epochs(3):
             for x, y in fleet.batches(DATA, local_batch=4):

@@ -52,7 +52,7 @@ class Interruptible(torch.utils.data.Dataset):
         self.model = classifier(norm=True)
         self.model[0].weight.register_hook(lambda _: self.interrupt("backward"))
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
-        self.fleet = shoal.init(self.model, self.optimizer, **options)
+        self.fleet = shoal.init(self.model, self.optimizer, seed=0, **options)
         self.optimizer.register_step_pre_hook(lambda *_: self.interrupt("optimizer"))
 
     def interrupt(self, place):

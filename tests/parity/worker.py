@@ -35,7 +35,7 @@ def train_with_shoal(case, dataset, *, seed=0, on_step=lambda fleet: None, save=
     model = case.make_model(seed)
     optimizer = case.make_optimizer(model)
     result, forward, draws = TrainingResult(model), case.wrap(model), []
-    with shoal.init(model, optimizer, **case.init_options(), **options) as fleet:
+    with shoal.init(model, optimizer, seed=0, **case.init_options(), **options) as fleet:
         step_hook = case.make_step_hook(optimizer, fleet)
         for _ in fleet.epochs(case.epochs):
             for indices, batch in case.batches(fleet, dataset):

@@ -73,7 +73,7 @@ def init(
     device: str | torch.device = "auto",
     batch_norm: str = "worker",
     deterministic: bool = False,
-    seed: int = 0,
+    seed: int | None = None,
     run_dir: str | os.PathLike[str] | None = None,
     resume: bool | None = None,
     keep_lr: bool = True,
@@ -120,7 +120,9 @@ def init(
         batch_norm: ``"worker"``, ``"ghost:N"`` or ``"sync"``.
         deterministic: sum gradients exactly, so that a constant global batch gives the same bits for any
             number of workers. Sends four times the bytes.
-        seed: determines the data order and the random draws in forward and backward passes.
+        seed: determines the data order and the random draws in forward and backward passes. It must be the
+            same on all workers. By default a new run takes the seed that the script gave torch on rank 0,
+            and a resume keeps the run's.
         run_dir: receives metrics, events and checkpoints. By default that of ``shoal run``, or none.
         resume: continue from the newest checkpoint in ``run_dir``. ``shoal run`` uses ``--resume``.
         keep_lr: on a resume, keep the run's base learning rate. False takes the optimizer's instead.
@@ -180,7 +182,8 @@ def init(
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
     if isinstance(scaling, Measured):
         scaling = resolve_advice(scaling, model, optimizers[0], directory)
-    policy, seed = _policy(batch_policy, scaling), check_seed(seed)
+    policy = _policy(batch_policy, scaling)
+    seed = None if seed is None else check_seed(seed)
     check_precision(precision, model)
     tracker_names = check_trackers(log_with)
     checkpoint_seconds = _checkpoint_interval(checkpoint_seconds)
@@ -215,7 +218,7 @@ def init(
         options=options,
         deterministic=deterministic,
         world=world,
-        progress=TrainingProgress(seed=seed),
+        progress=TrainingProgress(seed=torch.initial_seed() if seed is None else seed),
         checkpoints=checkpoints,
         make_session=partial(
             WorkerSession,
@@ -246,6 +249,7 @@ def init(
     if overrides.end_step is not None:
         strategy.session.on_step.append(EndAtStep(strategy.session, overrides.end_step))
     replica.keeps_lr = keep_lr
+    replica.given_seed = seed
     replica.settings = {
         **settings,
         "batch_policy": repr(policy),

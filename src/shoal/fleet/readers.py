@@ -138,6 +138,7 @@ class DatasetReader(EpochReader):
         self._dataset = settings.indexable()
         self._pin_memory = pin_memory
         self._restores = restores
+        self._shards = 0
         self._sampled: SampledEpoch | None = None
         self._epoch = -1
         self._refreshed_for = -1
@@ -147,6 +148,7 @@ class DatasetReader(EpochReader):
 
     def _open(self) -> Draws:
         settings = self.settings
+        self._seed = self.progress.seed
         try:
             self._is_gathered = source_of(self._dataset, settings.collate).in_memory
             return Draws(
@@ -163,6 +165,11 @@ class DatasetReader(EpochReader):
             )
         except TypeError as error:
             raise UsageError(str(error)) from error
+
+    def divide(self, shards: int) -> None:
+        """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
+        self._shards = shards
+        self.draws.divide(shards)
 
     def _count_positions(self) -> int:
         settings = self.settings
@@ -261,6 +268,12 @@ class DatasetReader(EpochReader):
 
     def _enter_epoch(self) -> SampledEpoch | None:
         settings, progress, epoch = self.settings, self.progress, self.progress.epoch
+        if self._seed != progress.seed:  # This worker has joined, and taken the run's seed.
+            self.draws.close()
+            self.draws = self._open()
+            self.draws.divide(self._shards)
+            if settings.sampler is not None and not may_remember_epochs(settings):
+                self._epoch = -1
         if epoch != self._epoch:
             if self._epoch >= 0 and self._refreshed_for < epoch and progress.sets_differ:
                 self._check_skipped_epoch_start()

@@ -75,6 +75,7 @@ class Replica:
     Attributes:
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
+        given_seed: The seed that the run must have. With None, the worker that starts the run decides.
     """
 
     def __init__(
@@ -94,12 +95,12 @@ class Replica:
         self._checkpoints = checkpoints
         self.settings: dict[str, Any] = {}
         self.keeps_lr = True
+        self.given_seed: int | None = None
         self._batching: dict[str, Any] | None = None
         self._peers_batching: dict[str, Any] | None = None
         self._registered: dict[str, Stateful] = {}
         self._unclaimed: dict[str, Any] = {}
         self._attributes = ChangedAttributes()
-        self._seed = progress.seed
         self._announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
         self._model = unwrap_compiled(executor.model)
@@ -198,6 +199,8 @@ class Replica:
             self.progress.resume()
             self.forget_expected()
             return
+        if self.given_seed is None:  # The script may have set its seed after shoal.init.
+            self.progress.seed = torch.initial_seed()
         self.executor.reducer.reset_layout()
         self.executor.norm.save_baseline()
         self.executor.buffers.save_baseline()
@@ -520,7 +523,11 @@ class Replica:
     def _check_run(self, state: Mapping[str, Any]) -> None:
         progress, rule = TrainingProgress(), self.executor.rule
         progress.load_state_dict(state["progress"])
-        _check_unchanged("seed", self._seed, progress.seed)
+        if self.given_seed not in (None, progress.seed):
+            raise UsageError(
+                f"The seed is {self.given_seed} here, but {progress.seed} in the run's state. Pass the "
+                "run's seed on all workers, or omit seed= to accept it."
+            )
         _check_unchanged("scaling rule", rule.name, state["rule"]["name"])
         _check_unchanged("scaling configuration", _rule_settings(rule), state["rule"]["settings"])
 

@@ -173,7 +173,7 @@ class BatchSource:
     def use_fixed_shards(self, shards: int) -> None:
         """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
         if isinstance(self.reader, DatasetReader):
-            self.reader.draws.divide(shards)
+            self.reader.divide(shards)
 
     # The end of an epoch
 

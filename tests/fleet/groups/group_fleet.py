@@ -121,6 +121,7 @@ def train(
         model,
         optimizer,
         sync=rule,
+        seed=0,
         world=world,
         run_dir=run_dir,
         resume=resume,

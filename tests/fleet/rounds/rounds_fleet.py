@@ -178,7 +178,7 @@ def take_part(board: str, slot: int, job: Job, workers: int) -> dict[str, Any]:
     if job.dies_in_transfer is not None and job.dies_in_transfer[0] == slot:
         (_die_lending if job.lends else _die_in_transfer)(job.dies_in_transfer[1])
     deferred_leave.LEAVE_TIMEOUT_SECONDS = 10.0 if job.falls_silent is None else 0.2
-    fleet = shoal.init(model, optimizer, sync=job.sync, world=world, **job.settings)
+    fleet = shoal.init(model, optimizer, sync=job.sync, world=world, **{"seed": 0} | job.settings)
     failover._is_supervisor_lost = False
     if job.stops_after_round is not None:
         _fail_after_round(fleet, job.stops_after_round)

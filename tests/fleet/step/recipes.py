@@ -57,7 +57,7 @@ class Recipe:
         (model, optimizer), data = self.build(), self.data()
         if "sync" not in options:
             options["batch_policy"] = shoal.Constant(GLOBAL_BATCH)
-        with shoal.init(model, optimizer, world=world, **options) as fleet:
+        with shoal.init(model, optimizer, world=world, seed=0, **options) as fleet:
             assert fleet.workers >= 1  # This loads the run's state before the setup code runs.
             self.setup(model)
             for _ in fleet.epochs(epochs):

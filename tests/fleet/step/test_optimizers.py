@@ -114,7 +114,7 @@ class Script:
         if self.when == "shoal":
             options["scheduler"] = schedulers
         rates = {}
-        with shoal.init(model, optimizers, world=world, **options) as fleet:
+        with shoal.init(model, optimizers, world=world, seed=0, **options) as fleet:
             if self.register:
                 fleet.register("scheduler", schedulers[0])
             for _ in fleet.epochs(EPOCHS):
