@@ -1,9 +1,9 @@
-"""Record the fixtures. Run this with release 0.2.0 (commit d4a5520) installed, never a later one:
+"""Record the fixtures. Run this with release 0.3.0 (commit 88def14) installed, never a later one:
 
-    python -m tests.release.record [interface] [checkpoints] [studies] ...
+    python -m tests.release.record [interface] [checkpoints] [frameworks] ...
 
 NAME.tar.gz holds files that the release wrote, and NAME.json the result it got from them.
-The fixtures of 0.1.0 (commit 8b480d2) come from this file as it was in 0.2.0.
+The fixtures of an earlier release come from this file as it was in the release after it.
 """
 
 import contextlib
@@ -19,12 +19,14 @@ import tempfile
 from pathlib import Path
 
 import shoal
+from shoal.launcher.bucket.store import Bucket
+from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.release import scenarios
 from tests.release.interface import describe_commands, describe_signature
-from tests.release.programs import train
+from tests.release.programs import frameworks
 from tests.release.scenarios import PROGRAMS
 
-FIXTURES = scenarios.FIXTURES / "0.2.0"
+FIXTURES = scenarios.FIXTURES / "0.3.0"
 PUBLIC_MODULES = """
     shoal shoal.data shoal.scaling shoal.scaling.schedules shoal.scaling.stateless shoal.sync
     shoal.study shoal.study.run shoal.study.spec shoal.report shoal.world.virtual shoal.fleet.doctor
@@ -36,7 +38,8 @@ PUBLIC_NAMES = """
     shoal.workloads.study_digits:digits_mlp shoal.workloads.study_digits:digits_tiny
     shoal.workloads.study_fashion:fashion_cnn shoal.workloads.study_fashion:fashion_fc
     shoal.fleet.training_step:TrainingStep shoal.integrations.lightning:ShoalStrategy
-    shoal.integrations.transformers:ShoalTrainer
+    shoal.integrations.transformers:ShoalTrainer shoal.integrations.transformers:elastic
+    shoal.integrations.accelerate:Accelerator
 """
 
 
@@ -46,11 +49,6 @@ def scratch_directory(archive=None):
         if archive:
             shutil.unpack_archive(FIXTURES / f"{archive}.tar.gz", filter="data")
         yield
-
-
-def load_private(name):
-    """Import a name by its path in the release, which may no longer exist in this tree."""
-    return pkgutil.resolve_name(f"shoal.{name}")
 
 
 def save_result(name, result):
@@ -105,40 +103,12 @@ def record_interface():
     save_result("cli", describe_commands())
 
 
-def record_advice():
-    with scratch_directory():
-        shutil.copy(PROGRAMS / "study_advice.toml", "study.toml")
-        scenarios.resume_study()
-        advice = scenarios.advise()
-        save_archive("advice")
-    with scratch_directory("advice"):
-        save_result("advice", {"advice": advice, "run": scenarios.train_by_advice()})
-
-
-def record_whole_runs():
-    results = {}
-    for mode in scenarios.WHOLE_RUNS:
-        with scratch_directory():
-            results[mode] = scenarios.train_whole_run(mode)
-    save_result("whole_runs", results)
-
-
 def record_checkpoints():
-    for mode in train.MODES:
+    results, logs = {}, {}
+    for mode, workers in scenarios.RESUMES_0_3:
         with scratch_directory():
-            if mode == "advised":
-                with tarfile.open(FIXTURES / "advice.tar.gz") as archive:
-                    archive.extract("study/advice.json", filter="data")
-                # As for imported results, which do not record their model.
-                path = Path("study/advice.json")
-                path.write_text(json.dumps({**json.loads(path.read_text()), "parameters": 0}))
             scenarios.launch(mode, 2, interrupt=True)
             save_archive(f"run_{mode}")
-
-
-def record_resumes():
-    results, logs = {}, {}
-    for mode, workers in scenarios.RESUMES_0_2:
         with scratch_directory(f"run_{mode}"):
             if mode in ("allreduce", "groups"):
                 logs[mode] = scenarios.read_run_logs()
@@ -147,39 +117,47 @@ def record_resumes():
     save_result("run_logs", logs)
 
 
-def pause_study():
-    """Finish one search, pause the second after a few steps and leave the third untouched."""
-    spec = load_private("study:load_spec")("study.toml")
-    directory = load_private("study.directory:StudyDirectory")(Path("study"))
-    load_private("study.run:begin")(directory, spec, confirm_seeds=0)
-    polls = 0
-
-    def stopped():
-        nonlocal polls
-        polls += any(Path("study/searches").rglob("done.*"))
-        return polls > 5
-
-    runner = load_private("study.execution.runner:StudyRunner")
-    runner(directory, spec, name="release", stopped=stopped).work()
-    assert any(Path("study/searches").rglob("*.safetensors"))
-
-
-def record_studies():
-    with tempfile.TemporaryDirectory() as exports:
-        for name in ("study_builtin", "study_custom"):
-            with scratch_directory():
-                shutil.copy(PROGRAMS / f"{name}.toml", "study.toml")
-                shutil.copy(PROGRAMS / "workload.py", ".")
-                pause_study()
-                save_archive(name)
-            with scratch_directory(name):
-                save_result(name, scenarios.resume_study())
-                scenarios.run_cli("study", "export", "study", f"{exports}/{name}", "--csv")
+def record_frameworks():
+    results = {}
+    for kind in frameworks.KINDS:
         with scratch_directory():
-            shutil.copytree(f"{exports}/study_custom", "csv")
-            scenarios.run_cli("study", "import", "csv", "table")
-            save_archive("imported_table")
-            save_result("imported_table", scenarios.analyze_imported_table())
+            scenarios.launch_framework(kind, interrupt=True)
+            save_archive(f"run_{kind}")
+        with scratch_directory(f"run_{kind}"):
+            results[kind] = scenarios.resume_framework(kind)
+    save_result("resumed_frameworks", results)
+
+
+def record_bucket():
+    with tempfile.TemporaryDirectory() as directory, serve_s3(Path(directory)):
+        url = f"s3://{BUCKET}/stopped"
+        with scratch_directory():
+            script = [frameworks.__file__, "default_group", "--interrupt"]
+            scenarios.run_launcher(f"--run-dir={url}", "--workers=2", *script, exit_code=75)
+            bucket = Bucket(url)
+            shutil.rmtree("runs")
+            for key in bucket.list():
+                Path("bucket", key).parent.mkdir(parents=True, exist_ok=True)
+                Path("bucket", key).write_bytes(bucket.read(key)[0])
+            save_archive("bucket")
+        with scratch_directory("bucket"):
+            save_result("bucket", scenarios.resume_from_bucket(f"s3://{BUCKET}/resumed"))
+
+
+def record_script_study():
+    with scratch_directory():
+        shutil.copy(PROGRAMS / "studied.py", ".")
+        scenarios.study_script()
+        # The last search is left for the resume.
+        shutil.rmtree(max(path.parent for path in Path("study/searches").rglob("done.*")))
+        save_archive("script_study")
+    with scratch_directory("script_study"):
+        save_result("script_study", scenarios.resume_script_study())
+
+
+def record_check():
+    with scratch_directory():
+        save_result("check", scenarios.check_script())
 
 
 if __name__ == "__main__":

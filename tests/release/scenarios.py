@@ -14,9 +14,10 @@ import torch
 from safetensors.torch import load_file
 
 from shoal.cli import main
+from shoal.launcher.bucket.store import Bucket
 from shoal.report.run import load_run
 from shoal.study import load_workload
-from tests.release.programs import train
+from tests.release.programs import frameworks, train
 
 FIXTURES = Path(__file__).parent / "fixtures"
 PROGRAMS = Path(__file__).parent / "programs"
@@ -47,6 +48,17 @@ RESUMES_0_2 = [
     ("loader", 0),
     ("advised", 0),
 ]
+RESUMES_0_3 = [
+    ("allreduce", 0),
+    ("leader", 2),
+    ("diloco", 0),
+    ("local_sgd", 2),
+    ("parameter_server", 1),
+    ("background", 1),
+    ("groups", 2),
+    ("stream", 0),
+    ("loader", 0),
+]
 # These modes do not depend on timing, so a run without failures has one right result.
 WHOLE_RUNS = ["allreduce", "leader", "diloco", "groups", "groups_mean", "fixed_shards", "gated"]
 WORKLOADS = ["digits_mlp", "digits_tiny", "fashion_cnn", "fashion_fc", "fashion_fc_64x3"]
@@ -54,7 +66,7 @@ WORKLOADS = ["digits_mlp", "digits_tiny", "fashion_cnn", "fashion_fc", "fashion_
 
 def run_cli(*arguments):
     with contextlib.redirect_stdout(io.StringIO()) as output:
-        exit_code = main([*arguments, "--json"])
+        exit_code = main([*arguments, *["--json"] * ("--json" not in arguments)])
     assert output.getvalue(), f"shoal {arguments} exited with {exit_code}"
     return {"exit_code": exit_code, **json.loads(output.getvalue())}
 
@@ -77,6 +89,48 @@ def resume_training(mode, workers):
     else:
         train.train(mode, resume=True)
     return read_results()
+
+
+def launch_framework(kind, *, interrupt=False):
+    script = [frameworks.__file__, kind, *["--interrupt"] * interrupt]
+    options = ["--workers=2", *["--resume"] * (not interrupt)]
+    run_launcher(*options, *script, exit_code=75 if interrupt else 0)
+
+
+def resume_framework(kind):
+    launch_framework(kind)
+    return [json.loads(path.read_text()) for path in Path().glob("worker-*.json")]
+
+
+def resume_from_bucket(url):
+    """Upload the objects in ./bucket, and finish their run on a machine that has no other files."""
+    bucket = Bucket(url)
+    for path in filter(Path.is_file, Path("bucket").rglob("*")):
+        bucket.upload(path.relative_to("bucket").as_posix(), path.read_bytes())
+    status = run_cli("status", url)
+    run_launcher(
+        f"--run-dir={url}", "--resume", "--workers=2", frameworks.__file__, "default_group"
+    )
+    summary = json.loads(bucket.read("summary.json")[0])
+    return {
+        "status": {key: status[key] for key in ("exit_code", "state", "checkpoint_step")},
+        "summary": {key: summary[key] for key in ("samples_used", "samples_repeated", "steps")},
+        "workers": [json.loads(path.read_text()) for path in Path().glob("worker-*.json")],
+    }
+
+
+def study_script(*options):
+    goal = ["--goal=loss<0.3", "--out=study", "--processes=1", "--confirm=1"]
+    return run_cli("study", "run", "studied.py", *goal, *options)
+
+
+def resume_script_study():
+    curves = summarize_curves(study_script())
+    return {"curves": curves, "advice": advise()}
+
+
+def check_script():
+    return run_cli("check", "--json", str(PROGRAMS / "studied.py"))
 
 
 def train_whole_run(mode):

@@ -8,8 +8,10 @@ import pytest
 from tests.release.interface import describe_commands, describe_signature
 from tests.release.scenarios import FIXTURES
 
-RELEASES = ["0.1.0", "0.2.0"]
+RELEASES = ["0.1.0", "0.2.0", "0.3.0"]
 APIS = {release: json.loads((FIXTURES / release / "api.json").read_text()) for release in RELEASES}
+# The old default ignored the script's own seed. Stored runs keep their seed.
+CORRECTED = {"shoal:init: the default of seed changed from 0 to None"}
 MODULES = [
     pytest.param(release, module, marks=[pytest.mark.slow] * ("integrations" in module))
     for release, api in APIS.items()
@@ -54,7 +56,7 @@ def test_public_names_and_signatures(release, module):
         if released is not None:
             found = find_signature_breaks(released, describe_signature(value))
             breaks += [f"{name}: {text}" for text in found]
-    assert not breaks, "\n".join(breaks)
+    assert not set(breaks) - CORRECTED, "\n".join(breaks)
 
 
 @pytest.mark.parametrize("release", RELEASES)

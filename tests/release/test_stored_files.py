@@ -9,8 +9,9 @@ import pytest
 import shoal
 from shoal.reproduce.jobs import JobPool
 from shoal.reproduce.leader.comparison import ComparisonSettings, open_cache, run_comparison
+from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.release import scenarios
-from tests.release.programs import train
+from tests.release.programs import frameworks, train
 from tests.release.scenarios import FIXTURES
 
 
@@ -19,6 +20,11 @@ def work_in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+RESUMES = {
+    "0.1.0": scenarios.RESUMES,
+    "0.2.0": scenarios.RESUMES_0_2,
+    "0.3.0": scenarios.RESUMES_0_3,
+}
 each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 
 
@@ -52,7 +58,7 @@ def assert_matches(actual, expected, path="result"):
     ("release", "mode", "workers"),
     [
         pytest.param(release, mode, workers, marks=[pytest.mark.processes] if workers else [])
-        for release, resumes in {"0.1.0": scenarios.RESUMES, "0.2.0": scenarios.RESUMES_0_2}.items()
+        for release, resumes in RESUMES.items()
         for mode, workers in resumes
     ],
 )
@@ -77,6 +83,43 @@ def test_first_resume_compares_the_values_of_the_data(release, mode, monkeypatch
 
 
 @pytest.mark.processes
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("kind", frameworks.KINDS)
+def test_default_group_or_adapter_resumes(kind):
+    unpack(f"run_{kind}", "0.3.0")
+    expected = load_result("resumed_frameworks", "0.3.0")[kind]
+    assert_matches(scenarios.resume_framework(kind), expected)
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_run_in_a_bucket_resumes(tmp_path_factory):
+    unpack("bucket", "0.3.0")
+    with serve_s3(tmp_path_factory.mktemp("s3")):
+        result = scenarios.resume_from_bucket(f"s3://{BUCKET}/resumed")
+    assert_matches(result, load_result("bucket", "0.3.0"))
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_script_study_resumes():
+    unpack("script_study", "0.3.0")
+    assert_matches(scenarios.resume_script_study(), load_result("script_study", "0.3.0"))
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_check_keeps_its_json():
+    result, expected = scenarios.check_script(), load_result("check", "0.3.0")
+    # A later release may compare more, in more scenarios and for longer.
+    for key in ("compared", "scenarios"):
+        assert set(result[key]) >= set(expected.pop(key))
+    for key in ("steps", "epochs"):
+        assert result[key] >= expected.pop(key)
+    assert_matches(result, expected)
+
+
+@pytest.mark.processes
 @pytest.mark.parametrize("mode", scenarios.WHOLE_RUNS)
 def test_run_without_failures_keeps_its_trajectory(mode):
     assert_matches(scenarios.train_whole_run(mode), load_result("whole_runs", "0.2.0")[mode])
@@ -92,7 +135,7 @@ def test_stored_advice_trains_the_same_model():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["allreduce", "groups"])
-@each_release
+@pytest.mark.parametrize("release", RESUMES)
 def test_run_logs_open(release, mode):
     unpack(f"run_{mode}", release)
     assert_matches(scenarios.read_run_logs(), load_result("run_logs", release)[mode])
