@@ -104,3 +104,17 @@ def set_option(options: Any, name: str, value: object) -> None:
     if not hasattr(options, name):
         _refuse(f"{type(options).__qualname__}.{name}")
     setattr(options, name, value)
+
+
+def find_nccl_backend() -> Any:
+    """Return the class that ``init_process_group("nccl")`` would create.
+
+    That is ``ProcessGroupNCCL2`` from torch 2.15, unless ``TORCH_DIST_USE_NCCL2`` says otherwise. Both
+    classes take the same arguments, and connect only once they are given a device.
+    """
+    registry = torch.distributed.Backend
+    getattr(registry, "_ensure_backend_registered", str)("nccl")
+    plugin = getattr(registry, "_plugins", {}).get("NCCL")
+    is_new = plugin is not None and "nccl2" in plugin.creator_fn.__name__
+    name = "ProcessGroupNCCL2" if is_new else "ProcessGroupNCCL"
+    return getattr(c10d, name, None) or _refuse(f"torch.distributed.{name}")

@@ -112,6 +112,7 @@ class FakeNcclGroup:
     class Options:
         def __init__(self) -> None:
             self.config = SimpleNamespace(blocking=None)
+            self._timeout = None
 
     def __init__(self, *_: Any) -> None:
         self.message: list[str] = []
@@ -135,7 +136,7 @@ def uuids(monkeypatch: pytest.MonkeyPatch) -> dict[torch.device, str]:
     found: dict[torch.device, str] = {}
     ones = torch.ones
     monkeypatch.setenv("TORCH_NCCL_BLOCKING_WAIT", "0")
-    monkeypatch.setattr(nccl.dist, "ProcessGroupNCCL", FakeNcclGroup, raising=False)
+    monkeypatch.setattr(nccl, "find_nccl_backend", lambda: FakeNcclGroup)
     monkeypatch.setattr(nccl.torch, "ones", lambda *size, device: ones(*size))
     monkeypatch.setattr(
         torch.cuda, "get_device_properties", lambda device: SimpleNamespace(uuid=found[device])

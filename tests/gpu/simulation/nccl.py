@@ -58,6 +58,7 @@ class ProcessGroupNCCL:
     class Options:
         def __init__(self) -> None:
             self.config = SimpleNamespace()
+            self._timeout = None
 
     def __init__(self, store: Any, rank: int, size: int, options: Any) -> None:
         self._store = dist.PrefixStore("simulated", store)
@@ -88,5 +89,5 @@ class ProcessGroupNCCL:
 
 def install() -> None:
     """Make NCCL available to shoal. ``torch.distributed.init_process_group`` does not get it."""
-    dist.ProcessGroupNCCL = ProcessGroupNCCL
+    dist.ProcessGroupNCCL = dist.ProcessGroupNCCL2 = ProcessGroupNCCL
     torch.distributed.is_nccl_available = lambda: True

@@ -4,8 +4,9 @@ NCCL may not notice a dead peer, so the group's Gloo connections provide livenes
 polls each reduction. An abort leaves arbitrary data in the tensors, so every reduction of an
 aborted communicator counts as failed.
 
-torch 2.14's ``reconfigure`` also destroys the communicator and creates another, but is private, needs
-its new NCCL backend, and leaves finding the members and dead peers to the caller. It is not used.
+The backend is the one that torch itself uses for ``"nccl"``. The one of torch 2.15 and later can be
+reconfigured, but that also destroys the communicator and creates another, and leaves finding the members
+and dead peers to the caller. So each membership gets a new backend object on every version.
 
 Limits: tested on a simulated device only, not on a GPU. NCCL needs a separate GPU for each worker.
 """
@@ -27,6 +28,7 @@ import torch.distributed
 from torch import Tensor
 
 from shoal.compat.torch_internals import c10d as dist
+from shoal.compat.torch_internals import find_nccl_backend, set_option
 from shoal.distributed.elastic import threads
 from shoal.errors import ResumableStop, UsageError
 from shoal.transfer.sockets import interface_of
@@ -140,13 +142,16 @@ def connect(
     # This disables torch's watchdog, which would kill the process when a peer is lost. It also
     # makes Work.wait() block, so that is called only after completion.
     os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "1"
-    options = dist.ProcessGroupNCCL.Options()
-    options._timeout = timedelta(seconds=_CONNECT_SECONDS)
+    backend_class = find_nccl_backend()
+    options = backend_class.Options()
+    timeout = timedelta(seconds=_CONNECT_SECONDS)
+    set_option(options, "_timeout", timeout)
     # Rank 0 probes the networks before it writes NCCL's id to the store, which can be slow.
-    store.set_timeout(options._timeout)
+    store.set_timeout(timeout)
     # Keep torch's default. Non-blocking communicators have failed or hung in several versions.
     options.config.blocking = 1
-    backend: Any = dist.ProcessGroupNCCL(store, rank, len(names), options)
+    # torch passes the new backend a device here, which would connect before it can be aborted.
+    backend = backend_class(store, rank, len(names), options)
     engine = NcclCommunicator(backend, device)
     failure: list[Exception] = []
     done = threading.Event()
@@ -194,7 +199,10 @@ def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torc
 
 
 class NcclCommunicator:
-    """Wraps a ``ProcessGroupNCCL`` so that it can be polled and aborted."""
+    """Wraps torch's NCCL backend so that it can be polled and aborted.
+
+    An unfinished ``Work`` must not outlive its backend, so each reduction refers to this object.
+    """
 
     def __init__(self, engine: Any, device: torch.device):
         self._engine = engine
