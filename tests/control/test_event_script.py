@@ -99,8 +99,9 @@ def test_unreadable_script_is_a_usage_error(tmp_path):
 
 def test_script_may_not_leave_the_range_of_workers():
     check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nkill = 2"), 1, 1, 3)
-    with pytest.raises(UsageError, match=r"event 2 \(kill = 3\) results in 0 workers, .* 1 to 3"):
-        check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nkill = 3"), 1, 1, 3)
+    check(parse("[[event]]\nat_step = 1\nkill = 1\n[[event]]\nat_step = 2\nkill = 2"), 2, 2, 2)
+    with pytest.raises(UsageError, match=r"event 2 \(leave = 3\) results in 0 workers, .* 1 to 3"):
+        check(parse("[[event]]\nat_step = 1\njoin = 2\n[[event]]\nat_step = 2\nleave = 3"), 1, 1, 3)
     with pytest.raises(UsageError, match=r"event 1 \(join = 3\) results in 4 workers"):
         check(parse("[[event]]\nat_step = 1\njoin = 3"), 1, 1, 3)
 

@@ -12,14 +12,14 @@ A script is a TOML file of ``[[event]]`` tables. Each has one action and one tri
     kill = 1                  # SIGKILL the newest worker, or pick one with name = "w0"
 
 ``leave`` requests a graceful leave, ``hang`` stops a process with SIGSTOP, and
-``kill_coordinator = true`` kills the lighthouse.
+``kill_coordinator = true`` kills the lighthouse. Killed workers are replaced only as far as the
+minimum of ``--workers`` requires.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import accumulate
 from pathlib import Path
 
 from shoal._support.config import ConfigTable, error_context, parse_toml, read_utf8
@@ -96,7 +96,7 @@ def load(path: str | Path) -> tuple[ScriptedEvent, ...]:
     return parse(text, str(path))
 
 
-def worker_counts(events: Iterable[ScriptedEvent], start: int) -> list[int]:
+def worker_counts(events: Iterable[ScriptedEvent], start: int, minimum: int = 0) -> list[int]:
     """Return the fleet size at the start and after each event, in file order.
 
     Example:
@@ -104,14 +104,18 @@ def worker_counts(events: Iterable[ScriptedEvent], start: int) -> list[int]:
         >>> worker_counts(parse(join + "\\n[[event]]\\nat_step = 80\\nkill = 1"), 1)
         [1, 3, 2]
     """
-    return list(accumulate((event.workers_change for event in events), initial=start))
+    counts = [start]
+    for event in events:
+        workers = counts[-1] + event.workers_change
+        counts.append(max(workers, minimum) if event.action == "kill" and workers >= 0 else workers)
+    return counts
 
 
 def check(
     events: Sequence[ScriptedEvent], start: int, minimum: int, maximum: int, source: str = "script"
 ) -> None:
     """Raise ``UsageError`` if an event would take the fleet size out of range."""
-    for number, workers in enumerate(worker_counts(events, start)[1:], start=1):
+    for number, workers in enumerate(worker_counts(events, start, minimum)[1:], start=1):
         event = events[number - 1]
         if not minimum <= workers <= maximum:
             raise UsageError(

@@ -31,9 +31,7 @@ class SetupClient:
             self.rank = self._names.index(os.environ["SHOAL_WORKER"])
             self.size = len(names)
         else:
-            reply = _call("setup_position", {})
-            self.rank: int = reply["rank"]
-            self.size: int = reply["size"]
+            self.rank, self.size = read_start_position()
 
     def gather(self, payload: bytes) -> list[bytes | None]:
         """Return each rank's payload: None if its worker is gone, and empty if it skipped the call."""
@@ -55,6 +53,16 @@ class SetupClient:
         while (parts := _call("setup_gather", body)["parts"]) is None:
             pass
         return [None if part is None else base64.b64decode(part) for part in parts]
+
+
+def read_start_position() -> tuple[int, int]:
+    """Return this worker's start-up rank and the number of workers that the launch started with.
+
+    A worker that calls this before its fleet joins then trains with that rank. A replacement gets its
+    predecessor's rank. An additional worker reads the last rank, and ranks after all others.
+    """
+    reply = _call("setup_position", {})
+    return reply["rank"], reply["size"]
 
 
 def wait_for_fleet(number: int) -> int:

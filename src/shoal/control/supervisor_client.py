@@ -36,6 +36,9 @@ class HttpSupervisorClient:
 
     With groups, ``coordinator``, join requests and ``trained`` refer to this worker's group.
 
+    Attributes:
+        start_rank: After :meth:`ready`, the rank that this worker holds since its start-up, if any.
+
     Raises:
         UsageError: The supervisor is unreachable or rejects the worker's versions, token or name.
     """
@@ -61,6 +64,7 @@ class HttpSupervisorClient:
         finally:
             client.close()
         self._state: dict[str, object] = reply
+        self.start_rank: int | None = None
         self._signalled = False
         self._is_starting = True
         self._latest: tuple[int, dict[str, object], float] | None = None
@@ -176,6 +180,7 @@ class HttpSupervisorClient:
                     )
                 if reply["open"]:
                     self._is_starting = False
+                    self.start_rank = reply.get("start_rank")
                     return
         finally:
             client.close()

@@ -19,7 +19,7 @@ class ElectionResult:
     """Which members hold the state and which must fetch it.
 
     Attributes:
-        primaries: The members that hold it, in rank order. Never empty.
+        primaries: The members that hold it, in the order of their names. Never empty.
         starter: The member that must bootstrap the run, if any.
         sources: Maps each member that needs the state to a member that holds it.
     """
@@ -34,17 +34,17 @@ class ElectionResult:
         return self.primaries[0]
 
 
-def elect(positions: Mapping[str, Position]) -> ElectionResult:
+def elect(positions: Mapping[str, Position], rank_zero: str = "") -> ElectionResult:
     """Choose the authoritative state and spread its receivers evenly over its holders.
 
     The state with the most commits wins. Ties go to the lineage with more holders, then to the
-    lowest rank. If all members are uninitialized, the lowest rank with the newest checkpoint starts
-    the run.
+    first name. If all members are uninitialized, one with the newest checkpoint starts the run:
+    ``rank_zero`` if it can, as under DDP.
     """
     assert positions, "a quorum has at least one member"
     furthest = max(position.commits for position in positions.values())
     if furthest < 0:
-        starter = min(positions, key=lambda name: (-positions[name].offer, rank_order(name)))
+        starter = min(positions, key=lambda name: (-positions[name].offer, name != rank_zero, rank_order(name)))
         primaries = (starter,)
     else:
         starter = None
@@ -80,8 +80,24 @@ def plan_transfers(election: ElectionResult, hosts: Mapping[str, str]) -> dict[s
     return senders
 
 
+def assign_ranks(start_ranks: Mapping[str, int | None]) -> list[str]:
+    """Return the members in rank order, given the rank that each one's script read at start-up.
+
+    If those are 0 to n - 1, every member keeps its own. Members without one come last. Without a rank
+    0 no stored rank can hold, so the names decide, which keeps the primary on the first machine.
+
+    Example:
+        >>> assign_ranks({"w1": 1, "w2": None, "w3": 0})
+        ['w3', 'w1', 'w2']
+    """
+    names = sorted(start_ranks, key=rank_order)
+    if 0 in start_ranks.values():
+        names.sort(key=lambda name: (start_ranks[name] is None, start_ranks[name] or 0))
+    return names
+
+
 def rank_order(name: str) -> tuple[str, int, str]:
-    """Return the sort key that assigns ranks: the name's prefix, then its number.
+    """Return the sort key of a worker's name: its prefix, then its number.
 
     Rank 0 writes checkpoints and the final weights. ``shoal run`` names local workers ``w0``,
     ``w1`` and remote ones ``x2``, ``x3``, so these files stay on its machine while a local worker

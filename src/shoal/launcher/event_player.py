@@ -61,7 +61,9 @@ class EventScriptPlayer:
                 self._registry.request_leave(member.name)
             elif event.action == "kill":
                 member.killed = "script"
-                self._registry.grow(-1)
+                remote = sum(bool(m.host) for m in self._registry.active())
+                if self._registry.target_local + remote > self._registry.minimum:
+                    self._registry.grow(-1)
                 self._processes[member.name].kill()
             else:
                 self._processes[member.name].send(signal.SIGSTOP)

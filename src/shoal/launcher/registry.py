@@ -53,6 +53,7 @@ class WorkerRecord:
     code: int | None = None
     join_requests: int = 0
     fleet: int = 0  # the number of the script's fleet that it is in, or waits for
+    start_rank: int | None = None  # the rank that its script has read, if no other worker has it
 
     @property
     def alive(self) -> bool:
@@ -222,7 +223,7 @@ class WorkerRegistry:
     def add(self, host: str = "") -> WorkerRecord:
         """Register a worker under a new name.
 
-        Local workers are named ``wN`` and remote ones ``xN``. Ranks follow names, so the primary is
+        Local workers are named ``wN`` and remote ones ``xN``. The primary is
         local, and writes checkpoints locally, whenever a local worker exists.
         """
         with self._changed:
@@ -444,9 +445,15 @@ class WorkerRegistry:
             self._notify()
             return True
 
-    def finish(self) -> None:
-        """Mark training as complete and dismiss the workers that have not trained yet."""
+    def finish(self, writer: str = "") -> None:
+        """Mark training as complete and dismiss the workers that have not trained yet.
+
+        Args:
+            writer: Has the final state. If it joined at the very end, no report has said so yet.
+        """
         with self._changed:
+            if (member := self._members.get(writer)) is not None and member.commits <= 0:
+                member.row = {**member.row, "commits": 1}
             if not self.finished:
                 self._target_at_finish = self.target_local
             self.finished = True
@@ -656,12 +663,15 @@ class WorkerRegistry:
         return grouping.smallest(sizes)
 
     def _pick_leaver(self) -> WorkerRecord:
-        """Pick the newest worker of the largest group. With groups, prefer a local one."""
+        """Pick the newest worker of the largest group. With groups, prefer a local one.
+
+        If the workers have start-up ranks, pick the last rank, so that the others keep theirs.
+        """
         large = grouping.largest(self.sizes())
         candidates = [m for m in self.active() if (m.group or 0) == large]
         if self.groups is not None:
             candidates = [m for m in candidates if not m.host] or candidates
-        return candidates[-1]
+        return max(candidates, key=lambda m: (m.start_rank is None, m.start_rank or 0, m.index))
 
     def _target_size(self, group: int) -> int:
         active = [m for m in self._members.values() if m.active]

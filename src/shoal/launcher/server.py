@@ -159,7 +159,8 @@ class ControlHandlers:
         name = _short_string(body, "name")
         is_open = self._registry.wait_ready(name, WATCH_SECONDS)
         stopping = self._registry.stopping or self._registry.is_unneeded(name)
-        return {"open": is_open, "stopping": stopping}
+        member = self._registry.get(name)
+        return {"open": is_open, "stopping": stopping, "start_rank": member and member.start_rank}
 
     def _announce(self, body: ConfigTable) -> Reply:
         self._registry.record_join_requests(

@@ -2,7 +2,7 @@
 
 Set-up code sees the number of workers that the run started with, and a rank below it. Results are
 kept, so that a replacement, which takes the rank of the worker it replaces, gets the same ones without
-its peers. Payloads are opaque text.
+its peers. It then trains with that rank. Payloads are opaque text.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class SetupExchange:
         self._registry = registry
         self._changed = threading.Condition()
         self._holders: list[str] = []
-        self._placed: set[str] = set()  # the workers that have been told a position
+        self._placed: dict[str, int] = {}  # the rank that each worker has been told
         self._parts: dict[str, dict[int, str]] = {}
         self._results: dict[str, list[str | None]] = {}
 
@@ -34,8 +34,11 @@ class SetupExchange:
                 self._parts.clear()
                 self._results.clear()
             holders = self._fill_ranks()
-            self._placed.add(name)
-            return holders.index(name) if name in holders else len(holders) - 1, len(holders)
+            member = self._registry.get(name)
+            if name in holders and member is not None and member.group is None:
+                member.start_rank = holders.index(name)
+            rank = holders.index(name) if name in holders else len(holders) - 1
+            return self._placed.setdefault(name, rank), len(holders)
 
     def gather(
         self, key: str, rank: int, payload: str, names: Sequence[str], seconds: float
@@ -77,12 +80,17 @@ class SetupExchange:
         self._changed.notify_all()
 
     def _fill_ranks(self) -> list[str]:
-        """Give the free ranks to workers that have none, in the order of the fleet's own ranks."""
-        taken = self._placed.union(self._holders)
-        waiting = [m for m in self._registry.active() if m.name not in taken]
-        names = iter(m.name for m in sorted(waiting, key=lambda m: bool(m.host)))
-        is_alive = self._registry.is_alive
-        self._holders = [name if is_alive(name) else next(names, "") for name in self._holders]
+        """Give the ranks of workers that are gone or leaving to those that have none, local ones first."""
+        registry = self._registry
+        active = {m.name: m for m in sorted(registry.active(), key=lambda m: bool(m.host))}
+        taken = {*self._placed, *self._holders}
+        waiting = [name for name in active if name not in taken]
+        for rank, holder in enumerate(self._holders):
+            if holder in active or not waiting:
+                continue
+            # Rank 0 writes the run directory, which other machines may not share.
+            if rank or not (active[waiting[0]].host and registry.expected_local):
+                self._holders[rank] = waiting.pop(0)
         return self._holders
 
     def _wanted(self) -> int:

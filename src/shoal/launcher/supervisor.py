@@ -162,7 +162,7 @@ class Supervisor:
         self._on_finish = on_finish
         self.config = config
         event_script.check(config.events, config.start, config.minimum, config.maximum)
-        require_open_files(max(event_script.worker_counts(config.events, config.start)))
+        require_open_files(max(event_script.worker_counts(config.events, config.start, config.minimum)))
         self._signals = SignalQueue()
         self.registry = WorkerRegistry(
             start=config.start,
@@ -412,7 +412,7 @@ class Supervisor:
             if kind == "finish":
                 self._exits.on_finish(name)
                 self._finish_logged = True
-                self.registry.finish()
+                self.registry.finish(name)
             if kind == "stop_step" and not self.registry.stopping:
                 self._stop()
             if kind == "advice":

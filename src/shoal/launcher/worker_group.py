@@ -127,7 +127,7 @@ def threads_per_worker(config: LaunchConfig) -> int:
 
     The value is fixed for the run, because the thread count changes floating-point sums.
     """
-    max_workers = max(worker_counts(config.events, config.start))
+    max_workers = max(worker_counts(config.events, config.start, config.minimum))
     return max(1, available_cpus() // max_workers)
 
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from shoal.distributed.base import Change, Membership
 from shoal.distributed.elastic.peers import PeerInfo, RendezvousError
 from shoal.distributed.elastic.quorum import QuorumRequest
-from shoal.distributed.election import ElectionResult, elect, rank_order
+from shoal.distributed.election import ElectionResult, assign_ranks, elect, rank_order
 from shoal.errors import UsageError
 
 DEVICE = "device"
@@ -37,8 +37,10 @@ class PendingMembership:
 def plan_membership(
     peers: Mapping[str, QuorumRequest], active: Membership | None, joins_seen: int
 ) -> PendingMembership:
-    """Derive the next membership from a quorum's requests, given in rank order."""
-    election = elect({name: peer.position for name, peer in peers.items()})
+    """Derive the next membership from a quorum's requests."""
+    names = assign_ranks({name: peer.start_rank for name, peer in peers.items()})
+    peers = {name: peers[name] for name in names}
+    election = elect({name: peer.position for name, peer in peers.items()}, names[0])
     unchanged = (
         active is not None
         and not election.sources
@@ -51,6 +53,7 @@ def plan_membership(
             nonce=peer.nonce,
             store=peer.store,
             state=peer.state,
+            start_rank=peer.start_rank,
         )
         for name, peer in peers.items()
     }
@@ -81,10 +84,10 @@ def plan_shrink(
     active: Membership, members: Mapping[str, PeerInfo], leavers: Set[str], joins_seen: int
 ) -> PendingMembership:
     """Derive the membership that remains after a graceful leave, without a quorum."""
-    rest = {name: member for name, member in members.items() if name not in leavers}
+    rest = assign_ranks({name: m.start_rank for name, m in members.items() if name not in leavers})
     word = "|".join((active.token, *sorted(leavers)))
     return PendingMembership(
-        members=rest,
+        members={name: members[name] for name in rest},
         election=ElectionResult(primaries=tuple(sorted(rest, key=rank_order))),
         token=hashlib.blake2b(word.encode(), digest_size=8).hexdigest(),
         joins_seen=joins_seen,
@@ -94,7 +97,7 @@ def plan_shrink(
 def select_members(
     me: QuorumRequest, peers: Mapping[str, QuorumRequest]
 ) -> dict[str, QuorumRequest]:
-    """Return the admitted workers in rank order, which may exclude this one.
+    """Return the admitted workers, which may exclude this one.
 
     A worker is excluded if its versions differ from the fleet's, or if the fleet is evaluating and
     the worker was not in its last membership. Existing members never raise, so one bad peer cannot
@@ -141,7 +144,7 @@ def rejection_reason(name: str, peers: Mapping[str, QuorumRequest], min_workers:
 
 
 def _reference_worker(peers: Mapping[str, QuorumRequest]) -> QuorumRequest | None:
-    """Return the lowest rank with the most common versions, among existing members.
+    """Return the first worker with the most common versions, among existing members.
 
     At the start, only the workers of the first machine count. They share the lowest name prefix.
     """

@@ -35,6 +35,7 @@ class PeerInfo:
     nonce: str
     store: str
     state: str
+    start_rank: int | None = None
 
 
 class RendezvousMonitor:

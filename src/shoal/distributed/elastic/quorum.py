@@ -49,6 +49,7 @@ class QuorumRequest:
         trained: Whether it believes that a worker with commits is alive.
         versions: Values that must match across the fleet.
         note: JSON metadata at a sync point, otherwise "".
+        start_rank: The rank that its script read at start-up, if that is its own.
     """
 
     name: str
@@ -62,6 +63,7 @@ class QuorumRequest:
     trained: bool
     versions: Mapping[str, str]
     note: str = ""
+    start_rank: int | None = None
 
     def data(self) -> dict[Hashable, object]:
         """Return the fields sent in torchft's ``data`` argument."""
@@ -76,14 +78,16 @@ class QuorumRequest:
             "trained": self.trained,
             "versions": dict(self.versions),
             "note": self.note,
+            "start_rank": self.start_rank,
         }
 
 
 def peers_of(quorum: Quorum) -> dict[str, QuorumRequest]:
-    """Parse a quorum's requests in rank order, skipping any that are unreadable."""
+    """Parse a quorum's requests in the order of their names, skipping any that are unreadable."""
     peers: dict[str, QuorumRequest] = {}
     for member in sorted(quorum.participants, key=lambda member: rank_order(member.replica_id)):
         data = member.data or {}
+        start_rank = data.get("start_rank")
         try:
             peers[member.replica_id] = QuorumRequest(
                 name=member.replica_id,
@@ -101,6 +105,7 @@ def peers_of(quorum: Quorum) -> dict[str, QuorumRequest]:
                 trained=bool(data["trained"]),
                 versions=_parse_versions(data["versions"]),
                 note=str(data["note"]),
+                start_rank=None if start_rank is None else int(str(start_rank)),
             )
         except (KeyError, ValueError, TypeError) as error:
             _log.warning(

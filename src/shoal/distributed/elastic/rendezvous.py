@@ -248,6 +248,7 @@ class Rendezvous:
             trained=self._link.trained(),
             versions=self._versions,
             note=note,
+            start_rank=getattr(self._link, "start_rank", None),
         )
 
     def _is_waited_for(self) -> bool:
