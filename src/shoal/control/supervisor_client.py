@@ -180,7 +180,8 @@ class HttpSupervisorClient:
                     )
                 if reply["open"]:
                     self._is_starting = False
-                    self.start_rank = reply.get("start_rank")
+                    rank = reply.get("start_rank")
+                    self.start_rank = rank if isinstance(rank, int) else None
                     return
         finally:
             client.close()

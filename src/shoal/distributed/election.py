@@ -44,7 +44,10 @@ def elect(positions: Mapping[str, Position], rank_zero: str = "") -> ElectionRes
     assert positions, "a quorum has at least one member"
     furthest = max(position.commits for position in positions.values())
     if furthest < 0:
-        starter = min(positions, key=lambda name: (-positions[name].offer, name != rank_zero, rank_order(name)))
+        starter = min(
+            positions,
+            key=lambda name: (-positions[name].offer, name != rank_zero, rank_order(name)),
+        )
         primaries = (starter,)
     else:
         starter = None

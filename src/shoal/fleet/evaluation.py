@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.errors import ExchangeFailed, UsageError
+from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 from shoal.fleet.consistency import gather_messages
 from shoal.fleet.metrics import MetricMerger, is_torchmetric
 from shoal.fleet.progress import GatherMessage, MessageKind
@@ -120,7 +120,7 @@ class Evaluator:
 
         if not self._is_local:
             parts = run_rounds(self._strategy, "evaluate", message)
-            if parts is not None or not self._session.owes_rest_of_step:
+            if parts is not None or not self._session.owes_boundary:
                 return parts
         return [compute(start, min(total, start + chunk)) for start in range(0, total, chunk)]
 
@@ -152,6 +152,7 @@ def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
                 workers,
                 session.progress.step,
             )
+    session.warn_if_epoch_is_partial("fleet.gather() or fleet.all_reduce()")
     return [_from_bytes(part) for part in parts]
 
 
@@ -195,12 +196,11 @@ def run_rounds(
         message: computes the contribution of the n-th worker that takes part.
 
     Returns:
-        None if the other workers are already past the call, or have all left during an evaluation.
+        None if the other workers are already past the call, or if the run is stopping without them.
     """
     session = strategy.session
     replica, state = session.replica, session.replica.evaluation
-    may_end_alone = call == "evaluate"
-    if may_end_alone and session.owes_rest_of_step:
+    if session.owes_boundary:
         return None
     try:
         membership = strategy.begin("evaluate")
@@ -221,11 +221,13 @@ def run_rounds(
                 pairs = zip(membership.names, messages, strict=True)
                 absent = {name for name, m in pairs if m.kind != own[0].kind}
             session.end_collective(flags)
-            if may_end_alone and session.owes_rest_of_step:
+            if session.owes_boundary:
                 break
             if state.calls == calls:
                 membership = strategy.begin("evaluate")
     except Exception as error:
+        if isinstance(error, ResumableStop) and session.defer_stop(error):
+            return None
         if session.is_alone:
             session.exit_collective()
         else:

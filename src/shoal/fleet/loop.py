@@ -53,6 +53,8 @@ class TrainingLoop:
         self.session.on_state_loaded.append(self._prepare_to_undo_if_behind)
         self.restarts = 0
         self._has_warned = False
+        # Left the epochs alone. Only the end of the script shows whether an exception was the cause.
+        self._has_left_peers = False
         self.write_error = ""
 
     def epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
@@ -235,6 +237,7 @@ class TrainingLoop:
         if not self.strategy.start_epoch(source):
             self._end_epoch()
             return False
+        session.start_batches()
         self._evaluations_per_epoch = evaluations
         self._in_epoch = True
         return True
@@ -257,6 +260,7 @@ class TrainingLoop:
         self._rates.end_batches(session.epochs.current)
         self._generators.end_batches()
         self._prepare_to_undo_if_behind()
+        session.end_batches()
         if progress.stopped is StopPoint.IN_EPOCH and progress.epoch == session.epochs.current:
             self._checkpoint_stopped_epoch()
         session.recorder.phase("user")
@@ -351,6 +355,8 @@ class TrainingLoop:
             return
         with self._logging_errors():
             if step.state is StepState.REDUCED and not session.can_abort_step:
+                if session.executor.collectives is not None:
+                    session.executor.collectives.leave()
                 step.commit()
             if session.stop_requested:
                 step.abort()
@@ -384,8 +390,7 @@ class TrainingLoop:
                 self._leave(LeavePoint.BEFORE_EVALUATION)
             elif session.progress.epoch < total:
                 self._leave()
-                if session.world.survivors:
-                    self._warn_about_break()
+                self._has_left_peers = session.world.survivors > 0
             else:
                 session.mark_finished()
                 self.strategy.finalize()
@@ -466,6 +471,8 @@ class TrainingLoop:
                     self._end_own_loop()
                 if self._results_pending:
                     self._write_results()
+            if self._has_left_peers:
+                self._warn_about_break()
         session.stop_communicating()  # generators that are discarded later must not communicate
         self.step = None
         self._state_at_leave = None

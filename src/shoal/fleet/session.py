@@ -10,11 +10,13 @@ from typing import Any, Literal, NoReturn
 
 import torch
 
+from shoal._support.tensors import byte_view, is_dense
 from shoal.control.failover import check_supervisor
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
 from shoal.errors import ResumableStop, UsageError
+from shoal.fleet.caller import find_caller
 from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.describe import describe, learning_rate
 from shoal.fleet.progress import StopPoint, TrainingProgress
@@ -141,6 +143,11 @@ class WorkerSession:
     learns its peers' kind (``replica.expected_kind``) and follows them. Other classes read this
     state, and change it only through the methods.
 
+    State is captured only at a *step boundary*, where the script asks for a step or ends its loop. In an
+    evaluation or a collective, the model may hold other weights, such as an EMA. Those calls admit no
+    joiner. If the run stops in one, the worker with the last checkpoint to write goes on alone to the
+    next boundary, unless its parameters are still those that the epoch's last step left.
+
     Attributes:
         rounds: the sync rule's driver, or None if replicas are always equal.
         is_run_over: False while other groups may train on after this worker's has ended.
@@ -151,6 +158,7 @@ class WorkerSession:
         in_step: the user's loop holds a step, from its first batch until it asks for the next step.
         pending_error: describes an error that ended a collective on this worker alone.
         evaluations: evaluations since the last step.
+        on_ranks_used: called before the script runs a step, or code between epochs, with the current ranks.
     """
 
     def __init__(
@@ -193,10 +201,15 @@ class WorkerSession:
         self.max_samples: int | None = None
         self.on_state_loaded: list[Callable[[], object]] = []
         self.on_membership_change: list[Callable[[], object]] = []
+        self.on_ranks_used: list[Callable[[], object]] = []
         self.on_step: list[Callable[[CommittedStep], object]] = []
         self.on_disconnect: list[Callable[[], object]] = []
         self.on_exit: Callable[[], None] = lambda: None
         self._departed: frozenset[str] = frozenset()
+        self._trained_checksums: list[int] | None = None
+        self._deferred_stop: ResumableStop | None = None
+        # The lines that were warned about, or None while every worker that trained this epoch is here.
+        self._partial_epoch_lines: set[str] | None = None
         self._rest_of_leave: Callable[[], None] | None = None
         self._before_quorum = self.progress.commits, self.progress.lineage
         self._schedule = schedule
@@ -308,7 +321,8 @@ class WorkerSession:
         """Whether some peers will not make the calls that this worker's script makes next."""
         # A worker that stops the run between two epochs does not enter the next loop body.
         is_extra_epoch = self.progress.stopped is StopPoint.BETWEEN_EPOCHS
-        return self.has_left or (is_extra_epoch and self.epochs.current is not None)
+        is_in_extra_body = is_extra_epoch and self.epochs.current is not None
+        return self.has_left or is_in_extra_body or self.owes_boundary
 
     def set_limits(
         self, *, epochs: int | None = None, steps: int | None = None, samples: int | None = None
@@ -341,18 +355,21 @@ class WorkerSession:
         """Enclose the world's call that starts a collective. :meth:`set_membership` must follow."""
         if self.pending_error and not self.is_alone:
             self.raise_pending_error()
+        is_boundary = kind not in ("evaluate", "output")
         if self.world.left and not self.has_left:
-            self.exit()
+            self.exit(checkpoint=is_boundary or not self._may_have_swapped_weights)
         commits = self.progress.commits
         self._before_quorum = commits, self.progress.lineage
         self.in_collective = True
         self.recorder.phase("quorum")
         try:
+            if self._deferred_stop is not None:
+                raise self._deferred_stop
             check_supervisor()
             with self.replica.announcing(kind):
                 yield
         except ResumableStop:
-            if commits >= 0:
+            if commits >= 0 and (is_boundary or not self._may_have_swapped_weights):
                 self.checkpoint_before_stop()
             raise
 
@@ -370,10 +387,51 @@ class WorkerSession:
             self.recorder.event({"kind": "resume", "step": progress.step})
             self.recorder.add_changes(resize_on_resume(workers_before, membership.workers))
         if previous is None or previous.names != membership.names:
+            self._note_lost_workers(previous, membership)
             for callback in self.on_membership_change:
                 callback()
+            if not self.in_step:
+                self._notify_ranks_used()
         if progress.lineage != lineage:
             self.notify_state_loaded()
+
+    def _note_lost_workers(self, previous: Membership | None, membership: Membership) -> None:
+        progress = self.progress
+        has_trained = progress.offset or progress.epoch > progress.completed_epochs
+        if previous is None:
+            is_partial = self.replica.is_resumed and has_trained
+        else:
+            is_lost = not set(previous.names) <= set(membership.names)
+            is_partial = is_lost and (has_trained or self.steps_alone)
+        if is_partial and self._partial_epoch_lines is None:
+            self._partial_epoch_lines = set()
+
+    def warn_if_epoch_is_partial(self, call: str) -> None:
+        """Warn, once per line, about a sum or gather after an epoch whose totals may be gone."""
+        lines = self._partial_epoch_lines
+        if lines is not None and not self.in_step and (line := find_caller()) not in lines:
+            lines.add(line)
+            _log.warning(
+                "This epoch lost a worker or was resumed. If %s at %s combines totals of its training "
+                "steps, the result lacks the samples of the workers that are gone.",
+                call,
+                line,
+            )
+
+    def _notify_ranks_used(self) -> None:
+        for callback in self.on_ranks_used:
+            callback()
+
+    def start_batches(self) -> None:
+        """Note that this worker has joined an epoch's steps."""
+        if not self.progress.offset:
+            self._partial_epoch_lines = None
+
+    def end_batches(self) -> None:
+        """Note the trained parameters before the code that follows an epoch's steps."""
+        if self.checkpoints is not None:
+            self._trained_checksums = _sum_parameters(self.executor.model)
+        self._notify_ranks_used()
 
     def checkpoint_before_stop(self) -> None:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
@@ -432,28 +490,37 @@ class WorkerSession:
         )
 
     @property
-    def owes_rest_of_step(self) -> bool:
-        """Whether all workers have left, and this one has yet to finish the code after a step.
-
-        It writes the last checkpoint, and a resume does not run that code again.
-        """
-        is_last = self.world.left and not self.has_left and self.world.survivors == 0
-        return (
-            self.in_step and is_last and self.membership is not None and 0 in self.membership.ranks
+    def _may_have_swapped_weights(self) -> bool:
+        trained = self._trained_checksums
+        return self.in_step or (
+            trained is not None and trained != _sum_parameters(self.executor.model)
         )
 
-    def exit(self) -> NoReturn:
+    @property
+    def owes_boundary(self) -> bool:
+        """Whether the run is stopping, and this worker goes on alone until it can write the checkpoint."""
+        if self.lifecycle is not Lifecycle.ACTIVE or self.membership is None:
+            return False
+        is_last = self.world.left and self.world.survivors == 0 and 0 in self.membership.ranks
+        return self._deferred_stop is not None or (is_last and self._may_have_swapped_weights)
+
+    def defer_stop(self, stop: ResumableStop) -> bool:
+        """Keep an error for the next step boundary if its checkpoint has to wait. Return whether."""
+        if (
+            self.lifecycle is Lifecycle.ACTIVE
+            and self.checkpoints
+            and self._may_have_swapped_weights
+        ):
+            self._deferred_stop = stop
+            self.in_collective = False
+        return self._deferred_stop is stop
+
+    def exit(self, *, checkpoint: bool = True) -> NoReturn:
         """End the process after a leave that the launcher or a signal asked for."""
         assert self.membership is not None
-        if self.owes_rest_of_step:
-            _log.warning(
-                "The run stops inside a collective that follows step %d. The rest of the code after that "
-                "step does not run, not even after a resume.",
-                self.progress.step,
-            )
         self.lifecycle = Lifecycle.LEFT
         is_last = self.world.survivors == 0
-        if is_last and self.membership.ranks[0] == 0:
+        if checkpoint and is_last and self.membership.ranks[0] == 0:
             self.write_checkpoint(wait=True)
         self.on_exit()
         raise SystemExit(ResumableStop.exit_code if is_last else 0)
@@ -524,6 +591,7 @@ class WorkerSession:
     def enter_step(self) -> None:
         """Hand the open step to the user's loop."""
         self.in_step = True
+        self._notify_ranks_used()
 
     def exit_step(self) -> None:
         self.in_step = False
@@ -573,3 +641,10 @@ class WorkerSession:
                 self.progress.step,
                 wait=wait,
             )
+
+
+def _sum_parameters(model: torch.nn.Module) -> list[int]:
+    """Return a checksum of each parameter, computed on its device."""
+    views = (byte_view(parameter) for parameter in model.parameters() if is_dense(parameter))
+    words = (v if len(v) % 4 or v.storage_offset() % 4 else v.view(torch.int32) for v in views)
+    return [int(values.sum(dtype=torch.int32)) for values in words]

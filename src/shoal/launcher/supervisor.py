@@ -162,7 +162,9 @@ class Supervisor:
         self._on_finish = on_finish
         self.config = config
         event_script.check(config.events, config.start, config.minimum, config.maximum)
-        require_open_files(max(event_script.worker_counts(config.events, config.start, config.minimum)))
+        require_open_files(
+            max(event_script.worker_counts(config.events, config.start, config.minimum))
+        )
         self._signals = SignalQueue()
         self.registry = WorkerRegistry(
             start=config.start,

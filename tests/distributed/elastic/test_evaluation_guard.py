@@ -78,7 +78,7 @@ def test_guard_waits_for_a_late_peer(pair: tuple[Worker, Worker]) -> None:
 
 def test_guard_checks_once_per_evaluation(pair: tuple[Worker, Worker]) -> None:
     one, other = pair
-    one.server.set_first_reduction((SCORES.dtype, SCORES.numel()))
+    one.server.set_first_reduction(f"evaluate: {SCORES.dtype} {SCORES.numel()}")
     other.begin(one, SCORES, evaluates=True)
     one.begin(other, SCORES, evaluates=True)
     for worker in pair:

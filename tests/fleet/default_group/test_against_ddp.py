@@ -120,10 +120,10 @@ def test_the_primary_is_killed_between_two_collectives_and_replaced(tmp_path):
         optimizer.step()
         optimizer.zero_grad()
     survivor, replacement = (torch.load(tmp_path / f"by-{name}") for name in ("w1", "w2"))
-    assert (survivor[:2], replacement[:2]) == ([["w0", 1, 2], 0], [["w0", 0, 2], 1])
+    assert (survivor[:2], replacement[:2]) == ([["w0", 1, 2], 1], [["w0", 0, 2], 0])
     for result in (survivor, replacement):
         torch.testing.assert_close(result[2], model.state_dict())
-    assert "The rank is now 0, but the script read 1" in (tmp_path / "run/logs/w1.log").read_text()
+    assert "before training" not in (tmp_path / "run/logs/w1.log").read_text()
 
 
 LONE_BARRIER = """

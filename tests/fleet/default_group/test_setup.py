@@ -30,7 +30,9 @@ class Run:
         return name in self.names
 
     def get(self, name):
-        return SimpleNamespace(name=name, host="", group=None, alive=self.is_alive(name), at_barrier=True)
+        return SimpleNamespace(
+            name=name, host="", group=None, alive=self.is_alive(name), at_barrier=True
+        )
 
     def active(self):
         return [self.get(name) for name in self.names]

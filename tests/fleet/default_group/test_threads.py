@@ -364,3 +364,48 @@ def test_the_length_of_a_distributed_samplers_batches_stays_the_loaders():
         return lengths, fleet.workers
 
     assert survivors(run_workers(2, worker, ThreadScript(kills={0: 2}))) == [([6, 6], 1)]
+
+
+class SplitMomentum(torch.optim.SGD):
+    """Gives each parameter to one rank, as distributed Muon does. ``halves`` splits each in two."""
+
+    halves = False
+
+    @torch.no_grad()
+    def step(self):
+        rank, size = dist.get_rank(), dist.get_world_size()
+        for i, p in enumerate(self.param_groups[0]["params"]):
+            if self.halves:
+                self.state[p]["half"] = p.grad.chunk(2)[rank].clone()
+            elif i % size == rank:
+                momentum = self.state[p].setdefault("momentum", torch.zeros_like(p))
+                p -= 0.1 * momentum.mul_(0.9).add_(p.grad)
+            dist.broadcast(p, i % size)
+
+
+def train_split(world, halves=False):
+    model = make_model()
+    optimizer = SplitMomentum(model.parameters())
+    optimizer.halves = halves
+    with shoal.init(model, optimizer, world=world, batch_policy="constant:8") as fleet:
+        for x in fleet.steps(X, local_batch=4, shuffle=False, max_steps=5):
+            fleet.backward(model(x).square().mean())
+            fleet.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("script", ["steady", "kill of the primary", "leave", "join"])
+def test_optimizer_state_that_is_split_by_rank_follows_a_resize(script):
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    for x in (X.split(8) * 2)[:5]:
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+    for result in survivors(run_workers(3, train_split, SCRIPTS[script])):
+        torch.testing.assert_close(result, model.state_dict())
+
+
+def test_optimizer_state_that_is_split_within_a_parameter_is_refused():
+    with pytest.raises(shoal.UsageError, match="different state for parameter 0 on each rank"):
+        run_workers(2, lambda world: train_split(world, halves=True))

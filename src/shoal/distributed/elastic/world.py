@@ -255,12 +255,13 @@ class ElasticWorld:
 
     def all_reduce(self, tensor: Tensor) -> Work:
         """Start an in-place sum. Raise ``UsageError`` if this worker evaluates while a peer trains."""
+        group = self._rendezvous.group
+        if group is not None and self._guard.is_due:
+            self._begin_guard(tensor, group)
         if self._failure is not None:
             return _FailedWork(self._fail(self._failure))
-        if (group := self._rendezvous.group) is None:
+        if group is None:
             return DONE
-        if self._guard.is_due:
-            self._begin_guard(tensor, group)
         try:
             return _ElasticWork(group.all_reduce(tensor, self._limit_seconds), self._fail)
         except RuntimeError as error:
@@ -268,7 +269,12 @@ class ElasticWorld:
 
     def _begin_guard(self, tensor: Tensor, group: ElasticProcessGroup) -> None:
         token, peer = self._membership.token, self._rendezvous.peers[0]
-        self._guard.begin(tensor, group, token, peer, self._limit_seconds)
+        try:
+            self._guard.begin(
+                tensor, group, token, peer, self._limit_seconds, is_leaving=self._leave
+            )
+        except ExchangeFailed as error:
+            self._fail(error)
 
     def connect_rows(self) -> None:
         """See :class:`shoal.distributed.base.RowExchange`."""
@@ -432,7 +438,8 @@ class EvaluationGuard:
 
     Its scores would be reduced with the others' gradients, and Gloo aborts a process that receives
     more data than it expects. An evaluating worker therefore compares its first reduction with the
-    next rank's.
+    next rank's. A peer whose script has left its loop, as after an exception, is not at fault in that
+    way: it counts as lost.
 
     Attributes:
         evaluates: Whether the current exchange is part of an evaluation.
@@ -454,20 +461,33 @@ class EvaluationGuard:
         token: str,
         peer: PeerInfo,
         seconds: float,
+        *,
+        is_leaving: bool = False,
     ) -> None:
-        """Publish the first reduction, and raise ``UsageError`` if an evaluation does not match."""
+        """Publish the first reduction, and check it before any data is sent.
+
+        Raises:
+            UsageError: This worker evaluates and its peer trains.
+            ExchangeFailed: One of the two evaluates and the other leaves with an aborted step.
+        """
         self.is_due = False
-        mine = tensor.dtype, tensor.numel()
-        self._server.set_first_reduction(mine)
-        if not self.evaluates:
+        kind = "evaluate" if self.evaluates else "leave" if is_leaving else "train"
+        mine = f"{tensor.dtype} {tensor.numel()}"
+        self._server.set_first_reduction(f"{kind}: {mine}")
+        if kind == "train":
             return
         deadline = monotonic() + seconds
         while monotonic() < deadline and not group.broken():
             theirs = fetch_first_reduction(
                 peer.state, token, self._server.exchanges_ended, self._server.token
             )
-            if theirs is None or theirs == str(mine):
-                return
+            their_kind, _, their_reduction = (theirs or "").partition(": ")
+            if {kind, their_kind} == {"evaluate", "leave"}:
+                raise ExchangeFailed(
+                    "a worker has left its loop while the others make another call"
+                )
+            if theirs is None or their_reduction == mine or (theirs and kind == "leave"):
+                break
             if theirs:
                 raise UsageError(
                     f"Worker {self._me} is evaluating while {peer.name} is training. Call "
@@ -475,6 +495,8 @@ class EvaluationGuard:
                     "the rank only when using the result. To call them every N steps, use "
                     "fleet.step_count: the script's own counter falls behind on an idle or new worker."
                 )
+        if group.broken():  # A reduction that starts now could delay this process's exit.
+            raise ExchangeFailed("a connection is closed")
 
 
 @dataclass(slots=True)

@@ -1,5 +1,11 @@
 """A default process group for ``torch.distributed`` that follows the fleet's membership."""
 
-from shoal.fleet.default_group.registration import attach, detach, init_process_group, install
+from shoal.fleet.default_group.registration import (
+    attach,
+    detach,
+    init_process_group,
+    install,
+    outside_peers,
+)
 
-__all__ = ["attach", "detach", "init_process_group", "install"]
+__all__ = ["attach", "detach", "init_process_group", "install", "outside_peers"]

@@ -8,9 +8,10 @@ created with.
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import partialmethod
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -18,12 +19,26 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from shoal._support.tensors import byte_view, is_dense
+from shoal.compat.patches import Patch, Undo
 from shoal.errors import UsageError
+from shoal.fleet.caller import find_caller
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
-from shoal.fleet.default_group.peers import find_caller
 from shoal.fleet.step.executor import CommittedStep
 
 _log = logging.getLogger(__name__)
+
+FUNCTIONS = Patch(
+    "`init_process_group`, `new_group`, `get_process_group_ranks`, `monitored_barrier` and the four object "
+    "collectives of `torch.distributed`; `DistributedDataParallel.__init__`",
+    active="from `shoal.init_process_group()` to `destroy_process_group()`",
+    purpose="They assume a fixed set of workers.",
+)
+WRAPPER_CLASS = Patch(
+    "The class of a `DistributedDataParallel` instance",
+    active="from its creation after `shoal.init_process_group()`, or else from `shoal.init`",
+    purpose="The fleet averages the gradients, so the wrapper must only call its module.",
+)
 
 _wrapped_at: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
 
@@ -52,20 +67,36 @@ def disable_ddp(model: nn.Module) -> None:
     """Stop a model that was wrapped under torchrun from averaging its gradients a second time."""
     for module in model.modules():
         if type(module) is DistributedDataParallel:
-            module.__class__ = PassThroughDataParallel
+            WRAPPER_CLASS.set(module, "__class__", PassThroughDataParallel)
 
 
-def _wrap_module(wrapper: Any, module: nn.Module, *_args: Any, **_kwargs: Any) -> None:
+def _wrap_module(
+    wrapper: Any, group: ElasticDefaultGroup, module: nn.Module, *_: Any, **options: Any
+) -> None:
     if type(wrapper) is not DistributedDataParallel:
         raise UsageError(
             f"{type(wrapper).__name__} is a DistributedDataParallel, which cannot follow workers that "
             "join and leave. Pass the plain model to shoal.init."
         )
-    wrapper.__class__ = PassThroughDataParallel
+    WRAPPER_CLASS.set(wrapper, "__class__", PassThroughDataParallel)
     nn.Module.__init__(wrapper)
     wrapper.module = module
     wrapper.require_backward_grad_sync = True
     _wrapped_at[wrapper] = find_caller()
+    if options.get("init_sync", True):
+        _broadcast_module(group, module, buffers=options.get("broadcast_buffers") is not False)
+
+
+def _broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers: bool) -> None:
+    """Give all workers rank 0's tensors. Only those that differ travel, since the supervisor keeps them."""
+    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    named = [*module.named_parameters(), *(module.named_buffers() if buffers else ())]
+    tensors = [tensor for name, tensor in named if is_dense(tensor) and name not in ignored]
+    own = [zlib.crc32(byte_view(tensor).cpu().numpy().data) for tensor in tensors]
+    rows = group.gather_objects(f"DistributedDataParallel({len(own)} tensors)", own)
+    for tensor, *checksums in zip(tensors, *rows, strict=True):
+        if len(set(checksums)) > 1:
+            dist.broadcast(tensor.detach(), 0, group)
 
 
 class UnaveragedModuleCheck:
@@ -157,17 +188,12 @@ class _Functions:
             scatter_object_output_list[0] = values[self._group.rank()]
 
 
-def override_torch(group: ElasticDefaultGroup) -> list[Callable[[], object]]:
+def override_torch(group: ElasticDefaultGroup) -> list[Undo]:
     """Install the replacements, and return the functions that remove them."""
     functions = _Functions(group)
-    replacements: list[tuple[Any, str, Any]] = [
-        (module, name, getattr(functions, name))
+    return [
+        FUNCTIONS.set(module, name, getattr(functions, name))
         for module in (dist, dist.distributed_c10d)
         for name in vars(_Functions)
         if not name.startswith("_")
-    ]
-    replacements.append((DistributedDataParallel, "__init__", _wrap_module))
-    undo = [partial(setattr, owner, name, getattr(owner, name)) for owner, name, _ in replacements]
-    for owner, name, replacement in replacements:
-        setattr(owner, name, replacement)
-    return list(undo)
+    ] + [FUNCTIONS.set(DistributedDataParallel, "__init__", partialmethod(_wrap_module, group))]

@@ -8,32 +8,25 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
-import torch
 from torch import Tensor
 
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
+from shoal.fleet.caller import find_caller
 from shoal.fleet.evaluation import run_rounds
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.progress import GatherMessage, MessageKind
 from shoal.fleet.step.collectives import StepCollectives, mismatch_error
-from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.training_step import StepState
 
 _log = logging.getLogger(__name__)
 
 SetupGather = Callable[[bytes], Sequence[bytes | None]]
 """All-gathers outside a fleet. A worker that is gone has None, and one that skipped the call ``b""``."""
-
-_LIBRARY_DIRECTORIES = (
-    os.path.dirname(torch.__file__) + os.sep,
-    os.path.dirname(os.path.dirname(os.path.dirname(__file__))) + os.sep,
-)
 
 
 class Peers(Protocol):
@@ -59,14 +52,6 @@ class Peers(Protocol):
     def sum(self, call: str, tensor: Tensor) -> Tensor | None:
         """Return the flattened sum of ``tensor``, or None if the caller should gather instead."""
         ...
-
-
-def find_caller() -> str:
-    """Return the file and line of the innermost frame outside torch and shoal."""
-    frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_LIBRARY_DIRECTORIES):
-        frame = frame.f_back
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
 def _label(call: str, payload: bytes) -> bytes:
@@ -142,7 +127,7 @@ class FleetPeers:
     def enable(self) -> None:
         """Make room for the script's collectives in every step. All workers must do so."""
         executor = self.session.executor
-        if executor.collectives is None and not isinstance(executor, LocalStepExecutor):
+        if executor.collectives is None and not self.session.steps_alone:
             executor.add_collectives(
                 StepCollectives(executor.world, self.session.device, executor.on_wait)
             )
@@ -170,7 +155,7 @@ class FleetPeers:
             return max(1, rank), max(2, membership.workers)  # Another worker is rank 0.
         if self.session.is_alone:
             return 0, 1
-        if step is None or self._steps_alone:
+        if step is None or self.session.steps_alone or self._is_in_optimizer:
             return rank, membership.workers
         # Lower ranks have more micro-batches, so the ranks that have this one start at 0.
         done = (
@@ -185,6 +170,7 @@ class FleetPeers:
     def gather(self, call: str, payload: bytes) -> list[bytes]:
         session, size = self.session, self.position()[1]
         if session.is_alone or self.is_local():
+            self._warn_if_partial(call)
             return [payload] * size
         if self.session.is_between_sync_points:
             self._check_local_call(call)
@@ -215,12 +201,15 @@ class FleetPeers:
             self.session.recorder.event({"kind": "collective_mismatch", "call": call})
             self.session.fail(call, error)
             raise
-        self.session.exit_collective()
+        if not self._is_in_optimizer:  # The step's own collective has not ended.
+            self.session.exit_collective()
         self.session.recorder.phase("compute")
 
     @property
-    def _steps_alone(self) -> bool:
-        return isinstance(self.session.executor, LocalStepExecutor)
+    def _is_in_optimizer(self) -> bool:
+        """Idle workers run ``optimizer.step()`` too, so all members take part in its collectives."""
+        collectives = self.session.executor.collectives
+        return collectives is not None and collectives.is_in_optimizer
 
     @property
     def is_in_step(self) -> bool:
@@ -228,13 +217,13 @@ class FleetPeers:
 
     def _open_collectives(self) -> StepCollectives | None:
         step = self._loop.step
-        if step is None or step.state is StepState.ENDED:
+        if (step is None or step.state is StepState.ENDED) and not self._is_in_optimizer:
             return None
         return self.session.executor.collectives
 
     def _gather_between_steps(self, call: str, payload: bytes, expected: int) -> list[bytes]:
         self.session.complete_leave()
-        if self.session.is_detached:
+        if self.session.is_detached and not self.session.owes_boundary:
             return [payload] * expected
         message = GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
         labelled = run_rounds(self._strategy, call, lambda _: message)
@@ -245,8 +234,16 @@ class FleetPeers:
             raise
         if len(parts) < expected:
             warn_about_missing(call, len(parts), expected)
+        else:
+            self._warn_if_partial(call)
         # Keep sum / get_world_size() a mean.
         return parts + parts[:1] * (self.position()[1] - len(parts))
+
+    def _warn_if_partial(self, call: str) -> None:
+        if call.startswith(("all_", "reduce", "gather")) and not (
+            self.is_local() or self.is_in_step
+        ):
+            self.session.warn_if_epoch_is_partial(call)
 
     def _check_local_call(self, call: str) -> None:
         if call.startswith("barrier"):

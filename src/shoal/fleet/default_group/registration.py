@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import sys
 import threading
@@ -13,17 +12,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from shoal.compat.patches import Undo
 from shoal.compat.torch_internals import c10d
 from shoal.control.overrides import is_started_by_shoal, is_under_torchrun
 from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
 from shoal.fleet.default_group.overrides import UnaveragedModuleCheck, disable_ddp, override_torch
-from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers, find_caller
+from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers
+from shoal.fleet.default_group.reads import StartupReads
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.sequence import FinishedWorld, reserve_worker_name, sequence
-
-_log = logging.getLogger(__name__)
 
 
 class _Registration:
@@ -32,55 +31,52 @@ class _Registration:
     Attributes:
         fleets: The open fleet of each thread. Only tests have more than one.
         outside: The peers while no fleet has joined.
-        early_reads: The rank or world size that the script read before that, by name and place.
+        connect: Under ``shoal run``, creates the next ``outside`` when that is first needed.
+        reads: Where the script read its rank or the world size before that.
     """
 
     def __init__(self) -> None:
         self.group: ElasticDefaultGroup | None = None
         self.fleets: dict[int, FleetPeers] = {}
         self.outside = SetupPeers()
-        self.early_reads: dict[tuple[str, str], int] = {}
-        self._reported: set[tuple[str, str]] = set()
-        self.undo: list[Callable[[], object]] = []
+        self.connect: Callable[[], SetupPeers] | None = _connect
+        self.reads = StartupReads()
+        self.undo: list[Undo] = []
 
     def peers(self) -> Peers:
         # Autograd runs backward on a GPU in a thread of its own.
         fleet = self.fleets.get(threading.get_ident()) or next(iter(self.fleets.values()), None)
-        return self.outside if fleet is None or fleet.session.membership is None else fleet
+        return outside_peers() if fleet is None or fleet.session.membership is None else fleet
 
     def record_read(self, what: str) -> None:
         if self.peers() is self.outside:
-            self.early_reads[what, find_caller()] = self.outside.position()[what != "rank"]
-
-    def warn_about_early_reads(self, fleet: FleetPeers) -> None:
-        membership = fleet.session.membership
-        assert membership is not None
-        if fleet.session.has_left:
-            return
-        now = {"rank": membership.ranks[0], "world size": membership.workers}
-        for (what, place), value in self.early_reads.items():
-            if value != now[what] and (what, place) not in self._reported:
-                self._reported.add((what, place))
-                _log.warning(
-                    "The %s is now %d, but the script read %d before training, at %s. What it computed "
-                    "from that keeps the old value. If it must follow the workers, read it again at "
-                    "each use.",
-                    what,
-                    now[what],
-                    value,
-                    place,
-                )
+            self.reads.record_call(what)
 
     def remove(self) -> None:
         while self.undo:
             self.undo.pop()()
         self.group = None
         self.outside = SetupPeers()
-        self.early_reads = {}
-        self._reported = set()
+        self.connect = _connect
+        self.reads = StartupReads()
+
+
+def _connect() -> SetupPeers:
+    reserve_worker_name()
+    client = SetupClient()
+    return SetupPeers(client.rank, client.size, client.gather)
 
 
 _registration = _Registration()
+
+
+def outside_peers() -> SetupPeers:
+    """Return the workers of a collective before a fleet joins or after it closes. Needs no torch group."""
+    state = _registration
+    if state.connect is not None and "SHOAL_CONTROL" in os.environ:
+        state.outside = state.connect()
+        state.connect = None
+    return state.outside
 
 
 def init_process_group() -> None:
@@ -89,11 +85,11 @@ def init_process_group() -> None:
     Collectives, ``get_rank`` and ``get_world_size`` then work inside a step and between steps. In the loop
     body they cover the workers that have the current micro-batch. A step that loses a worker is retried.
     Before training starts they cover the workers that the run started with, and a later worker gets the
-    recorded results.
+    recorded results. A replacement trains with the rank of the worker that it replaces.
 
     Call it on every worker, before the script first uses ``torch.distributed``. Under ``shoal run`` it sets
     ``RANK`` and ``WORLD_SIZE``. Until ``destroy_process_group()``, torch's own ``init_process_group`` does
-    nothing, and ``DistributedDataParallel`` only calls its module.
+    nothing, and ``DistributedDataParallel`` only broadcasts rank 0's weights and calls its module.
 
     Raises:
         UsageError: A launcher other than torchrun has already created a default group.
@@ -109,11 +105,7 @@ def init_process_group() -> None:
     """
     install()
     if is_started_by_shoal() and "RANK" not in os.environ:
-        for name, value in zip(
-            ("RANK", "WORLD_SIZE"), _registration.outside.position(), strict=True
-        ):
-            os.environ[name] = str(value)
-            _registration.undo.append(partial(os.environ.pop, name, None))
+        _registration.undo += _registration.reads.export()
 
 
 def install() -> None:
@@ -121,17 +113,13 @@ def install() -> None:
     state = _registration
     if state.group is not None:
         return
-    has_launcher = "SHOAL_CONTROL" in os.environ
     is_torchrun = is_under_torchrun()
     if dist.is_initialized() and not is_torchrun:
         raise UsageError(
             "torch.distributed already has a default process group. Call shoal.init_process_group() "
             "before torch.distributed.init_process_group(), or instead of it."
         )
-    if has_launcher:
-        reserve_worker_name()
-        client = SetupClient()
-        state.outside = SetupPeers(client.rank, client.size, client.gather)
+    outside_peers()
     group = ElasticDefaultGroup(state.peers, state.record_read)
     if BACKEND not in dist.Backend.backend_list:
         dist.Backend.register_backend(BACKEND, lambda *_: state.group, devices=["cpu", "cuda"])
@@ -146,7 +134,7 @@ def install() -> None:
         state.group = group
         dist.init_process_group(BACKEND, store=c10d.HashStore(), rank=0, world_size=1)
     sys.excepthook = excepthook  # torch's would label every traceback with a fixed rank.
-    state.early_reads = {}
+    state.reads = StartupReads(*state.outside.position())
     state.undo = override_torch(group)
     group.on_shutdown = state.remove
     for fleet in state.fleets.values():
@@ -168,6 +156,13 @@ def _gather_with_torch(gather: Any, group: dist.ProcessGroup, payload: bytes) ->
     return parts
 
 
+def _connect_to_recorded(prefix: str) -> SetupPeers:
+    client = SetupClient(prefix)
+    return SetupPeers(
+        client.rank, client.size, partial(_replay, client) if client.size > 1 else None
+    )
+
+
 def _replay(client: SetupClient, payload: bytes) -> list[bytes | None]:
     """Count a worker that skipped the call as gone: one that ended a fleet alone has recorded nothing."""
     return [part or None for part in client.gather(payload)]
@@ -175,14 +170,14 @@ def _replay(client: SetupClient, payload: bytes) -> list[bytes | None]:
 
 def list_early_reads() -> list[tuple[str, str]]:
     """Return what the script read before training, ``"rank"`` or ``"world size"``, and where."""
-    return list(_registration.early_reads)
+    return list(_registration.reads.places)
 
 
 def attach(loop: TrainingLoop) -> FleetPeers:
     """Serve the group's calls from a new fleet, now or once the group is installed."""
     disable_ddp(loop.session.executor.model)
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
-    loop.session.on_membership_change.append(partial(_registration.warn_about_early_reads, fleet))
+    loop.session.on_ranks_used.append(lambda: _registration.reads.check(loop.session))
     loop.session.on_step.append(UnaveragedModuleCheck(loop.session.executor.model))
     if _registration.group is not None:
         fleet.enable()
@@ -198,14 +193,14 @@ def detach(loop: TrainingLoop) -> None:
             continue
         del state.fleets[thread]
         membership = session.membership
-        if state.group is None or membership is None or "SHOAL_CONTROL" not in os.environ:
+        if membership is None or "SHOAL_CONTROL" not in os.environ:
             continue
         prefix = f"after-{sequence.number}"
         if isinstance(session.world, FinishedWorld):  # The calls that follow it are recorded.
-            client = SetupClient(prefix)
-            replay = partial(_replay, client) if client.size > 1 else None
-            state.outside = SetupPeers(client.rank, client.size, replay)
+            state.connect = partial(_connect_to_recorded, prefix)
             continue
-        is_member = not (session.has_left or session.is_alone)
+        is_member = os.environ.get("SHOAL_WORKER") in membership.names and not (
+            session.has_left or session.is_alone
+        )
         gather = SetupClient(prefix, membership.names).gather if is_member else None
-        state.outside = SetupPeers(*fleet.position(), gather)
+        state.connect = partial(SetupPeers, *fleet.position(), gather)

@@ -11,8 +11,11 @@ before the first gradient bucket is sent. The second lasts from the reduced grad
 When all workers have equal shares, none has to serve a peer, so none waits for the closing header.
 It is sent only so that a peer with one call too many raises an error instead of waiting.
 
-A lost peer never raises inside the script's code. The call returns None, the world fails the rest of
-the exchange, and the step is retried.
+In those periods a lost peer never raises inside the script's code. The call returns None, the world
+fails the rest of the exchange, and the step is retried.
+
+Calls inside ``optimizer.step()`` follow, from all workers, and need no closing header. An update that has
+begun cannot be undone, so a lost peer there ends this worker too, and the run restarts from a checkpoint.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import RowExchange, Work, World
-from shoal.errors import ExchangeFailed, UsageError
+from shoal.errors import ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.step.plan import StepPlan
 
 INLINE_BYTES = 256
@@ -42,6 +45,8 @@ class _Kind(enum.IntEnum):
     DONE = 0
     CALL = 1
     ABORT = 2
+    LEAVE = 3
+    """The script has left its loop. That aborts the step only if a peer has another call."""
 
 
 class _Row(NamedTuple):
@@ -80,7 +85,8 @@ class StepCollectives:
     """One worker's end of the protocol.
 
     Attributes:
-        was_called: Whether the script has made a call in this step.
+        was_called: Whether the script has made a call in this step, or in ``optimizer.step()`` once that runs.
+        is_in_optimizer: Whether it runs, in a step with peers.
     """
 
     def __init__(self, world: World, device: torch.device, on_wait: Callable[[bool], None]) -> None:
@@ -101,7 +107,9 @@ class StepCollectives:
         # first step, and in all steps once a call has followed a full bucket.
         self._is_first_step = True
         self._has_late_calls = False
+        self._is_leaving = False
         self.was_called = False
+        self.is_in_optimizer = False
 
     def begin(self, plan: StepPlan) -> None:
         """Start a step."""
@@ -112,6 +120,7 @@ class StepCollectives:
         self._is_open = self._has_peers
         self._is_aborted = False
         self._is_reduced = False
+        self._is_leaving = False
         self._held = []
         self.was_called = False
         if self._rows is not None and self._token != plan.membership.token:
@@ -147,9 +156,29 @@ class StepCollectives:
 
     def end_update(self) -> None:
         """End the second period, or raise ``ExchangeFailed`` if a peer was lost in it."""
-        self._close(serve=not all(self._shares))
+        self._close(serve=self._is_leaving or not all(self._shares))
         if self._is_aborted:
             raise ExchangeFailed("A peer was lost in a collective of the script.")
+
+    def leave(self) -> None:
+        """Note that a ``break`` or an exception has skipped the script's remaining calls."""
+        self._is_leaving = True
+
+    @contextmanager
+    def optimizer_step(self) -> Generator[None]:
+        """Enclose ``optimizer.step()``."""
+        self.was_called = False
+        self._is_open = self.is_in_optimizer = self._has_peers
+        try:
+            yield
+        finally:
+            self._is_open = self.is_in_optimizer = False
+
+    def gather_from_all(self, payload: bytes) -> list[bytes]:
+        """Gather inside :meth:`optimizer_step`, where a failure raises ``ShoalError``."""
+        parts = self.gather("the end of optimizer.step()", payload, len(self._names))
+        assert parts is not None
+        return parts
 
     def gather(self, call: str, payload: bytes, workers: int) -> list[bytes] | None:
         """Return the payloads of the workers that make this call, or None if the step will be retried.
@@ -194,7 +223,8 @@ class StepCollectives:
         if rows is not None:
             calls = [row.call.rstrip(b"\0").decode() or _NO_CALL for row in rows]
             if len(set(calls) - {_NO_CALL}) > 1 or _NO_CALL in calls[:workers]:
-                self._give_up()
+                self._is_open = False
+                self._is_aborted = True
                 raise mismatch_error(dict(zip(self._names, calls, strict=True)))
         return rows
 
@@ -214,8 +244,9 @@ class StepCollectives:
         """Tell the peers that this worker has no more calls, and with ``serve`` take part in theirs."""
         if self._is_open and not serve:
             self._send_header(_Row())
+        own = _Row(_Kind.LEAVE if self._is_leaving else _Kind.DONE)
         try:
-            while serve and self._is_open and (rows := self._exchange_header(_Row())):
+            while serve and self._is_open and (rows := self._exchange_header(own)):
                 calls = [row for row in rows if row.kind == _Kind.CALL]
                 if not calls:
                     break
@@ -254,7 +285,8 @@ class StepCollectives:
                 table, work = self._reduce_header(own)
                 work.wait()
         rows = [_Row(*fields) for fields in _ROW.iter_unpack(table)]
-        if any(row.kind == _Kind.ABORT for row in rows):
+        kinds = {row.kind for row in rows}
+        if _Kind.ABORT in kinds or {_Kind.LEAVE, _Kind.CALL} <= kinds:
             self._give_up()
             return None
         return rows
@@ -275,3 +307,8 @@ class StepCollectives:
     def _give_up(self) -> None:
         self._is_open = False
         self._is_aborted = True
+        if self.is_in_optimizer:
+            raise ShoalError(
+                "A worker was lost in a collective inside optimizer.step(), so this worker's update is "
+                "incomplete. The run continues from a peer that completed it, or from its last checkpoint."
+            )

@@ -52,6 +52,7 @@ from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.step.reducer import GradientReducer
+from shoal.fleet.step.split_state import SplitStateSharing
 from shoal.fleet.weights import unwrap_compiled
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate
@@ -134,6 +135,7 @@ class StepExecutor:
         )
         self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
         self.rates = self.managed_optimizer.rates
+        self._split_state = SplitStateSharing(optimizer, self.reducer.parameters)
         self.loss_scale: LossScale | None = None
         self.overflowed = False
         self.launched = False
@@ -351,7 +353,16 @@ class StepExecutor:
         """
         can_commit = self.wait() and self._broadcast_changes()
         sums = self._sums
-        self.world.finish_step(None if sums is None else torch.tensor(sums[self._flags_start :]))
+        flags = None if sums is None else torch.tensor(sums[self._flags_start :])
+        if can_commit and self.collectives is not None and self._has_peers:
+            # The optimizer's own collectives belong to this exchange. After an error it stays open,
+            # so that this worker disconnects without waiting for its peers.
+            self._release_transferred_state()
+            with self._split_state.stepping(self.collectives):
+                committed = self._commit()
+            self.world.finish_step(flags)
+            return committed
+        self.world.finish_step(flags)
         if can_commit:
             self._release_transferred_state()
             return self._commit()

@@ -280,6 +280,9 @@ class AllReduceStrategy(SyncStrategy):
                 break
             self._open_step(self._plan_step())
             self.abort_step()
+        else:
+            if not session.world.left:  # The peers are in a call that the script has skipped here.
+                session.disconnect()
         session.mark_left()
 
     def _leave_before_evaluation(self) -> None:

@@ -702,7 +702,7 @@ class PeriodicStrategy(SyncStrategy):
             if self._synchronize(WorkerReport(evaluates=which)):
                 self._catch_up()
                 return self.outputs.served[which].model
-        elif self._is_in_lockstep:
+        elif self._is_in_lockstep and not self.session.is_detached:
             self._exchange_output(which)
             return self.outputs.current_model(which)
         # Some peers have left the loop over the batches.
