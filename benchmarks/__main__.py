@@ -19,6 +19,7 @@ from benchmarks import (
     slow_link,
     study,
     sync,
+    variables,
 )
 from benchmarks.pairing import format_row
 from benchmarks.storage import suite as storage
@@ -38,6 +39,7 @@ def main() -> None:
         "recipes": recipes,
         "probe": probe,
         "advice": advice,
+        "variables": variables,
     }
     parser.add_argument("name", choices=sorted([*known, "order"]))
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())

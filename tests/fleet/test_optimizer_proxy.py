@@ -144,3 +144,34 @@ def test_other_attributes_are_those_of_the_loader_and_the_optimizer():
             assert type(copied) is torch.optim.SGD
         with pytest.raises(shoal.UsageError, match="takes no closure"):
             fleet.optimizer.step(lambda: None)
+
+
+def test_a_function_builds_a_scheduler_on_the_proxy(tmp_path):
+    def train_one_epoch(model, loader, optimizer, epoch, after_step=lambda: None):
+        warm_up = (
+            None if epoch else torch.optim.lr_scheduler.LinearLR(optimizer, 0.1, total_iters=5)
+        )
+        for x in loader:
+            optimizer.zero_grad()
+            getattr(optimizer, "backward", torch.Tensor.backward)(model(x).square().mean())
+            optimizer.step()
+            if warm_up is not None:
+                warm_up.step()
+            after_step()
+
+    def train(stop=None, **options):
+        model = build()[0]
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        if not options:
+            for epoch in range(2):
+                train_one_epoch(model, DataLoader(X, 4), optimizer, epoch)
+            return model.weight
+        with shoal.init(model, optimizer, **options) as fleet:
+            for epoch in fleet.epochs(2):
+                loader = fleet.batches(DataLoader(X, 4))
+                interrupt = lambda: fleet.step_count == stop and fleet.stop()  # noqa: E731
+                train_one_epoch(model, loader, fleet.optimizer, epoch, interrupt)
+        return model.weight
+
+    train(stop=2, run_dir=tmp_path)
+    assert torch.equal(train(run_dir=tmp_path, resume=True), train())

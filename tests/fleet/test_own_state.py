@@ -105,3 +105,18 @@ def test_the_runs_epoch_wins_over_start(tmp_path):
         2, lambda w: train_from(w, 2 - w.number), ThreadScript(joins={1: 2})
     )
     assert joiner and sorted(first + joiner) == sorted(plain_order([2, 3]))
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_drop_last_drops_a_step_that_accumulates_too_few_batches(workers):
+    def worker(world):
+        model, fleet = start(world=world)
+        loader = DataLoader(torch.ones(10 * workers, 1), 2, drop_last=True)
+        with fleet:
+            for _ in fleet.epochs(2):
+                for x in fleet.batches(loader, local_batch=4):
+                    fleet.backward(model(x).mean())
+                    fleet.step()
+        return fleet.step_count, fleet.samples_seen
+
+    assert run_workers(workers, worker) == [(4, 16 * workers)] * workers

@@ -24,12 +24,18 @@ from typing import Any, NoReturn
 import torch
 
 from shoal._support.processes import die_with_parent, release_descriptors
+from shoal.compat.patches import Patch
 from shoal.compat.torch_internals import native
 
 _REFUSED_EVENTS = frozenset(
     {"os.remove", "os.rename", "os.rmdir", "os.truncate", "os.link", "os.symlink"}
     | {"socket.connect", "sqlite3.connect"}
     | {"subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"}
+)
+_ISOLATION = Patch(
+    "An audit hook, `torch.save`'s writer, and the protection of shared memory",
+    active="In the forked process that reads samples for the data check",
+    purpose="Ends that process before the data set has a side effect.",
 )
 
 
@@ -66,11 +72,11 @@ def _run_child(function: Callable[[], bytes], sender: Any, parent: int) -> NoRet
         _protect_shared_memory()
         sys.dont_write_bytecode = True
         sys.addaudithook(_exit_before_side_effects)
-        native.PyTorchFileWriter = _exit  # torch.save raises no audit event
+        _ISOLATION.set(native, "PyTorchFileWriter", _exit)  # torch.save raises no audit event
         torch.set_num_threads(1)  # as in DataLoader's processes: the thread pool was not forked
         sender.send_bytes(function())
     finally:
-        os._exit(0)
+        _exit()
 
 
 def _detach_descriptors(*, keep: int) -> None:

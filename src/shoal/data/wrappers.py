@@ -8,9 +8,15 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from shoal.compat.patches import Patch
 from shoal.errors import UsageError
 
 _END = object()
+_FEED = Patch(
+    "The attribute in which a loader's wrapper holds that loader",
+    active="While the wrapper processes one batch",
+    purpose="Passes this worker's batch through the wrapper.",
+)
 
 
 class _Feed:
@@ -76,13 +82,13 @@ class LoaderWrapper:
             if isinstance(self.loader.dataset, Sized) and len(self._wrapper) != len(self.loader):
                 raise self._regroups()
         self._feed.pending[:] = [batch]
-        setattr(self._wrapper, self._attribute, self._feed)
+        undo = _FEED.set(self._wrapper, self._attribute, self._feed)
         try:
             if (result := next(self._iterator, _END)) is _END and self._feed.pending:
                 self._iterator = iter(self._wrapper)
                 result = next(self._iterator, _END)
         finally:
-            setattr(self._wrapper, self._attribute, self.loader)
+            undo()
         if result is _END or self._feed.pending:
             raise self._regroups()
         return result

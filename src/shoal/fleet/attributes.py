@@ -2,6 +2,9 @@
 
 ``state_dict`` leaves them out, and DDP never needs to copy them. A joiner, an idle worker or a resumed
 run would count from the start. Attributes that do not change stay as the script built them.
+
+A module's numbers are left out once it has replaced a tensor that ``state_dict`` does not hold, because
+one such as ``max_seq_len_cached`` describes that tensor. :mod:`shoal.fleet.variables` reports them.
 """
 
 # The attributes of the user's objects are untyped.
@@ -11,6 +14,7 @@ from __future__ import annotations
 
 import json
 import random
+import weakref
 import zlib
 from collections.abc import Container, Mapping
 from typing import Any
@@ -21,10 +25,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from shoal.compat.torch_internals import tree_leaves
+from shoal.fleet.script_stack import MODULE_INTERNALS
 
 Values = dict[str, Any]
 
-_GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+GLOBAL_GENERATORS = (torch.default_generator, vars(np.random.mtrand)["_rand"])
 
 
 class ChangedAttributes:
@@ -35,6 +41,7 @@ class ChangedAttributes:
         self._initial: dict[str, Values] = {}
         self._initial_draws: dict[str, dict[str, int]] = {}
         self._initial_modes: dict[str, bool] = {}
+        self._initial_tensors: dict[int, list[tuple[weakref.ref[Tensor], torch.Size]]] = {}
         self._loaded: dict[str, Values] = {}
         self._modes: dict[str, bool] | None = None
         self._modes_epoch = 0
@@ -51,11 +58,13 @@ class ChangedAttributes:
             if _is_number(value) and key not in saved and key.lstrip("_") not in saved
         }
         self._initial_draws[name] = {
-            key: _checksum(_read_generator(generator))
+            key: _checksum(read_generator(generator))
             for key, generator in _list_generators(owner).items()
         }
         if isinstance(owner, nn.Module):
             self._initial_modes[name] = owner.training
+            tensors = list_unsaved_tensors(owner)
+            self._initial_tensors[id(owner)] = [(weakref.ref(t), t.shape) for t in tensors]
         self._apply(name)
 
     def watch_model(self, model: nn.Module) -> None:
@@ -75,6 +84,21 @@ class ChangedAttributes:
                 if getattr(self._owners[name], "training", initial) != initial
             }
 
+    def carries(self, owner: object, key: str) -> bool:
+        """Whether :meth:`state_dict` holds this attribute of a module when it changes."""
+        is_counted = _is_number(vars(owner).get(key)) and not self._has_replaced_tensor(owner)
+        return any(
+            key in self._initial_draws[name] or (is_counted and key in self._initial[name])
+            for name, each in self._owners.items()
+            if each is owner
+        )
+
+    def _has_replaced_tensor(self, owner: object) -> bool:
+        if not isinstance(owner, nn.Module):
+            return False
+        initial = [(id(tensor()), shape) for tensor, shape in self._initial_tensors[id(owner)]]
+        return initial != [(id(tensor), tensor.shape) for tensor in list_unsaved_tensors(owner)]
+
     def state_dict(self) -> dict[str, Values]:
         state = dict(self._loaded)
         for name, owner in self._owners.items():
@@ -85,11 +109,11 @@ class ChangedAttributes:
                 if _is_number(value := vars(owner).get(key))
                 if value != initial or key in carried
             }
-            if changed and _may_hold_cache(owner):
+            if changed and self._has_replaced_tensor(owner):
                 changed = {}
             for key, initial in self._initial_draws[name].items():
-                if isinstance(generator := vars(owner).get(key), _GENERATORS):
-                    changed[key] = [initial, _read_generator(generator)]
+                if isinstance(generator := vars(owner).get(key), GENERATORS):
+                    changed[key] = [initial, read_generator(generator)]
             mode = carried.get("training") if self._modes is None else self._modes.get(name)
             if mode is not None:
                 changed["training"] = mode
@@ -109,7 +133,7 @@ class ChangedAttributes:
             if isinstance(value, list):
                 # A generator that the script seeded per worker has to stay different.
                 if self._initial_draws[name].get(key) == value[0]:
-                    _write_generator(vars(owner)[key], value[1])
+                    write_generator(vars(owner)[key], value[1])
             elif key in self._initial[name]:
                 vars(owner)[key] = value
             elif key == "training" and isinstance(owner, nn.Module) and self._modes is None:
@@ -157,28 +181,27 @@ def _is_number(value: object) -> bool:
     return isinstance(value, int | float) and not isinstance(value, bool)
 
 
-def _may_hold_cache(owner: object) -> bool:
-    """A number such as ``max_seq_len_cached`` describes a tensor that stays with its worker."""
-    if not isinstance(owner, nn.Module):
-        return False
-    plain = [value for key, value in vars(owner).items() if key not in ("_parameters", "_buffers")]
-    has_tensors = any(isinstance(leaf, Tensor) for leaf in tree_leaves(plain))
-    return has_tensors or bool(owner._non_persistent_buffers_set)
+def list_unsaved_tensors(module: nn.Module) -> list[Tensor]:
+    """Return a module's own tensors that ``state_dict`` leaves out, other than activations."""
+    attributes = (value for key, value in vars(module).items() if key not in MODULE_INTERNALS)
+    plain = [value for value in attributes if isinstance(value, Tensor | list | tuple | dict)]
+    buffers = [module._buffers[name] for name in sorted(module._non_persistent_buffers_set)]
+    leaves = tree_leaves([plain, buffers]) if plain or buffers else ()
+    return [t for t in leaves if isinstance(t, Tensor) and not t.requires_grad and _is_dense(t)]
 
 
 def _list_generators(owner: object) -> Values:
     """Leave out the global generators and those that may shuffle data, which shoal advances itself."""
     if not isinstance(owner, nn.Module | Optimizer) or hasattr(type(owner), "train_dataloader"):
         return {}
-    shared = (torch.default_generator, vars(np.random.mtrand)["_rand"])
     return {
         key: value
         for key, value in vars(owner).items()
-        if type(value) in _GENERATORS and value not in shared
+        if type(value) in GENERATORS and value not in GLOBAL_GENERATORS
     }
 
 
-def _read_generator(generator: Any) -> str:
+def read_generator(generator: Any) -> str:
     if isinstance(generator, torch.Generator):
         return generator.get_state().numpy().tobytes().hex()
     if isinstance(generator, random.Random):
@@ -188,7 +211,7 @@ def _read_generator(generator: Any) -> str:
     return json.dumps(state, default=lambda array: array.tolist())
 
 
-def _write_generator(generator: Any, text: str) -> None:
+def write_generator(generator: Any, text: str) -> None:
     if isinstance(generator, torch.Generator):
         generator.set_state(torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8))
     elif isinstance(generator, random.Random):

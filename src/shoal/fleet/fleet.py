@@ -18,6 +18,7 @@ from shoal._support.processes import set_exit_code
 from shoal.control.overrides import RunOverrides
 from shoal.data.loaders import WorkerData, parse_loader
 from shoal.distributed.single import SingleWorld
+from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.arguments import check_count, reject_unknown
@@ -38,6 +39,7 @@ from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.trackers import ExperimentTrackers, to_scalars
 from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.fleet.variables import ScriptVariables
 from shoal.fleet.weights import write_weights
 from shoal.sync.scoring import check_probe
 
@@ -63,7 +65,12 @@ class Fleet:
     """
 
     def __init__(
-        self, strategy: SyncStrategy, *, policy: BatchPolicy, trackers: ExperimentTrackers
+        self,
+        strategy: SyncStrategy,
+        *,
+        policy: BatchPolicy,
+        trackers: ExperimentTrackers,
+        carry_variables: bool = False,
     ) -> None:
         self._strategy, self._session, self._policy = strategy, strategy.session, policy
         self._loop, self._trackers = TrainingLoop(strategy), trackers
@@ -73,6 +80,10 @@ class Fleet:
         self._reader: EpochReader | None = None
         is_private = isinstance(self._world, SingleWorld) and self._session.checkpoints is None
         self._data_check = DataCheck(self._progress, is_needed=not is_private)
+        self._variables: ScriptVariables | None = None
+        is_one_process = isinstance(self._world, SingleWorld | VirtualWorld)
+        if self._session.checkpoints is not None or not is_one_process:  # else nothing can restart
+            self._variables = ScriptVariables(self._session, carries=carry_variables)
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
         self._index_in_epoch = -1
@@ -202,7 +213,18 @@ class Fleet:
         self._session.set_limits(epochs=total, steps=steps)
         if self._progress.samples is None:
             self._progress.completed_epochs = int(start)
-        return self._loop.epochs(total or math.inf)
+        return self._epochs(total or math.inf)
+
+    def _epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
+        if (variables := self._variables) is not None:
+            variables.start(is_epoch_loop=True)
+        with closing(self._loop.epochs(total, has_body=has_body)) as epochs:
+            for epoch in epochs:
+                if variables is not None:
+                    variables.begin_epoch()
+                yield epoch
+        if variables is not None:
+            variables.report()
 
     def _prepare_loop(self) -> None:
         """Let a worker without peers run a loop again after Ctrl-C, an error or ``break``."""
@@ -252,6 +274,7 @@ class Fleet:
             collate=collate,
             **options,
         )
+        source.require_whole_steps()
         return EpochBatches(
             self._batches(source),
             dataset,
@@ -328,10 +351,12 @@ class Fleet:
             steps=None if max_steps is None else check_count("max_steps", max_steps),
             samples=None if max_samples is None else check_count("max_samples", max_samples),
         )
-        return self._steps(self.source(dataset, **options))
+        source = self.source(dataset, **options)
+        source.require_whole_steps()
+        return self._steps(source)
 
     def _steps(self, source: BatchSource) -> Iterator[Any]:
-        with closing(self._loop.epochs(math.inf, has_body=False)) as epochs:
+        with closing(self._epochs(math.inf, has_body=False)) as epochs:
             for _ in epochs:
                 yield from self._batches(source)
 
@@ -442,7 +467,8 @@ class Fleet:
             collate: makes a batch from a list of samples; PyTorch's by default.
             shuffle: whether each epoch has a new random order. The default for a data set is True.
             drop_last: drop the incomplete batch at the end of an epoch. Under the proportional batch
-                policy, every worker must have a complete one, as in DDP.
+                policy, every worker must have a complete one, as in DDP. For :meth:`batches` and
+                :meth:`steps` that is a whole ``local_batch``, also if it accumulates a loader's batches.
             limit_steps: end each epoch after this many optimizer steps.
             replayable: whether a stream yields the same samples on every worker and after a restart. Each
                 worker then reads all of it and trains its share. If False, each worker trains whatever its
@@ -509,6 +535,8 @@ class Fleet:
             >>> fleet.step_count
             4
         """
+        if self._variables is not None:
+            self._variables.begin_step(source.reader.settings)
         return self._loop.begin_step(source)
 
     def on_state_loaded(self, callback: Callable[[], object]) -> None:
@@ -696,9 +724,9 @@ class Fleet:
         """Include an object or a value in checkpoints and in the state that other workers receive.
 
         Args:
-            obj: has ``state_dict`` and ``load_state_dict``, or is a dict, list, tensor, NumPy array,
-                ``torch.Generator``, namespace or dataclass, which is restored in place. It may also be a
-                number, a string, a tuple or None.
+            obj: has ``state_dict`` and ``load_state_dict``, or is a dict, list, deque, tensor, NumPy array,
+                random generator, namespace or dataclass, which is restored in place with the tensors and
+                containers in it. It may also be a number, a string, a tuple or None.
 
         Returns:
             ``obj``, or for the last four kinds an object whose ``value`` the script reads and assigns.

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from shoal._support.open_files import require_open_files
 from shoal._support.urls import parse_url
+from shoal.compat.patches import Patch
 from shoal.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.base import World
 from shoal.distributed.released import adopt_released_methods
@@ -54,6 +55,12 @@ from shoal.scaling import Measured, Rule, Schedule, Unscaled
 from shoal.sync import SyncRule
 from shoal.sync.conflicts import Feature
 
+_DETERMINISM = Patch(
+    "`torch.use_deterministic_algorithms`",
+    active="After `shoal.init(deterministic=True)`",
+    purpose="Makes each micro-batch's gradient repeatable.",
+)
+
 
 def init(
     model: nn.Module,
@@ -74,6 +81,7 @@ def init(
     batch_norm: str = "worker",
     deterministic: bool = False,
     seed: int | None = None,
+    carry_variables: bool = False,
     run_dir: str | os.PathLike[str] | None = None,
     resume: bool | None = None,
     keep_lr: bool = True,
@@ -123,6 +131,8 @@ def init(
         seed: determines the data order and the random draws in forward and backward passes. It must be the
             same on all workers. By default a new run takes the seed that the script gave torch on rank 0,
             and a resume keeps the run's.
+        carry_variables: add the script's variables that training changes to the run's state, if they are
+            bound when the loop starts and equal on all workers. Otherwise each causes a warning.
         run_dir: receives metrics, events and checkpoints. By default that of ``shoal run``, or none.
         resume: continue from the newest checkpoint in ``run_dir``. ``shoal run`` uses ``--resume``.
         keep_lr: on a resume, keep the run's base learning rate. False takes the optimizer's instead.
@@ -208,7 +218,10 @@ def init(
     check_batch_norm(batch_norm, world)
     move_to_device(model, optimizer, device)
     if deterministic:
+        was_on = torch.are_deterministic_algorithms_enabled()
+        warned = torch.is_deterministic_algorithms_warn_only_enabled()
         torch.use_deterministic_algorithms(True, warn_only=True)
+        _DETERMINISM.track(partial(torch.use_deterministic_algorithms, was_on, warn_only=warned))
     settings = {"batch_norm": batch_norm, "precision": precision, "deterministic": deterministic}
     strategy = StrategyFactory(
         model=model,
@@ -233,11 +246,11 @@ def init(
     replica, executor = strategy.session.replica, strategy.session.executor
     reference_batch = 0 if scaling == Unscaled() else scaling.reference_batch
     handles = list(dict.fromkeys([*optimizers, *given]))
-    executor.rates.configure(handles, schedulers, reference_batch)
+    executor.rates.configure(handles, schedulers, reference_batch, model)
     if scheduler_steps is not None and schedulers:
         executor.rates.clock = StretchedClock(schedulers, scheduler_steps, strategy.session)
     elif overrides.max_steps is None and not overrides.is_trial:
-        strategy.session.on_step.append(ScheduleLengthCheck(strategy.session, handles))
+        strategy.session.on_step.append(ScheduleLengthCheck(strategy.session))
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
     executor.measures_noise = bool(noise_scale and directory) and strategy.session.rounds is None
     if strategy.session.rounds is not None:
@@ -259,7 +272,7 @@ def init(
     is_first_group = link is None or link.group == 0
     trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=is_first_group)
     world.attach(replica)
-    fleet = Fleet(strategy, policy=policy, trackers=trackers)
+    fleet = Fleet(strategy, policy=policy, trackers=trackers, carry_variables=carry_variables)
     if is_launched:
         sequence.start(strategy)
     return fleet

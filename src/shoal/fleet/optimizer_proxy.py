@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from shoal.errors import UsageError
 
@@ -14,13 +14,13 @@ from shoal.errors import UsageError
 class OptimizerProxy:
     """The value of :attr:`shoal.Fleet.optimizer`. Other attributes are those of the optimizer."""
 
-    _optimizer: torch.optim.Optimizer
+    _optimizer: Optimizer
     _step: Callable[[], bool]
     backward: Callable[..., None]
 
     def __init__(
         self,
-        optimizer: torch.optim.Optimizer,
+        optimizer: Optimizer,
         backward: Callable[..., None],
         step: Callable[[], bool],
     ) -> None:
@@ -33,6 +33,20 @@ class OptimizerProxy:
                 "optimizer.backward(loss) and optimizer.step()."
             )
         return self._step()
+
+    # Tells torch's schedulers not to wrap this method. shoal marks the optimizer as stepped itself.
+    vars(step)["_wrapped_by_lr_sched"] = True
+
+    @property
+    def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Pass the ``isinstance`` check of a scheduler."""
+        return type(self._optimizer) if isinstance(self._optimizer, Optimizer) else OptimizerProxy
+
+    def __eq__(self, other: object) -> bool:
+        return self._optimizer is (other._optimizer if type(other) is OptimizerProxy else other)
+
+    def __hash__(self) -> int:
+        return hash(self._optimizer)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._optimizer, name)

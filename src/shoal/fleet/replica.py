@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import sys
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
@@ -20,6 +19,7 @@ from shoal.errors import UsageError
 from shoal.fleet.attributes import ChangedAttributes
 from shoal.fleet.checkpoint import is_finite
 from shoal.fleet.frozen import copy_snapshot, list_frozen
+from shoal.fleet.plain_values import InPlaceState
 from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
 from shoal.fleet.staging import StagingBuffers
 from shoal.fleet.step.combined import split
@@ -76,6 +76,7 @@ class Replica:
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
         given_seed: The seed that the run must have. With None, the worker that starts the run decides.
+        on_unequal: By registered name, what to call with each entry that differs between workers.
     """
 
     def __init__(
@@ -100,7 +101,8 @@ class Replica:
         self._peers_batching: dict[str, Any] | None = None
         self._registered: dict[str, Stateful] = {}
         self._unclaimed: dict[str, Any] = {}
-        self._attributes = ChangedAttributes()
+        self.on_unequal: dict[str, Callable[[str], None]] = {}
+        self.attributes = ChangedAttributes()
         self._announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
         self._model = unwrap_compiled(executor.model)
@@ -111,9 +113,6 @@ class Replica:
         self._initially_nonfinite: list[str] = []
         self._initially_pruned = list_pruned(self._model)
         self._has_trainable_of_run = True
-        # Every parameter refers to its class, so this count changes when the script copies a module.
-        self._parameter_count = sys.getrefcount(torch.nn.Parameter)
-        self._may_be_copied: bool | None = None
         self._is_training = False
         self._staging: StagingBuffers | None = None
         # State that arrived before the training loop began, and the model's version counters then.
@@ -163,7 +162,8 @@ class Replica:
         if is_scheduler(obj) and hasattr(unwrap_scheduler(obj), "optimizer"):
             self.executor.rates.track(name, obj)
             obj = SchedulerState(obj)
-        copy_to_host(obj.state_dict(), f"register({name!r})")
+        if not getattr(obj, "runs_hooks", False):
+            copy_to_host(obj.state_dict(), f"register({name!r})", copy=lambda tensor: tensor)
         self._registered[name] = obj
         if isinstance(obj, torch.nn.Module):
             self.executor.registered_buffers.modules.append(obj)
@@ -173,15 +173,16 @@ class Replica:
             self._watch_attributes(name, obj)
 
     def _watch_attributes(self, name: str, obj: Stateful) -> None:
-        if not (name.startswith("shoal.") or getattr(obj, "differs_by_worker", False)):
+        is_exempt = getattr(obj, "differs_by_worker", False) or getattr(obj, "runs_hooks", False)
+        if isinstance(obj, InPlaceState):
+            obj.begin_training()
+        elif not (name.startswith("shoal.") or is_exempt):
             state = obj.state_dict()
             saved = state if isinstance(state, Mapping) else ()
-            self._attributes.watch(f"extra.{name}", obj, saved=saved)
+            self.attributes.watch(f"extra.{name}", obj, saved=saved)
 
     def position(self) -> Position:
         """Return how far this state has advanced, for choosing a worker to heal from."""
-        if self._may_be_copied is None:
-            self._may_be_copied = sys.getrefcount(torch.nn.Parameter) != self._parameter_count
         offer = -1
         if self.progress.commits < 0 and self._checkpoints is not None:
             offer = self._checkpoints.newest_step()
@@ -212,8 +213,8 @@ class Replica:
         if (staging := self._staging) is None:
             frozen = set(list_frozen(self._model))
             model = [value for key, value in self._model.state_dict().items() if key not in frozen]
-            others = (self.executor.managed_optimizer, *self._user_objects().values())
-            tensors = tree_leaves([model, [obj.state_dict() for obj in others]])
+            optimizer = self.executor.managed_optimizer.state_dict()
+            tensors = tree_leaves([model, optimizer, self._read_cheap_state()])
             staging = self._staging = StagingBuffers(tensors)
         return staging.is_ready
 
@@ -233,7 +234,7 @@ class Replica:
         model = self._model.state_dict()
         optimizer = self.executor.managed_optimizer
         if self.progress.step:
-            optimizer.rates.search()
+            optimizer.rates.search(is_thorough=True)
         loss_scale = self.executor.loss_scale
         tree = {
             "format": FORMAT,
@@ -249,7 +250,7 @@ class Replica:
             # Checkpoints leave these out, as state_dict does.
             "nonpersistent": {} if share_frozen else list_nonpersistent(self._model),
             "masked": list_masked(self._model),
-            "attributes": self._attributes.state_dict(),
+            "attributes": self.attributes.state_dict(),
             "begun_epoch": self.begun_epoch,
             "initially_pruned": self._initially_pruned,
             "initially_nonfinite": self._initially_nonfinite,
@@ -288,18 +289,30 @@ class Replica:
         """
         self._load(tree, from_peer=True)
 
-    def _user_objects(self) -> dict[str, Stateful]:
+    def user_objects(self) -> dict[str, Stateful]:
+        """Return the registered objects other than shoal's own."""
         return {
             name: obj for name, obj in self._registered.items() if not name.startswith("shoal.")
         }
 
     def user_state(self) -> dict[str, Any]:
         """Return the state of the objects that the script has registered, without a copy."""
-        return {name: obj.state_dict() for name, obj in self._user_objects().items()}
+        return {name: obj.state_dict() for name, obj in self.user_objects().items()}
+
+    def _read_cheap_state(self) -> dict[str, Any]:
+        """Return :meth:`user_state` without the objects that run a framework's checkpoint hooks."""
+        objects = self.user_objects().items()
+        return {n: o.state_dict() for n, o in objects if not getattr(o, "runs_hooks", False)}
+
+    def list_carried(self) -> list[Any]:
+        """Return the registered objects, and those that they name in ``carried_objects()``."""
+        objects: list[Any] = list(self._registered.values())
+        named = (getattr(each, "carried_objects", list)() for each in objects)
+        return [*objects, *(each for group in named for each in group)]
 
     def shared_user_state(self) -> dict[str, Any]:
         """Return :meth:`user_state` without the objects that declare ``differs_by_worker = True``."""
-        objects = self._user_objects().items()
+        objects = self.user_objects().items()
         return {n: o.state_dict() for n, o in objects if not getattr(o, "differs_by_worker", False)}
 
     def check_storable(self) -> None:
@@ -310,7 +323,7 @@ class Replica:
         """
         model = self._model.state_dict()
         optimizer = self.executor.managed_optimizer.state_dict()
-        state = {"model": model, "optimizer": optimizer, "registered": self.user_state()}
+        state = {"model": model, "optimizer": optimizer, "registered": self._read_cheap_state()}
         copy_to_host(state, copy=lambda tensor: tensor)
         if names := [name for name, v in model.items() if hasattr(v, "__tensor_flatten__")]:
             logger.warning(
@@ -329,7 +342,7 @@ class Replica:
             "nonpersistent": list_nonpersistent(self._model),
             "optimizer": self.executor.managed_optimizer.state_dict(),
             "extra": self.user_state(),
-            "attributes": self._attributes.state_dict(),
+            "attributes": self.attributes.state_dict(),
             "trainable": self._trainable() if self._has_trainable_of_run else None,
         }
         return copy_to_host(state)
@@ -349,11 +362,11 @@ class Replica:
         if state["trainable"] is not None:
             self._set_trainable(state["trainable"])
         self.load_user_state(state["extra"])
-        self._attributes.load_state_dict(state["attributes"])
+        self.attributes.load_state_dict(state["attributes"])
 
     def load_user_state(self, state: Mapping[str, Any]) -> None:
         """Load the objects whose state differs. Loading twice changes some, as in Megatron."""
-        for name, obj in self._user_objects().items():
+        for name, obj in self.user_objects().items():
             if name in state and not states_equal(obj.state_dict(), state[name]):
                 obj.load_state_dict(state[name])
 
@@ -364,7 +377,7 @@ class Replica:
         return bool(
             is_changed
             or self.executor.rates.is_user_owned
-            or self._user_objects()
+            or self.user_objects()
             or self.executor.managed_optimizer.added_groups()
         )
 
@@ -376,7 +389,7 @@ class Replica:
         settings = {key: optimizer[key] for key in ("param_groups", "owners") if key in optimizer}
         state = {
             "rates": rates,
-            "attributes": self._attributes.state_dict(),
+            "attributes": self.attributes.state_dict(),
             "extra": self.user_state(),
             "trainable": self._trainable(),
             "optimizer_kind": _describe_optimizer(self.executor.optimizer),
@@ -398,7 +411,7 @@ class Replica:
         for parameter, value in zip(parameters, state["parameters"], strict=False):
             parameter.copy_(value)
         self.load_user_state(state["extra"])
-        self._attributes.load_state_dict(state["attributes"])
+        self.attributes.load_state_dict(state["attributes"])
         managed.rates.load_state_dict(state["rates"], state["base_lrs"])
 
     def begin_training(self) -> None:
@@ -410,7 +423,7 @@ class Replica:
         if self._is_training:
             return
         early, self._early_state, self._is_training = self._early_state, None, True
-        self._attributes.watch_model(self._model)
+        self.attributes.watch_model(self._model)
         for name, obj in self._registered.items():
             self._watch_attributes(name, obj)
         if early is None:
@@ -420,7 +433,8 @@ class Replica:
         state, versions = early
         self.executor.rates.undo_setup()
         self._resume_trainable(state)
-        if versions != self._model_versions():
+        is_written = versions != self._model_versions()
+        if is_written and not states_equal(self._model.state_dict(), state["model"]):
             match_pruning(self._model, state["model"])
             load_model_state(self._model, state["model"], state.get("model_metadata"))
             load_masked(self._model, state.get("masked", {}))
@@ -433,7 +447,7 @@ class Replica:
     def check_batching(self, own: dict[str, Any]) -> None:
         """Raise UsageError if this worker joined mid-epoch with other batch sizes than its peers."""
         self.begin_training()
-        self._attributes.record_modes(self.begun_epoch)
+        self.attributes.record_modes(self.begun_epoch)
         if self._peers_batching is not None and self.progress.offset:
             _check_same_settings(own, self._peers_batching)
         self._batching, self._peers_batching = own, None
@@ -450,12 +464,7 @@ class Replica:
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
         missing_groups = self._find_missing_groups(state)
-        if (
-            from_peer
-            and self._may_be_copied
-            and progress.commits < 0
-            and not state["progress"]["step"]
-        ):
+        if from_peer and progress.commits < 0 and not state["progress"]["step"]:
             self._warn_about_copies(state["model"])
         load_model_state(self._model, state["model"], state.get("model_metadata"))
         load_masked(self._model, state.get("masked", {}))
@@ -504,15 +513,22 @@ class Replica:
         for name, obj in self._registered.items():
             if name in self._unclaimed:
                 obj.load_state_dict(self._unclaimed.pop(name))
-        self._attributes.load_state_dict(state.get("attributes", {}))
+        self.attributes.load_state_dict(state.get("attributes", {}))
         executor.rates.load_state_dict(state.get("rates"), state["base_lrs"])
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
 
     def _warn_about_copies(self, initial: Mapping[str, Any]) -> None:
         """DDP replaces the weights when it wraps the model, so a later copy has rank 0's there."""
-        registered = tree_leaves(self.user_state())
-        if name := find_copied_parameter(self._model, initial, ignored=registered):
+        script = self.executor.rates.script
+        carried = (each for each in self.list_carried() if isinstance(each, torch.nn.Module))
+        ignored = [
+            *tree_leaves(self._read_cheap_state()),
+            *(p for m in carried for p in m.parameters()),
+        ]
+        if name := find_copied_parameter(
+            self._model, initial, lambda: script.reach(script.list_values(), 3), ignored=ignored
+        ):
             logger.warning(
                 "This worker initialized %s differently from rank 0, and the script holds a copy of it, "
                 "as in a target network or an EMA. The copy keeps this worker's values. Pass it to "

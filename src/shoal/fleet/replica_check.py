@@ -28,6 +28,7 @@ from torch import Tensor
 
 from shoal._support.tensors import byte_view, is_dense
 from shoal.errors import UsageError
+from shoal.fleet.plain_values import KEPT
 from shoal.fleet.progress import GatherMessage, MessageKind
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.buffers import broadcast_tensors
@@ -210,7 +211,11 @@ class ReplicaCheck:
         """Warn on rank 0, once for each registered object and each other kind of entry."""
         session = self._session
         assert session.membership is not None
-        subject = kind, name.partition(".")[0] if kind == "registered state" else ""
+        owner, _, entry = name.partition(".")
+        subject = kind, owner if kind == "registered state" else ""
+        if handle := session.replica.on_unequal.get(subject[1]):
+            handle(entry)
+            return
         if subject not in self._reported and session.membership.ranks[0] == 0:
             logger.warning(
                 "The %s %r differs between %s and %s at step %d. Joiners, idle workers and checkpoints "
@@ -250,7 +255,8 @@ def _walk(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
         value = dict(enumerate(value))
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield from _walk(item, f"{path}.{key}" if path else str(key))
+            if key != KEPT:
+                yield from _walk(item, f"{path}.{key}" if path else str(key))
     elif is_dense(value) or not isinstance(value, Tensor):
         yield path, value
 

@@ -16,7 +16,7 @@ from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.step.schedulers import SchedulerClock, find_schedulers
+from shoal.fleet.step.schedulers import SchedulerClock
 
 _log = logging.getLogger(__name__)
 
@@ -107,14 +107,10 @@ class ScheduleLengthCheck:
 
     The pace of a scheduler that the script steps is measured between two steps of one epoch, so
     per-epoch schedulers have none. It is measured again after the global batch has changed.
-
-    Args:
-        optimizers: The objects that the script's schedulers refer to.
     """
 
-    def __init__(self, session: WorkerSession, optimizers: Sequence[object]) -> None:
+    def __init__(self, session: WorkerSession) -> None:
         self._session = session
-        self._optimizers = optimizers
         # Weak, because the script may replace a scheduler, which must then disappear.
         self._decays: WeakKeyDictionary[Any, int] | None = None
         self._checked_batch = 0
@@ -126,7 +122,10 @@ class ScheduleLengthCheck:
         if batch == self._checked_batch or not session.executor.rates.is_user_owned:
             return
         if self._decays is None:
-            found = (s for s in find_schedulers(self._optimizers) if hasattr(s, "last_epoch"))
+            session.executor.rates.search()
+            found = (
+                s for s in session.executor.rates.list_schedulers() if hasattr(s, "last_epoch")
+            )
             self._decays = WeakKeyDictionary({s: n for s in found if (n := find_decay_steps(s))})
         if not (decays := list(self._decays.items())):
             self._checked_batch = batch

@@ -54,6 +54,7 @@ class BatchSource:
         # An epoch has a multiple of this many samples.
         self.multiple = (settings.batch_size or local) if settings.drop_last else 1
         self._drops_last = settings.drop_last
+        self._batches_per_step = 1
         self._groups = 1
         self._epoch_size: int | None = None  # if `batching` describes one group's part
         self.check = check
@@ -183,9 +184,13 @@ class BatchSource:
         done = self._progress.step - self._progress.epoch_start_step
         return max(0, (self.limit_steps or MAX_SAMPLES) - done)
 
+    def require_whole_steps(self) -> None:
+        """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step."""
+        self._batches_per_step = max(1, self.batching.local_batch // self.multiple)
+
     def _last_step_multiple(self, workers: int) -> int:
         batches = count_full_batches(self.batching.policy, workers) if self._drops_last else 1
-        return self.multiple * batches
+        return self.multiple * batches * (self._batches_per_step if self._drops_last else 1)
 
     def _trim(self, samples: int, workers: int) -> int:
         # After a join, the remaining whole batches may be fewer than the workers.

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 from collections import OrderedDict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -127,19 +126,22 @@ def load_nonpersistent(model: nn.Module, buffers: Mapping[str, Tensor]) -> None:
 
 
 def find_copied_parameter(
-    model: nn.Module, state: Mapping[str, Any], *, ignored: Iterable[object]
+    model: nn.Module,
+    state: Mapping[str, Any],
+    list_objects: Callable[[], Iterable[object]],
+    *,
+    ignored: Iterable[object],
 ) -> str | None:
-    """Name a parameter that loading ``state`` will change, and that another parameter equals.
-
-    This walks the heap, but only if a parameter will change.
-    """
+    """Name a parameter that loading ``state`` will change, and that one of another module equals."""
     for name, own in model.named_parameters():
         if name in state and is_dense(own) and not torch.equal(own.cpu(), state[name]):
             known = {t.data_ptr() for t in (*model.parameters(), *ignored) if is_dense(t)}
+            modules: Any = (each for each in list_objects() if issubclass(type(each), nn.Module))
             copies = (
                 other
-                for other in gc.get_objects()
-                if type(other) is nn.Parameter and is_dense(other) and other.shape == own.shape
+                for module in modules
+                for other in module.parameters()
+                if is_dense(other) and other.shape == own.shape
                 if other.data_ptr() not in known and torch.equal(other.to(own), own)
             )
             return name if any(True for _ in copies) else None

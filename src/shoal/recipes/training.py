@@ -56,7 +56,7 @@ def create_fleet(recipe: Recipe, workload: Workload, model: nn.Module, **options
     """Call :func:`shoal.init` with the recipe's settings and ``options``."""
     settings = recipe.settings
     keys = ("batch_policy", "batch_norm", "precision", "trigger", "seed")
-    given = {key: settings[key] for key in keys if key in settings}
+    given: dict[str, Any] = {"seed": 0} | {key: settings[key] for key in keys if key in settings}
     if "scaling" in settings:
         given["scaling"] = scaling_rules.by_name(**settings["scaling"])
     if "rule" in settings:

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from shoal.compat.patches import Patch
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.plan import StepPlan
 
@@ -31,6 +32,11 @@ _STEPS_PER_DOUBLING = 8
 _MAX_GAP_STEPS = 64
 _MAX_ELEMENTS = 2**15
 _DAMPING = 0.01
+_HOOKS = Patch(
+    "Gradient hooks on the parameters",
+    active="During the backward passes that measure the gradient noise",
+    purpose="Reads the norm of each micro-batch's own gradient.",
+)
 
 
 def is_measured(step: int) -> bool:
@@ -84,7 +90,8 @@ class NoiseMeter:
         with ExitStack() as hooks:
             for parameter, sample in self._samples.items():
                 if parameter.requires_grad:
-                    hooks.enter_context(parameter.register_hook(partial(measure, sample)))
+                    hook = parameter.register_hook(partial(measure, sample))
+                    hooks.callback(_HOOKS.track(hook.remove))
             yield
         if norms and weight:
             self._pieces.append(

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from functools import update_wrapper
 from types import MethodType
 from typing import Any
 
 from torch import nn
+
+from shoal.compat.patches import Patch
+
+_METHODS = Patch(
+    "`forward`, `__getstate__` and BatchNorm's methods, on the model's own modules",
+    active="While a fleet is open",
+    purpose="Applies autocast, and tracks buffers and batch statistics.",
+)
 
 
 class MethodOverrides:
@@ -16,6 +25,11 @@ class MethodOverrides:
     def __init__(self) -> None:
         # For each module and name: the installed method and the instance attribute that it hides.
         self._installed: dict[nn.Module, dict[str, tuple[Any, Any]]] = {}
+        # The registry must not keep a copy of the model alive.
+        reference = weakref.ref(self)
+        undo = _METHODS.track(lambda: (own := reference()) and own._restore())
+        self._undo = weakref.finalize(self, undo)
+        self._undo.atexit = False
 
     def add(self, module: nn.Module, name: str, wrapper: Callable[..., Any]) -> None:
         """Make ``module.name(...)`` call ``wrapper(module, original_method, ...)``."""
@@ -41,6 +55,10 @@ class MethodOverrides:
 
     def remove_all(self) -> None:
         """Restore the original methods."""
+        self._undo()
+        self._restore()
+
+    def _restore(self) -> None:
         for module in self._installed:
             self._strip(module, vars(module))
         self._installed.clear()

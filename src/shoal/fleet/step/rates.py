@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import copy
 import logging
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 from weakref import WeakValueDictionary
@@ -21,16 +20,20 @@ from weakref import WeakValueDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
+from shoal.fleet.script_stack import ScriptStack
 from shoal.fleet.step.combined import list_wrapped
 from shoal.fleet.step.packing import is_plain
 from shoal.fleet.step.schedulers import (
     SchedulerClock,
     SchedulerState,
-    find_schedulers,
+    select_schedulers,
     unwrap_scheduler,
 )
 
 logger = logging.getLogger(__name__)
+
+# How many attributes or items away from one of the script's variables a scheduler is found.
+_SEARCH_DEPTH = 4
 
 # The entries of parameter groups and scheduler states that are proportional to the base rate.
 _RATE_KEYS = {
@@ -51,6 +54,7 @@ class LearningRates:
     Attributes:
         is_user_owned: Whether ``param_groups`` holds the script's own rates between steps.
         place: Where the script is relative to its loop over the batches.
+        script: Where schedulers that the script did not register are looked for.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -62,7 +66,11 @@ class LearningRates:
         self._handles: Sequence[Optimizer] = ()
         self._named: dict[str, Any] = {}
         self._found: WeakValueDictionary[str, Any] = WeakValueDictionary()
-        self._searched_with: list[int] | None = None
+        self.script = ScriptStack()
+        self._model: object = None
+        self._has_searched = False
+        self._has_seen_scheduler = False
+        self._ambiguous: set[str] = set()
         self.clock: SchedulerClock | None = None
         # Each is an epoch with a result of `_capture`.
         self._after_batches: tuple[int, dict[str, Any]] | None = None
@@ -71,10 +79,15 @@ class LearningRates:
         self._add_new_groups()
 
     def configure(
-        self, handles: Sequence[Optimizer], schedulers: Sequence[Any] | None, reference_batch: int
+        self,
+        handles: Sequence[Optimizer],
+        schedulers: Sequence[Any] | None,
+        reference_batch: int,
+        model: object = None,
     ) -> None:
         """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
         self._handles = list_wrapped(handles)
+        self._model = model
         if schedulers is not None:
             self._hand_over()
         if schedulers:
@@ -85,7 +98,8 @@ class LearningRates:
         """Take note of a registered scheduler, unless it belongs to another optimizer."""
         scheduler = unwrap_scheduler(scheduler)
         if getattr(scheduler, "optimizer", None) in self._handles:
-            self._named[name], self._searched_with = scheduler, None
+            self._named[name] = scheduler
+            self._has_searched = False
             self._hand_over()
 
     @property
@@ -108,7 +122,7 @@ class LearningRates:
 
     def scale(self, factor: float, multiplier: float) -> list[float]:
         """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
-        if self._searched_with is None and factor * multiplier != 1 and not self.is_user_owned:
+        if not self._has_searched and factor * multiplier != 1 and not self.is_user_owned:
             self.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
         rates = self.unscaled()
         self._show([rate * factor * multiplier for rate in rates])
@@ -138,7 +152,8 @@ class LearningRates:
     def _hand_over(self) -> None:
         if self.is_user_owned:
             return
-        self.is_user_owned, self._searched_with = True, None
+        self.is_user_owned = True
+        self._has_searched = False
         for i, base in enumerate(self.base):
             group, shown = self._optimizer.param_groups[i], self._shown[i]
             if shown == base:
@@ -162,34 +177,55 @@ class LearningRates:
 
     # Schedulers
 
-    def search(self) -> None:
-        """Look for schedulers that the script did not register, if there may be new ones."""
-        if self._searched_with is not None and (
-            not self.is_user_owned or self._searched_with == self._reference_counts()
-        ):
-            return
+    def search(self, *, is_thorough: bool = False) -> None:
+        """Look for unregistered schedulers in the script's variables.
+
+        The first search and a thorough one also look inside the variables' objects and the model.
+        """
+        depth = _SEARCH_DEPTH if is_thorough or not self._has_searched else 0
+        objects = self.script.reach([*self.script.list_values(), self._model], depth)
+        # One that is out of sight stays, unless another has taken its place.
+        visible = {*map(id, objects)}
         candidates: dict[str, list[Any]] = {}
-        for scheduler in find_schedulers(self._handles):
+        for scheduler in select_schedulers([*objects, *self.list_schedulers()], self._handles):
             self._hand_over()
             if scheduler not in self._named.values():
                 index = self._handles.index(scheduler.optimizer)
                 name = f"{type(scheduler).__name__} of optimizer {index}"
-                candidates.setdefault(name, []).append(scheduler)
+                if id(scheduler) in visible or name not in candidates:
+                    candidates.setdefault(name, []).append(scheduler)
         self._found.clear()
         for name, (scheduler, *others) in candidates.items():
-            if others:
+            if others and name not in self._ambiguous:
+                self._ambiguous.add(name)
                 logger.warning(
                     "There is more than one %s, so joiners and resumes cannot restore their state. "
                     "Call fleet.register(name, scheduler) for each.",
                     name,
                 )
-            else:
+            elif not others and (depth or name not in self._ambiguous):
                 self._found[name] = scheduler
-        self._searched_with = self._reference_counts()
+        self._has_searched = True
+        self._has_seen_scheduler |= bool(candidates or self._named)
+        # torch's schedulers leave this mark on their optimizer.
+        is_marked = any(hasattr(handle.step, "_wrapped_by_lr_sched") for handle in self._handles)
+        if depth and is_marked and not self._has_seen_scheduler:
+            self._has_seen_scheduler = True
+            logger.warning(
+                "The optimizer has had a scheduler that is in none of the script's variables, so joiners "
+                "and resumes cannot restore its state. If it is still in use, add "
+                '`fleet.register("scheduler", scheduler)` before the loop.'
+            )
 
-    def _reference_counts(self) -> list[int]:
-        """Return numbers that change when a scheduler is created or dropped."""
-        return [len(self._found), *map(sys.getrefcount, self._handles)]
+    def list_schedulers(self) -> list[Any]:
+        """Return the schedulers that are registered or have been found."""
+        return [*self._named.values(), *self._found.values()]
+
+    def list_objects(self) -> list[Any]:
+        """Return the optimizers and schedulers whose state is carried."""
+        if self.is_user_owned or "initial_lr" in self._optimizer.param_groups[0]:
+            self.search()
+        return [*self._handles, *self.list_schedulers()]
 
     def mark_stepped(self) -> None:
         """Avoid torch's warning about the order of calls, after an update that it did not see."""
@@ -200,6 +236,7 @@ class LearningRates:
 
     def hold(self, epoch: int) -> None:
         """Arrange to undo what the rest of an aborted step's loop body does to the rates."""
+        self.search(is_thorough=True)
         self._rewind_to = epoch, self._capture()
 
     def rewind(self, epoch: int) -> None:
@@ -227,6 +264,9 @@ class LearningRates:
 
     def state_dict(self, epoch: int) -> dict[str, Any]:
         """Return the state. ``epoch`` is the first whose loop body has not ended."""
+        self._detect_writes()
+        if self.is_user_owned:
+            self.search(is_thorough=True)
         now = self._capture()
         in_loop = self._after_batches if self.place == "outside" else (epoch, now)
         return {"now": now, "in_loop": self._rewind_to or in_loop}
@@ -295,8 +335,8 @@ class LearningRates:
             return []
         self.is_user_owned = True
         self.mark_stepped()
-        if state["schedulers"].keys() - self._named.keys():
-            self.search()
+        if state["schedulers"].keys() - {*self._named, *self._found}:
+            self.search(is_thorough=True)
         schedulers = {**self._found, **self._named}
         for name in schedulers.keys() & state["schedulers"].keys():
             SchedulerState(schedulers[name]).load_state_dict(state["schedulers"][name])

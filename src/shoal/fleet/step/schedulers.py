@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import copy
-import gc
-from collections.abc import Mapping, Sequence
+import functools
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -17,11 +17,11 @@ from shoal.fleet.step.plan import StepPlan
 
 def is_scheduler(obj: object) -> bool:
     """Recognize the schedulers of torch, transformers, timm and Accelerate, which share no base class."""
-    return _looks_like_scheduler(obj) and _has_state_dict(obj)
+    return _looks_like_scheduler(type(obj)) and _has_state_dict(obj)
 
 
-def _looks_like_scheduler(obj: object) -> bool:
-    kind = type(obj)
+@functools.lru_cache(maxsize=1024)
+def _looks_like_scheduler(kind: type) -> bool:
     return any("Scheduler" in base.__name__ for base in kind.__mro__) and hasattr(kind, "step")
 
 
@@ -34,18 +34,12 @@ def unwrap_scheduler(scheduler: Any) -> Any:
     return scheduler.scheduler if type(scheduler).__name__ == "AcceleratedScheduler" else scheduler
 
 
-def find_schedulers(optimizers: Sequence[object]) -> list[Any]:
-    """Return the outermost schedulers of ``optimizers``.
-
-    An optimizer has no reference to its schedulers, so this walks the heap, like a garbage collection.
-    """
-    holders = gc.get_referrers(*optimizers)
-    if attributes := [h for h in holders if type(h) is dict and "optimizer" in h]:
-        holders += gc.get_referrers(*attributes)
+def select_schedulers(objects: Iterable[Any], optimizers: Sequence[object]) -> list[Any]:
+    """Return those of ``objects`` that are outermost schedulers of ``optimizers``."""
     found = {
-        id(h): h
-        for h in holders
-        if _looks_like_scheduler(h) and getattr(h, "optimizer", None) in optimizers
+        id(each): each
+        for each in objects
+        if _looks_like_scheduler(type(each)) and getattr(each, "optimizer", None) in optimizers
     }
     nested = {id(inner) for outer in found.values() for inner in getattr(outer, "_schedulers", ())}
     return [scheduler for key, scheduler in found.items() if key not in nested]
@@ -125,6 +119,9 @@ class SchedulerState:
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler if hasattr(scheduler, "state_dict") else _Numbers(scheduler)
+
+    def carried_objects(self) -> list[Any]:
+        return [self._scheduler]
 
     def state_dict(self) -> dict[str, Any]:
         return _to_plain(self._scheduler.state_dict())

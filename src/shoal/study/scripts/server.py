@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoal._support.processes import die_with_parent
 from shoal.check.file_changes import FileChangeRecorder
+from shoal.compat.patches import Patch
 from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError, UsageError
 from shoal.launcher.worker_main import (
@@ -39,6 +40,11 @@ if TYPE_CHECKING:
     from shoal.study.scripts.trial_fleet import TrialFleet
 
 _LOADERS = (("torch", "load"), ("safetensors.torch", "load_file"))
+_LOADS = Patch(
+    "`torch.load` and `safetensors.torch.load_file`",
+    active="In a study's trials",
+    purpose="Refuses a file that another trial has written.",
+)
 
 
 def serve(connection: Connection) -> None:
@@ -137,7 +143,7 @@ def _record_files(request: TrialRequest) -> None:
                 os._exit(UsageError.exit_code)
             return load(*arguments, **options)
 
-        setattr(module, name, checked)
+        _LOADS.set(module, name, checked)
 
     (_SharedFileRecorder if shared else FileChangeRecorder)(
         originals, originals, note_write

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 
+from shoal.compat.patches import Patch
 from shoal.control.metric_names import name_metric
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
@@ -30,6 +31,11 @@ from shoal.study.scripts.trainers import prepare_trainer
 Evaluate = Callable[[], Mapping[str, float]]
 
 _DIVERGED_FACTOR = 10
+_TRIAL = Patch(
+    "The class that `shoal.init` creates, and in a probe `OneCycleLR.get_lr` and an optimizer hook",
+    active="In a study's trials and in probes",
+    purpose="Pauses the script between steps, and sets a probe's learning rate.",
+)
 
 
 class _Evaluation(NamedTuple):
@@ -67,7 +73,7 @@ class TrialFleet(Fleet):
         cls._request = request
         cls._channel = channel
         cls._environment = environment
-        init.Fleet = cls
+        _TRIAL.set(init, "Fleet", cls)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -282,10 +288,10 @@ class TrialFleet(Fleet):
                 group.update({key: old[key] for key in ("momentum", "betas") if key in old})
 
         for optimizer in split(executor.optimizer):
-            optimizer.register_step_pre_hook(set_rates)
+            _TRIAL.track(optimizer.register_step_pre_hook(set_rates).remove)
         # The script's schedulers have no effect now, but this one raises after its last step.
-        one_cycle: Any = torch.optim.lr_scheduler.OneCycleLR
-        one_cycle.get_lr = lambda own: [g["lr"] for g in own.optimizer.param_groups]
+        one_cycle = torch.optim.lr_scheduler.OneCycleLR
+        _TRIAL.set(one_cycle, "get_lr", lambda own: [g["lr"] for g in own.optimizer.param_groups])
 
 
 def _list_modules(directory: Path) -> tuple[list[str], list[str]]:

@@ -1,0 +1,67 @@
+"""The CPU time that watching the script's variables adds to the steps of a model of 3 M parameters.
+
+Two fleets take the same steps in turn, and one of them watches. The script has an average, a frozen copy
+of the model, a list of losses and a counter. The target is a ratio of at most 1.005 over a run.
+"""
+
+from __future__ import annotations
+
+import copy
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+from torch.nn import functional
+
+import shoal
+from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
+from benchmarks.pairing import Row, paired
+
+GROUPS = ("watch",)
+EPOCH_STEPS = 64
+
+
+def time_steps(run_dir: Path, steps: int, *, watches: bool) -> Iterator[float]:
+    """Yield each step's CPU milliseconds. The first includes the start of the loop."""
+    model = mlp(LAYERS["3m"])
+    teacher = copy.deepcopy(model)
+    average = {name: p.detach().clone() for name, p in model.named_parameters()}
+    samples = data(LAYERS["3m"][0], EPOCH_STEPS * LOCAL_BATCH)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    losses: list[float] = []
+    updates = 0
+    options = {"noise_scale": False, "checkpoint_seconds": 1e6}
+    with shoal.init(model, optimizer, run_dir=run_dir, **options) as fleet:
+        if not watches:
+            fleet._variables = None
+        start = time.thread_time()
+        for x, y in fleet.steps(samples, local_batch=LOCAL_BATCH, max_steps=steps):
+            loss = functional.cross_entropy(model(x), y)
+            fleet.backward(loss)
+            if fleet.step():
+                updates += 1
+                losses.append(loss.item())
+                if updates % EPOCH_STEPS == 0:
+                    for name, parameter in model.named_parameters():
+                        average[name].lerp_(parameter.detach(), 0.1)
+                yield 1000 * (time.thread_time() - start)
+                start = time.thread_time()
+    teacher.load_state_dict(average)
+
+
+def run(groups: Sequence[str], *, quick: bool = False) -> list[Row]:
+    steps = 128 if quick else 1024
+    means: dict[bool, list[float]] = {True: [], False: []}
+    for pair in range(1 if quick else 5):
+        with TemporaryDirectory() as directory:
+            order = (True, False) if pair % 2 else (False, True)
+            runs = (time_steps(Path(directory, str(on)), steps, watches=on) for on in order)
+            columns = zip(*zip(*runs, strict=True), strict=True)
+            for on, column in zip(order, columns, strict=True):
+                means[on].append(sum(column) / steps)
+    note = f"mean of the first {steps} steps; later steps cost less"
+    return [
+        paired("watch_3m", "CPU ms per step", means[True], means[False], peer="no watch", note=note)
+    ]
