@@ -52,12 +52,15 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01 * world_size)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 4 * len(loader))
 average = torch.optim.swa_utils.AveragedModel(model)
 schedule = shoal.schedules.cosine(warmup_samples=count // 4)
-fleet = shoal.init(model, optimizer, schedule=schedule, run_dir="real_run")
+seed = 5 if "own_seed" in faults else None
+fleet = shoal.init(model, optimizer, schedule=schedule, run_dir="real_run", seed=seed)
 fleet.register("average", average)
 if "timer" in faults:
     fleet.register("timer", Timer())
 updates = 0
+best = float("inf")
 for _ in fleet.epochs(4):
+    weights = 0.0
     for x, y in fleet.batches(loader):
         loss = nn.functional.mse_loss(model(x), y)
         if "guard" in faults and torch.distributed.is_initialized():
@@ -69,6 +72,9 @@ for _ in fleet.epochs(4):
             raise KeyError("label")
         if fleet.step():
             scheduler.step()
+            weights += model[0].bias.sum().item()
+            if "unregistered_best" in faults:
+                best = min(best, fleet.step_count)
             updates += "unregistered_counter" in faults
             if fleet.is_primary or "average_on_primary" not in faults:
                 average.update_parameters(model)
@@ -80,5 +86,7 @@ for _ in fleet.epochs(4):
 fleet.save("model.safetensors")
 if fleet.is_primary or "all_save" in faults:
     torch.save(model.state_dict(), "model.pt")
+if "epoch_sum" in faults and fleet.is_primary:
+    Path("result.json").write_text(f'{{"sum": {weights}}}')
 if "upload" in faults:
     os.system("touch uploaded")

@@ -49,17 +49,20 @@ def check(project, *arguments):
 
 
 def test_a_correct_script_passes_with_its_warnings(project):
-    code, report = check(project, SCRIPT, "long_epochs", "guard", "all_save", "upload", "timer")
+    code, report = check(
+        project, SCRIPT, "long_epochs", "guard", "all_save", "upload", "timer", "own_seed"
+    )
     assert (code, report["verdict"]) == (0, "same"), report
     assert (report["steps"], report["epochs"], report["global_batch"]) == (20, 3, 8)
     assert report["compared"] == ["samples", "learning rate", "loss", "state"]
-    schedule, shared, guard, upload, timer = report["warnings"]
+    schedule, seed, shared, guard, upload, timer = report["warnings"]
     assert (
         "planned for 3,000 steps, but on two workers it will take about 1,500" in schedule["text"]
     )
     assert f"Both workers wrote {project / 'model.pt'}. " in shared["text"]
     assert f"{SCRIPT}:" in guard["text"]
     assert "start a program" in upload["text"]
+    assert "shoal.init got seed=5" in seed["text"]
     assert "timer.now" in timer["text"]
 
 
@@ -69,6 +72,15 @@ def test_a_correct_script_passes_with_its_warnings(project):
         ("split_per_process", "two workers", 1, "error", "a Subset has other indices"),
         ("average_on_primary", "two workers", 2, "state", "registered object"),
         ("unregistered_counter", "stop and resume", 8, "loss", "fleet.register"),
+        pytest.param(
+            "unregistered_best",
+            "stop and resume",
+            8,
+            "state",
+            "variable best",
+            marks=pytest.mark.nightly,
+        ),
+        ("epoch_sum", "stop and resume", 20, "state", "result.json, sum"),
         ("crash", "one worker", 1, "error", "KeyError: 'label'"),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -13,6 +14,9 @@ LR = "learning rate"
 LOSS = "loss"
 STATE = "state"
 ERROR = "error"
+# The first words of the names of state entries that are compared only if the workers do not matter.
+VARIABLE = "variable"
+FILE = "file"
 # Relative. With two micro-batches per step, one and two workers add the same numbers.
 _TOLERANCE = 1e-4
 _STATE_TOLERANCE = 2e-5
@@ -41,7 +45,16 @@ _UNREGISTERED = (
     "Give it state_dict() and load_state_dict() and call fleet.register, or compute it from "
     "fleet.step_count or the epoch."
 )
+_SPLIT_BY_RANK = (
+    "Each rank has its own part of this state, but a joiner or a resumed run gets one rank's. Keep it "
+    "whole and equal on all workers."
+)
 _RESTART_CAUSES = {
+    VARIABLE: "Nothing carries this variable to a new process. Pass it to fleet.register, or pass "
+    "carry_variables=True to shoal.init.",
+    FILE: "A value in the file depends on something that a new process lacks, such as a sum over the "
+    "epoch's earlier steps, or on code that it repeats. Register that value, or take it from "
+    "fleet.evaluate.",
     SAMPLES: "A new process reads other data at this position. The data depends on the process (an "
     "unsorted file list), or on what was read earlier (a generator, or a data set that changes itself). "
     "Make it a function of the epoch, or give a stream state_dict() and load_state_dict().",
@@ -84,21 +97,27 @@ def find_difference(
 def list_differences(
     reference: Sequence[Row], steps: Sequence[Row], skipped: Collection[str]
 ) -> Iterator[Difference]:
-    # Of several workers, the first stands for a step. It is never idle.
-    expected = {row["step"]: row for row in reversed(reference)}
+    # A rank is compared with the same rank, or else with the first, which is never idle.
+    ordered = sorted(reference, key=lambda row: -row.get("rank", 0))
+    first = {row["step"]: row for row in ordered}
+    same_rank = {(row["step"], row.get("rank")): row for row in ordered}
     batches = {span: digest for row in reference for span, digest in row.get("samples", {}).items()}
     for number in sorted({row["step"] for row in steps}):
         rows = [row for row in steps if row["step"] == number]
-        for quantity in (STATE, SAMPLES, LR, LOSS):
-            if quantity in skipped or (quantity != SAMPLES and number not in expected):
+        for part in (STATE, SAMPLES, LR, LOSS, VARIABLE):
+            quantity = STATE if part == VARIABLE else part
+            if quantity in skipped or (quantity != SAMPLES and number not in first):
                 continue
             for row in rows:
-                if quantity == SAMPLES:
+                expected = same_rank.get((number, row.get("rank"))) or first.get(number, {})
+                if part == SAMPLES:
                     found = _compare_samples(batches, row)
-                elif quantity == STATE:
-                    found = _compare_state(expected[number], row)
+                elif part == STATE:
+                    found = _compare_state(expected, row)
+                elif part == VARIABLE:
+                    found = _compare_variables(expected, row)
                 else:
-                    found = _compare_numbers(quantity, expected[number], row)
+                    found = _compare_numbers(quantity, expected, row)
                 yield from (
                     Difference(
                         step=number, quantity=quantity, worker=row["worker"], name=name, detail=text
@@ -124,30 +143,78 @@ def _compare_numbers(quantity: str, expected: Row, row: Row) -> Iterator[tuple[s
 def _compare_state(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
     if "state" not in row or "state" not in expected:  # the worker had no samples in this step
         return
-    for name in {**expected["state"], **row["state"]}:
-        found, wanted = (r["state"].get(name, {"type": "missing"}) for r in (row, expected))
-        start = f"before the step, {row['worker']}'s {name}"
+    for name, text in _compare_sketches(expected["state"], row["state"]):
+        yield name, f"before the step, {row['worker']}'s {name} {text}"
+
+
+def _compare_variables(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
+    if "variables" not in row or "variables" not in expected:
+        return
+    for name in {**expected["variables"], **row["variables"]}:
+        found, wanted = (r["variables"].get(name) for r in (row, expected))
+        start = f"before the step, {row['worker']}'s variable {name}"
+        if found is None or wanted is None:
+            text = (
+                "still has its first value"
+                if found is None
+                else "has changed, unlike the reference's"
+            )
+            yield f"{VARIABLE} {name}", f"{start} {text}"
+            continue
+        for entry, text in itertools.islice(_compare_sketches(wanted, found), 1):
+            yield f"{VARIABLE} {name}", f"{start}{entry and '.'}{entry} {text}"
+
+
+def compare_files(expected: Row, files: Row, step: int) -> Iterator[Difference]:
+    """Compare the entries that the files of both runs have, after their last ``step``."""
+    for path in sorted(expected.keys() & files.keys()):
+        common = [entry for entry in expected[path] if entry in files[path]]
+        wanted, found = (
+            {entry: each[path][entry] for entry in common} for each in (expected, files)
+        )
+        for entry, text in _compare_sketches(wanted, found):
+            yield Difference(
+                step=step,
+                quantity=STATE,
+                name=f"{FILE} {path}: {entry}",
+                detail=f"in {path}, {entry or 'the content'} {text}",
+            )
+
+
+def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]:
+    for name in {**expected, **sketches}:
+        found, wanted = (each.get(name, {"type": "missing"}) for each in (sketches, expected))
         if found["type"] != wanted["type"]:
-            yield name, f"{start} is {found['type']} instead of {wanted['type']}"
+            yield name, f"is {found['type']} instead of {wanted['type']}"
             continue
         pairs = list(zip(found["numbers"], wanted["numbers"], strict=True))
         norm = max(pairs[0])
         if all(_is_close(a, b, _STATE_TOLERANCE * norm + 1e-12) for a, b in pairs):
             continue
         if found["type"] == "number":
-            yield name, f"{start} is {pairs[1][0]:.7g} instead of {pairs[1][1]:.7g}"
+            yield name, f"is {pairs[1][0]:.7g} instead of {pairs[1][1]:.7g}"
         else:
             share = math.sqrt(sum((a - b) ** 2 for a, b in pairs) / len(pairs)) / norm
-            yield name, f"{start} differs by about {share:.1g} of its norm"
+            yield name, f"differs by about {share:.1g} of its norm"
+
+
+def is_split_by_rank(reference: Sequence[Row], name: str) -> bool:
+    """Whether a state entry differs between the workers of the reference."""
+    first = [row for row in reference if not row.get("rank")]
+    return any(
+        found.name == name for found in list_differences(first, reference, {SAMPLES, LR, LOSS})
+    )
 
 
 def _is_close(a: float, b: float, tolerance: float) -> bool:
     return a == b or abs(a - b) <= tolerance < math.inf or (math.isnan(a) and math.isnan(b))
 
 
-def likely_cause(difference: Difference, *, after_restart: bool) -> str:
+def likely_cause(difference: Difference, reference: Sequence[Row], *, after_restart: bool) -> str:
     """Explain a difference. ``after_restart``: a worker has joined or resumed by that step."""
-    if after_restart:
-        return _RESTART_CAUSES[difference.quantity]
     kind = difference.name.partition(" ")[0]
-    return _STATE_CAUSES.get(kind) or _WORKER_CAUSES[difference.quantity]
+    if not after_restart:
+        return _STATE_CAUSES.get(kind) or _WORKER_CAUSES[difference.quantity]
+    if difference.name and is_split_by_rank(reference, difference.name):
+        return _SPLIT_BY_RANK
+    return _RESTART_CAUSES.get(kind) or _RESTART_CAUSES[difference.quantity]

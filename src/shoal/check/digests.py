@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import hashlib
 import random
+import zlib
 from collections.abc import Iterator, Mapping
 from numbers import Real
 from pathlib import PurePath
@@ -17,8 +19,11 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from shoal.data.randomness import GlobalRandomState
+from shoal.fleet.plain_values import KEPT, ValueState
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.combined import split
+from shoal.fleet.step.schedulers import SchedulerState
+from shoal.fleet.variables import REGISTERED_NAME, ScriptVariables
 from shoal.fleet.weights import unwrap_compiled
 
 _FOLD_WIDTH = 4093
@@ -113,8 +118,14 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
     model = unwrap_compiled(session.executor.model)
     names: dict[Tensor, str] = {parameter: name for name, parameter in model.named_parameters()}
     optimizers = split(session.executor.optimizer)
-    registered = session.replica.user_state()
-    registered.pop("trainer", None)  # an adapter's logs, timers and paths
+    # An adapter's state has logs, timers and paths. Accelerate steps a scheduler once per worker, so
+    # schedulers are compared by the rates that they set.
+    registered = {
+        name: each.state_dict()
+        for name, each in session.replica.user_objects().items()
+        if name not in ("trainer", REGISTERED_NAME) and not isinstance(each, SchedulerState)
+        if not getattr(each, "runs_hooks", False)
+    }
     parts = {
         "parameter": {name: parameter for parameter, name in names.items()},
         "buffer": dict(model.named_buffers()),
@@ -127,8 +138,20 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
         f"{kind} {name}": sketch(leaf)
         for kind, part in parts.items()
         for name, leaf in leaves(part)
-        if isinstance(leaf, Tensor | Real)
+        if isinstance(leaf, Tensor | Real) and KEPT not in name
     }
+
+
+def sketch_variables(variables: ScriptVariables | None) -> dict[str, Any]:
+    """Sketch the variables and the modules' attributes that training has changed, by name and entry."""
+    sketches: dict[str, Any] = {}
+    for name, value in (variables.list_state() if variables else {}).items():
+        with contextlib.suppress(TypeError):  # an array that torch has no dtype for
+            state = ValueState.encode(value)
+            is_text = isinstance(state, str)  # such as a generator's state
+            entries = leaves(zlib.crc32(state.encode()) if is_text else state)
+            sketches[name] = {k: sketch(v) for k, v in entries if isinstance(v, Tensor | Real)}
+    return sketches
 
 
 def _digest_and_reseed(sample: Any) -> str:

@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from shoal.compat.patches import Patch
 from shoal.launcher.worker_main import after_import
 
 # Module, function, and the position and keyword of its path.
@@ -47,6 +48,11 @@ _ENTRY_EVENTS = {
 }
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME", "TMPDIR")
+_WRITES = Patch(
+    "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
+    active="In the processes of `shoal check` and of a study's trials",
+    purpose="Keeps a copy of each file that the script changes, and stops uploads after a check.",
+)
 
 
 class FileChangeRecorder:
@@ -69,9 +75,16 @@ class FileChangeRecorder:
         self._written: set[Path] = set()
         self._thread = threading.local()
 
-    def install(self) -> None:
-        """Record for the rest of the process's life."""
-        sys.addaudithook(self._audit)
+    def install(self, on_event: Callable[[str, tuple[Any, ...]], object] | None = None) -> None:
+        """Record for the rest of the process's life. ``on_event`` also gets every audit event."""
+        listeners = [self._audit, *filter(None, [on_event])]
+
+        def notify(event: str, arguments: tuple[Any, ...]) -> None:
+            for listener in listeners:
+                listener(event, arguments)
+
+        sys.addaudithook(notify)
+        _WRITES.track(listeners.clear)  # Python cannot remove the hook itself.
         for module, *function in _NATIVE_WRITERS:
             after_import(module, functools.partial(self._wrap, *function))
 
@@ -87,7 +100,7 @@ class FileChangeRecorder:
             self._audit("open", (path, "w", os.O_WRONLY))
             return write(*arguments, **options)
 
-        setattr(owner, name, recorded)
+        _WRITES.set(owner, name, recorded)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":

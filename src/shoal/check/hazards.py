@@ -17,7 +17,8 @@ _MAX_LISTED = 5
 
 @dataclass(frozen=True)
 class Hazard:
-    """A warning. ``kind`` is ``schedule``, ``shared_file``, ``guard``, ``stored_size`` or ``note``."""
+    """A warning. ``kind`` is ``schedule``, ``shared_file``, ``guard``, ``stored_size``, ``seed``,
+    ``file`` or ``note``."""
 
     kind: str
     text: str

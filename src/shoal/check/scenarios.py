@@ -7,7 +7,7 @@ import io
 import math
 import signal
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -88,13 +88,20 @@ def choose_fault_steps(reference: Sequence[Row]) -> tuple[int, int]:
     return ends[:2][-1] if ends else max(1, 2 * last // 3), middle
 
 
+def choose_late_step(reference: Sequence[Row], after: int) -> int | None:
+    """Return the latest step that does not end its epoch, if a stop after step ``after`` leaves one."""
+    inside = [a["step"] for a, b in pairwise(reference) if a.get("epoch") == b.get("epoch")]
+    return max((step for step in inside if step > after + 1), default=None)
+
+
 @dataclass(frozen=True)
 class Outcome:
-    """The trace and the events of a scenario, and the launcher's last words."""
+    """The trace and the events of a scenario, the launcher's last words, and the script's files."""
 
     rows: list[Row]
     events: list[Row]
     message: str
+    files: dict[str, Row] = field(default_factory=dict[str, Row])
 
     def of_kind(self, kind: str) -> list[Row]:
         return [row for row in (*self.rows, *self.events) if row["kind"] == kind]
@@ -150,9 +157,20 @@ def run_scenario(
                 raise CheckInterrupted("The check was interrupted.")
             if kinds.count("stop_step") <= index:  # the script has ended or failed
                 break
+        rows = read_trace(directory)
+        files = _read_files(rows, directory.parent) if instructions.finish_step else {}
     finally:
         _undo_without_interruption(directory.parent / "originals")
-    return Outcome(read_trace(directory), events, errors.getvalue().strip())
+    return Outcome(rows, events, errors.getvalue().strip(), files)
+
+
+def _read_files(rows: Sequence[Row], scratch: Path) -> dict[str, Row]:
+    paths = [row["path"] for row in rows if row["kind"] == "file"]
+    if not (paths := [path for path in paths if not Path(path).is_relative_to(scratch)]):
+        return {}
+    from shoal.check.written_files import sketch_files  # It imports torch.
+
+    return sketch_files(paths)
 
 
 def _undo_without_interruption(originals: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 import tempfile
@@ -12,10 +13,16 @@ from pathlib import Path
 
 from shoal._support.cpu import available_cpus
 from shoal.check import comparison, hazards
-from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference
+from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, VARIABLE, Difference
 from shoal.check.hazards import Hazard
-from shoal.check.scenarios import Outcome, choose_fault_steps, plan_check, run_scenario
-from shoal.check.trace import Instructions, Row
+from shoal.check.scenarios import (
+    Outcome,
+    choose_fault_steps,
+    choose_late_step,
+    plan_check,
+    run_scenario,
+)
+from shoal.check.trace import TEXT, Instructions, Row
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher import rundir
@@ -124,7 +131,8 @@ class _ScriptCheck:
         self._instructions = Instructions()
         self._setup: Row = {}
         self._reference: list[Row] = []
-        self._repeat: list[Row] | None = None
+        self._files: dict[str, Row] = {}
+        self._repeat: Outcome | None = None
         self._reference_workers = 1
         self._has_own_randomness = False
         # Quantities and state entries that cannot be compared at all, or across worker counts.
@@ -155,26 +163,50 @@ class _ScriptCheck:
         # workers. One of them still trains alone between the kill and the join.
         self._reference_workers = 2 if self._setup["has_group"] else 1
         name = "reference on two workers" if self._setup["has_group"] else "one worker"
-        reference = self._launch(name, self._reference_workers, [plan.steps])
+        reference = self._launch(name, self._reference_workers, [None], finish_step=plan.steps)
         error = reference.find_error()
         if error or not reference.steps:
             nothing = Difference(step=1, quantity=ERROR, detail="no step was committed")
             self._conclude("failed", error or nothing)
             return
         self._reference = [row for row in reference.steps if row["step"] <= plan.steps]
+        self._files = reference.files
         report.steps = max(row["step"] for row in self._reference)
         report.epochs = len({row["epoch"] for row in _first_worker(self._reference)})
         report.global_batch = plan.global_batch
         traces = map(_first_worker, (survey.steps, self._reference))
         self._warn(*hazards.find_unfinished_schedules(self._setup, *traces))
         self._skip_expected_differences()
-        self._run_scenarios()
+        if self._follows_seed(survey, reference):
+            self._run_scenarios()
         skipped = self._skipped | self._skipped_across_workers
         report.compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in skipped]
+
+    def _follows_seed(self, survey: Outcome, reference: Outcome) -> bool:
+        """Check that the survey, which had other seeds, drew other numbers in its first forward pass."""
+        first, second = (
+            next((row.get("draws_from") for row in outcome.steps if not row["rank"]), None)
+            for outcome in (survey, reference)
+        )
+        setup = reference.of_kind("setup")[0]
+        if first is None or first != second or setup["given_seed"] == setup["script_seed"]:
+            return True
+        detail = "the data order and dropout are the same with another torch.manual_seed"
+        if setup["given_seed"] is None:
+            found = Difference(step=1, quantity=SAMPLES, name="seed", detail=detail)
+            self._conclude("different", found, "survey")
+            return False
+        text = (
+            f"shoal.init got seed={setup['given_seed']}, so {detail}. To vary them, change that "
+            "argument too, or omit it."
+        )
+        self._warn(Hazard("seed", text))
+        return True
 
     def _run_scenarios(self) -> None:
         last = self.report.steps
         boundary, middle = choose_fault_steps(_first_worker(self._reference))
+        late = choose_late_step(_first_worker(self._reference), max(boundary, middle)) or last
 
         two = self._launch("two workers", 2, [None], finish_step=last)
         self._warn(*hazards.find_worker_hazards(two))
@@ -182,8 +214,10 @@ class _ScriptCheck:
             return
 
         # A worker announces its leave in one more step.
-        stops = sorted({max(1, step - 1) for step in (middle, boundary) if step < last})
-        resumed = self._launch("stop and resume", self._reference_workers, [*stops, last])
+        stops = sorted({max(1, step - 1) for step in (middle, boundary, late) if step < last})
+        resumed = self._launch(
+            "stop and resume", self._reference_workers, [*stops, None], finish_step=last
+        )
         error = resumed.find_error()
         starts = sum(row["step"] == 1 for row in resumed.steps)
         if error is None and starts > self._reference_workers and not self._setup["sync_rule"]:
@@ -193,7 +227,9 @@ class _ScriptCheck:
             return
 
         kill = min(2, middle)
-        joined = self._launch("kill and join", 2, [last], kill_step=kill, join_step=middle)
+        joined = self._launch(
+            "kill and join", 2, [None], kill_step=kill, join_step=middle, finish_step=last
+        )
         joins = [row["step"] for row in joined.steps if row["worker"] not in ("w0", "w1")]
         error = joined.find_error(is_kill_planned=True)
         if self._agrees(joined, error, min(joins, default=None)) and not joins:
@@ -210,6 +246,7 @@ class _ScriptCheck:
             self._config,
             run_dir=directory / "run",
             start=workers,
+            start_seed=self._config.start_seed + ("is_survey" in instructions),
             max_restarts=int("kill_step" in instructions),
         )
         try:
@@ -261,9 +298,13 @@ class _ScriptCheck:
         ):
             if error is not None and error.step <= difference.step:
                 break
-            if not self._is_excused(difference, has_other_size=has_other_size):
-                after_restart = restart_step is not None and difference.step >= restart_step
-                cause = comparison.likely_cause(difference, after_restart=after_restart)
+            after_restart = restart_step is not None and difference.step >= restart_step
+            if difference.name.startswith(VARIABLE) and has_other_size and not after_restart:
+                self._skipped_across_workers.add(difference.name)  # such as a worker's own sum
+            elif not self._is_excused(difference, has_other_size=has_other_size):
+                cause = comparison.likely_cause(
+                    difference, self._reference, after_restart=after_restart
+                )
                 if self._repeat_differs(difference):
                     cause = _NOT_REPEATABLE
                 self._conclude("different", replace(difference, cause=cause), scenario)
@@ -278,7 +319,27 @@ class _ScriptCheck:
             )
         if error is not None:
             self._conclude("different", error, scenario)
-        return error is None
+        return error is None and self._files_agree(outcome, restart_step, has_other_size)
+
+    def _files_agree(
+        self, outcome: Outcome, restart_step: int | None, has_other_size: bool
+    ) -> bool:
+        """Compare what the script wrote. A value may depend on the workers, but not on a restart."""
+        scenario = self.report.scenarios[-1]
+        skipped = self._skipped | (self._skipped_across_workers if has_other_size else set())
+        for difference in comparison.compare_files(self._files, outcome.files, self.report.steps):
+            if restart_step is None:
+                self._skipped_across_workers.add(difference.name)
+            elif {STATE, difference.name} & skipped or self._repeat_differs(difference):
+                continue
+            elif difference.name.endswith(TEXT):  # Rounded times cannot be told from results.
+                path = difference.name.removesuffix(f": {TEXT}").partition(" ")[2]
+                self._warn(Hazard("file", f"After a resume or a join, {path} has other numbers."))
+            else:
+                cause = comparison.likely_cause(difference, self._reference, after_restart=True)
+                self._conclude("different", replace(difference, cause=cause), scenario)
+                return False
+        return True
 
     def _is_excused(self, difference: Difference, *, has_other_size: bool) -> bool:
         """If a difference is no fault of the script, stop comparing what it affects and return True."""
@@ -288,7 +349,7 @@ class _ScriptCheck:
         if difference.quantity not in (LOSS, STATE):
             return False
         if self._repeat_differs(difference):
-            if difference.name.startswith("registered"):  # such as a timer
+            if difference.name.startswith(("registered", VARIABLE)):  # such as a timer
                 text = (
                     f"The {difference.name} differs between identical runs, and was not compared."
                 )
@@ -297,7 +358,7 @@ class _ScriptCheck:
                 text = f"{_NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
                 self._skip({LOSS, STATE}, text, is_inconclusive=True)
             return True
-        reasons = sorted(self._skipped_across_workers - {LOSS, STATE})
+        reasons = sorted(name for name in self._skipped_across_workers if name.startswith("buffer"))
         if self._setup["batch_norm"] == "sync":
             reasons = ['batch_norm="sync"']
         if any(row.get("has_collectives") for row in self._reference):
@@ -316,10 +377,14 @@ class _ScriptCheck:
         """Return whether the reference shows such a difference when it is merely run again."""
         if self._repeat is None:
             self._repeat = self._launch(
-                "reference again", self._reference_workers, [self.report.steps]
-            ).steps
+                "reference again", self._reference_workers, [None], finish_step=self.report.steps
+            )
+        others = itertools.chain(
+            comparison.list_differences(self._reference, self._repeat.steps, self._skipped),
+            comparison.compare_files(self._files, self._repeat.files, self.report.steps),
+        )
         return any(
             (other.quantity, other.name) == (difference.quantity, difference.name)
             and other.step <= difference.step
-            for other in comparison.list_differences(self._reference, self._repeat, self._skipped)
+            for other in others
         )

@@ -12,11 +12,13 @@ import os
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from shoal._support.journal import encode, read
 
 Row = dict[str, Any]
+TEXT = "numbers in the text"
+"""The only entry of a file that has no known format."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,7 +26,8 @@ class Instructions:
     """What the workers of a scenario do besides training. Steps are counted from 1.
 
     Attributes:
-        is_survey: also find out whether the data set has its own randomness.
+        is_survey: add 1 to the seeds that the script gives torch, and find out whether the data set has
+            its own randomness.
         kill_step: w0 is killed in this step.
         join_step: before this step, the survivor waits for the replacement.
         finish_step: call ``fleet.stop()`` after this step, so that the rest of the script runs.
@@ -56,6 +59,11 @@ class TraceWriter:
 
     def write(self, kind: str, **fields: Any) -> None:
         self._file.write(encode({"kind": kind, "worker": self.worker, **fields}).encode() + b"\n")
+
+    def end_process(self, note: str) -> NoReturn:
+        """End the script without running its ``finally`` blocks, and say why."""
+        self.write("note", text=note)
+        os._exit(0)
 
 
 def read_trace(directory: Path, worker: str = "*") -> list[Row]:

@@ -12,13 +12,13 @@ import torch
 
 from shoal.check import digests
 from shoal.check.trace import Row, TraceWriter, read_trace
+from shoal.compat.patches import Patch
 from shoal.fleet.default_group.registration import list_early_reads
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.scheduler_length import find_decay_steps
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.executor import CommittedStep
-from shoal.fleet.step.schedulers import find_schedulers
 from shoal.fleet.training_step import TrainingStep
 
 _REPLACEMENT = "w2"
@@ -26,6 +26,11 @@ _SURVIVOR = "w1"
 _WAIT_SECONDS = 600.0
 # A joiner connects while the others train, so the survivor pauses before these steps.
 _JOIN_PAUSES_SECONDS = (1.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+_TRACING = Patch(
+    "shoal's step API, and on a GPU torch's choice of algorithms",
+    active="In the workers of `shoal check`",
+    purpose="Records each step, and makes it repeatable.",
+)
 
 
 class FleetTracer:
@@ -51,10 +56,7 @@ class FleetTracer:
             if self._trace.is_training_over() or (fleet is self._fleet and self._has_ended_loop):
                 if begin_step(fleet, source) is None:
                     return None
-                self._trace.write(
-                    "note", text="The script's later training loops were not checked."
-                )
-                os._exit(0)
+                self._trace.end_process("The script's later training loops were not checked.")
             if fleet is not self._fleet:
                 return begin_step(fleet, source)
             self._attempt = {}
@@ -73,6 +75,7 @@ class FleetTracer:
                 if self._attempt and self._fleet and step._session is self._fleet._session:
                     start, stop = step._plan.micro_batches[step._fetched - 1]
                     self._attempt["samples"][f"{start}:{stop}"] = digests.digest_batch(batch)
+                    self._attempt.setdefault("draws_from", torch.initial_seed())
                 yield batch
 
         patches = (
@@ -81,7 +84,7 @@ class FleetTracer:
             (TrainingStep, "micro_batches", property(traced_batches)),
         )
         for owner, name, replacement in patches:
-            setattr(owner, name, replacement)
+            _TRACING.set(owner, name, replacement)
 
     @property
     def _has_ended_loop(self) -> bool:
@@ -125,6 +128,8 @@ class FleetTracer:
             and "shards='fixed'" not in session.replica.settings["sync"],
             batch_norm=session.settings["batch_norm"],
             is_stream=settings.is_stream,
+            given_seed=session.replica.given_seed,
+            script_seed=torch.initial_seed(),
         )
         if total := self._instructions.total_samples:
             session._schedule = session._schedule.resolve(total)
@@ -169,13 +174,15 @@ class FleetTracer:
                 "epoch": fleet.epoch,
                 "samples": {},
                 "state": digests.sketch_state(session) if is_all_reduce else {},
+                "variables": digests.sketch_variables(fleet._variables) if is_all_reduce else {},
                 "schedulers": self._read_schedulers(session),
             }
 
     def _read_schedulers(self, session: WorkerSession) -> dict[str, list[int]]:
         """Return the position and length of each scheduler that has an end."""
         if session.last_step is None:
-            self._schedulers = find_schedulers(session.executor.rates._handles)
+            session.executor.rates.search()
+            self._schedulers = session.executor.rates.list_schedulers()
         return {
             type(scheduler).__name__: [scheduler.last_epoch, length]
             for scheduler in self._schedulers
@@ -195,8 +202,8 @@ class FleetTracer:
         if (collectives := session.executor.collectives) is not None:
             attempt["has_collectives"] = collectives.was_called
         rates = [step.lr, *session.executor.rates.unscaled()[1:]]
-        workers = self._fleet.workers
-        self._trace.write("step", step=number, workers=workers, loss=step.loss, lr=rates, **attempt)
+        attempt |= {"workers": self._fleet.workers, "rank": self._fleet.rank}
+        self._trace.write("step", step=number, loss=step.loss, lr=rates, **attempt)
         if self._instructions.is_survey and number == 1 and session.source is not None:
             data = session.source.reader.settings
             with self._fleet.long_operation():

@@ -16,6 +16,7 @@ from typing import Any
 
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
+from shoal.compat.patches import Patch
 from shoal.errors import ShoalError
 from shoal.launcher.worker_main import RESUMABLE, after_import, run_as_main
 
@@ -23,6 +24,16 @@ from shoal.launcher.worker_main import RESUMABLE, after_import, run_as_main
 _KNOWN_LIBRARIES = frozenset(
     {"torch", "shoal", "transformers", "accelerate", "peft", "datasets", "torchmetrics"}
     | {"lightning", "lightning_fabric", "pytorch_lightning", "lightning_utilities"}
+)
+_GUARDS = Patch(
+    "`torch.distributed.is_initialized`",
+    active="In the workers of `shoal check`",
+    purpose="Reports code that is skipped because there is no process group.",
+)
+_SEEDS = Patch(
+    "`torch.manual_seed`",
+    active="In the survey of `shoal check`",
+    purpose="Adds 1 to the script's seed, to see whether training follows it.",
 )
 
 
@@ -44,7 +55,14 @@ def watch_guards(trace: TraceWriter, distributed: Any) -> None:
             trace.write("guard", place=place)
         return False
 
-    distributed.is_initialized = watched
+    _GUARDS.set(distributed, "is_initialized", watched)
+
+
+def shift_seeds(torch: Any) -> None:
+    """Give the script another seed than the one that it asks for."""
+    manual_seed = torch.manual_seed
+    for owner in (torch, torch.random):
+        _SEEDS.set(owner, "manual_seed", lambda seed: manual_seed((int(seed) + 1) % 2**64))
 
 
 def exit_before_uploads(trace: TraceWriter, event: str, arguments: tuple[Any, ...]) -> None:
@@ -55,8 +73,7 @@ def exit_before_uploads(trace: TraceWriter, event: str, arguments: tuple[Any, ..
         is_risky = event in ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
     if is_risky and trace.is_training_over():
         action = "open a connection" if event == "socket.connect" else "start a program"
-        trace.write("note", text=f"The script was ended after training, when it tried to {action}.")
-        os._exit(0)
+        trace.end_process(f"The script was ended after training, when it tried to {action}.")
 
 
 def _is_loopback(host: str) -> bool:
@@ -78,8 +95,9 @@ def main() -> None:
     recorder = FileChangeRecorder(
         scratch / "originals", scratch, lambda path: trace.write("file", path=str(path))
     )
-    recorder.install()
-    sys.addaudithook(functools.partial(exit_before_uploads, trace))
+    recorder.install(on_event=functools.partial(exit_before_uploads, trace))
+    if trace.instructions.is_survey:
+        after_import("torch", shift_seeds)
     after_import("torch.distributed", functools.partial(watch_guards, trace))
     after_import("shoal.fleet.fleet", functools.partial(_trace_fleets, trace))
     atexit.register(trace.write, "exit")
