@@ -159,10 +159,10 @@ class _ScriptCheck:
         )
         self._config = replace(self._config, overrides=overrides)
 
-        # A DDP script derives its lr and schedule from the world size, so all its runs start with two
-        # workers. One of them still trains alone between the kill and the join.
-        self._reference_workers = 2 if self._setup["has_group"] else 1
-        name = "reference on two workers" if self._setup["has_group"] else "one worker"
+        # A DDP or Accelerate script derives its rates from the world size, so all its runs start with
+        # two workers. One of them still trains alone between the kill and the join.
+        self._reference_workers = 2 if self._setup["follows_start_size"] else 1
+        name = "reference on two workers" if self._reference_workers == 2 else "one worker"
         reference = self._launch(name, self._reference_workers, [None], finish_step=plan.steps)
         error = reference.find_error()
         if error or not reference.steps:

@@ -122,7 +122,8 @@ class FleetTracer:
             schedule_samples=getattr(session._schedule, "total_samples", None),
             sync_rule=rule and type(rule).__name__,
             sync_every=getattr(rule, "sync_every", None),
-            has_group=torch.distributed.is_initialized(),
+            follows_start_size=torch.distributed.is_initialized()
+            or _has_prepared_scheduler(session),
             has_fixed_order=settings.replayable
             and settings.worker_data == "same"
             and "shards='fixed'" not in session.replica.settings["sync"],
@@ -214,3 +215,10 @@ class FleetTracer:
         finish = self._instructions.finish_step
         if finish is not None and number >= finish:
             self._fleet.stop()
+
+
+def _has_prepared_scheduler(session: WorkerSession) -> bool:
+    """Accelerate steps such a scheduler once for each worker that the run started with."""
+    script = session.executor.rates.script
+    classes = {type(each) for each in script.reach(script.list_values(), 2)}
+    return any(base.__name__ == "AcceleratedScheduler" for kind in classes for base in kind.__mro__)
