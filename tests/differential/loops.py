@@ -14,8 +14,9 @@ import torch
 import torch.distributed as dist
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.differential.script import EPOCHS, GLOBAL_BATCH, LOCAL_BATCH, Script
+from tests.survivors import survivors
 
 
 def join_batches(loader):
@@ -155,7 +156,7 @@ def train_shoal(case, directory):
     results = run_workers(
         workers + len(events.get("joins", ())),
         lambda world: run_shoal_loop(case, world, trained, **options),
-        ThreadScript(**events),
+        script := ThreadScript(**events),
     )
     steps = [sorted(itertools.chain(*trained[step].values())) for step in sorted(trained)]
-    return [result for result in results if not isinstance(result, Ended)], steps
+    return survivors(results, script), steps

@@ -8,8 +8,9 @@ from torch.nn.functional import mse_loss, softplus
 from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.examples.test_guides import find_blocks, make_context, run_example, select_side
+from tests.survivors import survivors
 
 X, Y = torch.randn(2, 16, 3, generator=torch.Generator().manual_seed(0))
 LOADER = DataLoader(TensorDataset(X, Y), batch_size=2)
@@ -36,8 +37,7 @@ def check_recipe(word, build, train_plain, script=None):
         return run_example(code, torch=torch, shoal=Shoal, **build())
 
     train_plain(**(plain := build()))
-    results = [result for result in run_workers(2, worker, script) if not isinstance(result, Ended)]
-    assert results
+    results = survivors(run_workers(2, worker, script), script)
     for name in [name for name, value in plain.items() if isinstance(value, nn.Module)]:
         for result in results:
             torch.testing.assert_close(result[name].state_dict(), plain[name].state_dict())

@@ -13,8 +13,9 @@ from shoal.distributed.base import SyncPoint
 from shoal.distributed.single import DONE
 from shoal.errors import ExchangeFailed
 from shoal.testing.thread_coordinator import Over
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.faults.counting_worker import Counter, CountingOptimizer
+from tests.survivors import survivors
 
 SAMPLES, EPOCHS, WORKERS = 44, 2, 5
 RULES = {
@@ -115,7 +116,7 @@ def train(rule, script, **options):
                 trained += served["center"].model.trained
             return trained, model.repeated.clone(), fleet._strategy.accounts.ledger
 
-    results = [one for one in run_workers(WORKERS, worker, script) if not isinstance(one, Ended)]
+    results = survivors(run_workers(WORKERS, worker, script), script)
     assert all(one[2] == results[0][2] for one in results)
     return results[0]
 

@@ -14,8 +14,9 @@ import shoal
 from shoal.distributed.base import Membership
 from shoal.fleet.batch_policy import Constant
 from shoal.fleet.step.plan import Batching
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest
+from tests.survivors import survivors
 
 Sent = dict[int, dict[int, list[tuple[tuple[int, ...], torch.dtype]]]]
 
@@ -90,7 +91,7 @@ def test_joins_retries_and_leaves_agree_on_every_reduction(
     sent: Sent = {}
     results = run_workers(4, lambda world: life(world, sent), script)
     check_alike(sent, set(failures))
-    ended = [r for r in results if not isinstance(r, Ended)]
+    ended = survivors(results, script)
     assert len(set(ended)) == 1 and ended[0][1] == 44
 
 

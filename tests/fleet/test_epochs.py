@@ -25,6 +25,7 @@ from tests.fleet.small_fleet import (
     same_bits,
     train,
 )
+from tests.survivors import survivors
 
 Seen = list[tuple[int, int, dict[str, float]]]
 
@@ -120,6 +121,7 @@ def test_a_worker_that_joins_a_resumed_evaluation_waits(tmp_path: Path) -> None:
     def worker(world: Any) -> Any:
         return life(world, seed=world.number, run_dir=tmp_path / str(entry), resume=True)
 
+    joined = 0
     for entry in range(1, 6):
         shutil.copytree(tmp_path / "0", tmp_path / str(entry))
         a, b, late = run_workers(3, worker, ThreadScript(joins={2: entry}))
@@ -128,6 +130,8 @@ def test_a_worker_that_joins_a_resumed_evaluation_waits(tmp_path: Path) -> None:
         assert [row[2] for row in rows] == [row[2] for row in others]
         if not isinstance(late, Ended):
             assert late[1] == state and late[0][-1][2] == rows[-1][2]  # type: ignore[index]
+            joined += 1
+    assert joined
 
 
 @settings(max_examples=40, deadline=None, derandomize=True)
@@ -144,7 +148,7 @@ def test_workers_agree_on_completed_epochs(
 ) -> None:
     script = ThreadScript(joins=joins, failures=failures, kills={} if kill is None else {1: kill})
     results = run_workers(4, lambda world: life(world, seed=world.number), script)
-    ended = [r for r in results if not isinstance(r, Ended)]
+    ended = survivors(results, script)
     assert len({state for _, state in ended}) == 1
     first: Seen = ended[0][0]
     assert [row[0] for row in first] == [0, 1, 2]

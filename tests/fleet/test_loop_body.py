@@ -13,6 +13,7 @@ import shoal
 from shoal.data import Order
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import accuracy, classes, classifier, same_bits, train
+from tests.survivors import survivors
 
 DATA = classes(25)  # with a global batch of 12, an epoch's last step has one sample
 
@@ -66,7 +67,7 @@ def test_ema_clamping_and_evaluation_match_the_plain_loop(event, exchange, evalu
     expected_ema, expected_losses = plain_run()
     results = run_workers(3, lambda world: fleet_run(world, evaluate=evaluate), script)
     assert len(results[0][1]) == (9 if evaluate else 0)
-    for ema, losses in (result for result in results if not isinstance(result, Ended)):
+    for ema, losses in survivors(results, script):
         torch.testing.assert_close(ema, expected_ema)
         assert losses == pytest.approx({step: expected_losses[step] for step in losses}, abs=1e-5)
 

@@ -4,8 +4,9 @@ import pytest
 import torch
 
 import shoal
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
+from tests.survivors import survivors
 
 X, Y = classes(50)
 
@@ -17,7 +18,7 @@ def on_workers(function, script=None, **options):
         with shoal.init(model, optimizer, world=world, **options) as fleet:
             return function(fleet)
 
-    return [result for result in run_workers(3, worker, script) if not isinstance(result, Ended)]
+    return survivors(run_workers(3, worker, script), script)
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from tests.fleet.small_fleet import (
     train,
     training_state,
 )
+from tests.survivors import survivors
 
 RULES = [
     shoal.scaling.Unscaled(),
@@ -224,7 +225,7 @@ def test_all_workers_hold_equal_hashes(script: ThreadScript, rule: Any) -> None:
         fleet.close()
         return result
 
-    results = [r for r in run_workers(3, worker, script) if not isinstance(r, Ended)]
+    results = survivors(run_workers(3, worker, script), script)
     assert len(results) >= 2 and len(set(results)) == 1 and results[0][1] == 144
 
 

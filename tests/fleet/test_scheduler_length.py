@@ -10,7 +10,8 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.sync import LocalSGD
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
+from tests.survivors import survivors
 
 pytestmark = pytest.mark.slow
 
@@ -66,9 +67,8 @@ def test_rates_equal_those_of_the_original(workers, drop_last, planned, every, c
 
 @pytest.mark.parametrize("script", [ThreadScript(kills={0: 4}), ThreadScript(joins={2: 4})])
 def test_the_schedule_ends_with_the_run_after_a_resize(script):
-    for result in run_workers(3, partial(train, planned=45), script):
-        if not isinstance(result, Ended):
-            assert result[1] == 45 and result[0] == sorted(set(result[0]), reverse=True)
+    for result in survivors(run_workers(3, partial(train, planned=45), script), script):
+        assert result[1] == 45 and result[0] == sorted(set(result[0]), reverse=True)
 
 
 def test_the_schedule_ends_with_the_run_under_a_sync_rule():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,8 @@ from shoal.transfer.serialization import BLOCK_BYTES, SharedLocation
 from shoal.transfer.server import WeightServer
 from shoal.transfer.snapshot_store import Snapshot
 
-TOKEN = "the run's secret"
+# Shared memory is listed by token, and other tests may run at the same time.
+TOKEN = secrets.token_hex(8)
 
 
 def vector() -> dict[str, Tensor]:

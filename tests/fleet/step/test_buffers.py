@@ -16,8 +16,9 @@ from torch import Tensor, nn
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest, train
+from tests.survivors import survivors
 
 
 class Counting(nn.Module):
@@ -155,7 +156,7 @@ def test_equal_under_joins_kills_and_failures(
 ) -> None:
     script = ThreadScript(joins=joins, failures=failures, kills={} if kill is None else {0: kill})
     results = run_workers(4, lambda world: life(world, policy=policy), script)
-    ended: list[Any] = [r for r in results if not isinstance(r, Ended)]
+    ended: list[Any] = survivors(results, script)
     assert len({state for state, _, _ in ended}) == 1
     for name in ("calls", "mean", "odd", "replaced"):
         assert all(torch.equal(ended[0][1][name], other[1][name]) for other in ended)
