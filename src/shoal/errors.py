@@ -7,6 +7,14 @@ import os
 import sys
 from types import TracebackType
 
+from shoal.compat.patches import Patch
+
+_EXCEPTHOOK = Patch(
+    "`sys.excepthook`",
+    active="From `shoal.init`, except at an interactive prompt",
+    purpose="An uncaught error of shoal's prints one line and sets the exit code.",
+)
+
 
 class ShoalError(Exception):
     """Base class of shoal's errors. ``exit_code`` is the process's exit code."""
@@ -47,7 +55,8 @@ def install_excepthook() -> None:
     previous = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        if not isinstance(error, ShoalError):
+        # At a prompt, and before one with `python -i`, the interpreter must go on.
+        if not isinstance(error, ShoalError) or hasattr(sys, "ps1") or sys.flags.inspect:
             previous(kind, error, trace)
             return
         # torch.distributed wraps this hook and replaces sys.stderr with a buffer.
@@ -62,4 +71,4 @@ def install_excepthook() -> None:
         os._exit(error.exit_code)
 
     if getattr(previous, "__module__", "") != __name__:
-        sys.excepthook = hook
+        _EXCEPTHOOK.set(sys, "excepthook", hook)

@@ -142,7 +142,7 @@ def test_json_goes_to_stdout_and_logs_to_stderr(tmp_path):
     assert (document["exit_code"], document["workers"]) == (0, {"w0": 0})
     # Arguments after the script go to the script, as with `python train.py`.
     assert f"arguments ['--json', '--lr', '0.1'] __main__ {train}" in done.stderr
-    assert "[worker_exited] worker w0" in done.stderr
+    assert "shoal: Starting 1 worker." in done.stderr
 
 
 def test_version(capsys):

@@ -160,7 +160,9 @@ def test_disk_that_fills_up_does_not_stop_the_training(run, tmp_path):
     for name in ("w0", "w1"):
         until((tmp_path / f"{name}-continues").exists, f"{name} continues; {one.out} {one.err}")
     stop(pids["w1"])
-    until(lambda: "[worker_started] worker w2" in one.out, "the replacement")
+    until(
+        lambda: any(m["name"] == "w2" for m in one.control("status")["members"]), "the replacement"
+    )
     one.finish()
     assert one.wait() == 0, one.out + one.err
     assert one.events() == recorded

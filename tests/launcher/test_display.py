@@ -2,13 +2,12 @@
 
 import io
 
-from shoal._support.console import LiveDisplay
 from shoal.launcher.display import (
     RunStatusTracker,
-    event_line,
-    live_table,
+    label_workers,
     progress_line,
 )
+from shoal.launcher.messages import describe_event
 from shoal.launcher.registry import WorkerRecord
 
 
@@ -57,18 +56,32 @@ def test_membership_event_line():
         "ramp_end_step": 64,
         "seconds_without_progress": 0.123,
     }
-    assert event_line(row) == (
-        "[join] step 40 · samples 800 · workers 1 → 3 (w1, w2) · global batch 60 · lr 0.1 → 0.3 · "
-        "ramp ends at step 64 · 0.12 s without progress"
+    assert describe_event(row) == (
+        "w1, w2 joined at step 40. Training continues after 0.12 s on 3 workers, with global batch 60 "
+        "and learning rate 0.1, rising to 0.3 by step 64."
     )
-    down = {**row, "kind": "kill", "lr_target": 0.1, "ramp_end_step": None}
-    assert "· lr 0.1 · 0.12 s" in event_line(down)
+    down = {**row, "kind": "kill", "lr_target": 0.1, "ramp_end_step": None, "group": 1}
+    assert describe_event(down).startswith("w1, w2 failed at step 40 in group 1.")
+    assert describe_event(down).endswith("and learning rate 0.1.")
 
 
-def test_generic_event_line():
-    row = {"kind": "worker_exited", "time": 1.0, "worker": "w1", "code": -9, "signal": None}
-    assert event_line(row) == "[worker_exited] worker w1 · code -9"
-    assert event_line({"kind": "fleet_lost", "time": 1.0}) == "[fleet_lost]"
+def test_only_unexpected_exits_are_printed():
+    row = {"kind": "worker_exited", "worker": "w1", "code": -9, "reason": "killed"}
+    assert describe_event(row | {"signal": "SIGKILL"}) == "Worker w1 was killed by SIGKILL."
+    assert describe_event(row | {"code": 0, "reason": "finished"}) == ""
+    assert describe_event({"kind": "end", "exit_code": 0}) == ""
+
+
+def test_rank_0_is_shown_once_it_is_about_to_train():
+    survivor = WorkerRecord(name="w1", index=1, host="", started_at=0, start_rank=1)
+    survivor.row = {"commits": 5}
+    replacement = WorkerRecord(name="w2", index=2, host="", started_at=9, start_rank=0)
+    assert list(label_workers([survivor, replacement]).items()) == [
+        ("w1", "rank 1"),
+        ("w2", "rank 0"),
+    ]
+    replacement.row = {"commits": 6}
+    assert list(label_workers([survivor, replacement])) == ["w2", "w1"]
 
 
 def test_throughput_uses_a_sliding_window():
@@ -114,14 +127,3 @@ def test_workers_are_the_members_of_the_last_committed_step():
     reports[2].row.update(samples=1000, commits=50, workers=3)
     del reports[1], reports[2:]  # one has just died: the next step has not been committed yet
     assert progress_line(RunStatusTracker().update(reports, 0.0)).endswith("· workers 3")
-
-
-def test_terminal_gets_a_live_table_with_lines_above():
-    stream = Terminal()
-    with LiveDisplay(stream) as display:
-        display.update("", lambda: live_table(a_view(), "shoal run train.py"))
-        display.print("[kill] a line [with brackets]")
-    shown = stream.getvalue()
-    for text in ("[kill] a line [with brackets]", "shoal run train.py", "w0", "exchange", "42"):
-        assert text in shown
-    assert "loss 1.25" in " ".join(shown.split())

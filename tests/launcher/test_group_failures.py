@@ -16,15 +16,15 @@ class FakeOutputs:
     """Records events. Every worker's log ends with the same line."""
 
     def __init__(self, directory):
-        self.rows, self.left_out = [], []
+        self.rows = []
         self._log = directory / "log"
         self._log.write_text(WORDS)
 
     def log_path(self, name):
         return self._log
 
-    def flush_log(self, name, *, last_is_shown):
-        self.left_out += [name] * last_is_shown
+    def finish_log(self, name, **outcome):
+        pass
 
     def record(self, kind, **fields):
         self.rows.append((kind, fields.get("worker", fields.get("text"))))
@@ -71,7 +71,6 @@ def test_divergence_of_the_last_group_fails_the_run(tmp_path):
     assert scene.end.exit_code is None
     scene.diverge("w2")
     assert (scene.end.exit_code, scene.end.message) == (1, WORDS)
-    assert scene.out.left_out == ["w2"], "the others' last words are not repeated at the end"
     alone = GroupScenario(tmp_path, groups=None)
     alone.diverge("w1")
     assert (alone.end.exit_code, alone.end.message) == (1, WORDS)
@@ -83,7 +82,6 @@ def test_failed_run_prints_one_error(tmp_path):
     for name, code in (("w1", USER_ERROR), ("w2", USER_ERROR), ("w0", RESUMABLE)):
         scene.exits.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert (scene.end.exit_code, scene.end.message) == (2, WORDS)
-    assert scene.out.left_out == ["w1", "w2", "w0"]
 
 
 def test_group_divergence_counts_as_one_failure(tmp_path):

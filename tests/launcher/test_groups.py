@@ -10,7 +10,7 @@ from shoal.cli import main
 from shoal.control.client import ControlClient, versions
 from shoal.control.supervisor_client import HttpSupervisorClient
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.display import RunStatusTracker, event_line, live_table, progress_line
+from shoal.launcher.display import RunStatusTracker, progress_line
 from shoal.launcher.registry import WorkerRecord, WorkerRegistry, group_sizes
 from shoal.launcher.server import ControlHandlers, ControlServer
 from shoal.launcher.summary import build_summary
@@ -254,13 +254,7 @@ def test_groups_are_shown():
     ]
     view = RunStatusTracker(2).update(members, 0.0)
     assert "workers 3 in groups of 2, 1 +1 starting" in progress_line(view)
-    table = live_table(view, "run")
-    assert [column.header for column in table.columns][:2] == ["worker", "group"]
     assert "groups" not in progress_line(RunStatusTracker().update(members, 0.0))
-    row = {"kind": "kill", "group": 1, "step": 7, "workers_before": 2, "workers_after": 1}
-    assert event_line(row).startswith("[kill] group 1 · step 7 · ")
-    del row["group"]
-    assert event_line(row).startswith("[kill] step 7 · ")
 
 
 def test_summary_per_group(tmp_path):

@@ -54,7 +54,6 @@ def test_killed_worker_is_replaced_in_its_group_and_each_group_has_a_coordinator
     assert one.wait() == 0
     summary = json.loads((one.run_dir / "summary.json").read_text())
     assert [group["workers"] for group in summary["groups"]] == [["w0", "w2"], ["w1", "w3", "w4"]]
-    assert "[worker_started] worker w4 · pid" in one.out and "· group 1" in one.out
 
 
 def test_next_worker_fills_an_empty_group(run, tmp_path):

@@ -265,14 +265,14 @@ def test_edited_script_causes_a_warning(run, tmp_path):
     (one.directory / "train.py").write_text(TRAIN + "# edited\n")
     (row,) = one.until_events("script_changed", 1)
     assert row["sha256_at_start"] == one.events("start")[0]["script_sha256"][:16] != row["sha256"]
-    until(lambda: "[script_changed] train.py has changed since the start" in remote.out, "far, too")
+    until(lambda: "shoal: train.py has changed since the start" in remote.out, "far, too")
     stop(one.pids()["w0"])
     one.until_at_work("w2")
     one.finish()
     assert (one.wait(), remote.wait()) == (0, 0)
     assert len(one.events("script_changed")) == 1
     shown = [line for line in one.out.splitlines() if "run different code" in line]
-    assert len(shown) == 1 and shown[0].startswith("[script_changed] train.py has changed since")
+    assert len(shown) == 1 and shown[0].startswith("shoal: train.py has changed since")
 
 
 def test_remote_divergence_fails_the_run(run, tmp_path):

@@ -156,7 +156,7 @@ def test_broken_script_ends_with_one_traceback(run):
     assert one.err.startswith("Traceback (most recent call last):\n  File ")
     assert one.err.splitlines()[-1] == "KeyError: 'nothing here'"
     assert "worker_main" not in one.err
-    assert "Traceback" not in one.out
+    assert "KeyError: 'nothing here'" in one.out, "the first one is shown at once"
     assert json.loads((one.run_dir / "summary.json").read_text())["exit_code"] == 1
 
 

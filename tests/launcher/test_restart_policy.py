@@ -25,11 +25,17 @@ def test_backoff_doubles_until_the_limit():
     assert due == [0.0, 0.5, 1.0, 2.0, 4.0, None]
 
 
-def test_backoff_is_capped_and_old_failures_expire():
+def test_backoff_is_capped_and_old_failures_expire_after_progress():
     policy = RestartPolicy(max_restarts=20, window_seconds=300.0)
     waits = [policy.schedule_restart(0.0, took_part=False, fleet_commits=-1) for _ in range(15)]
     assert max(waits) == 30.0
-    assert policy.schedule_restart(301.0, took_part=False, fleet_commits=-1) == 301.0
+    assert policy.schedule_restart(301.0, took_part=False, fleet_commits=9) == 301.0
+
+
+def test_slow_failures_without_progress_do_not_restart_forever():
+    policy = RestartPolicy(max_restarts=10, window_seconds=300.0)
+    due = [policy.schedule_restart(600.0 * n, took_part=True, fleet_commits=3) for n in range(12)]
+    assert None not in due[:11] and due[11] is None
 
 
 def test_failures_with_progress_restart_immediately():
@@ -55,31 +61,41 @@ def test_repeated_startup_exceptions_mean_a_broken_script():
     assert not policy.is_script_broken(by_exception=True, ever_committed=True)
 
 
+def traceback(error, line=3):
+    return f'Traceback (most recent call last):\n  File "a.py", line {line}, in f\n    g()\n{error}'
+
+
 def test_repeated_error_without_progress_is_detected():
-    mistakes = RepeatedErrorDetector()
-    assert not mistakes.is_repeated("KeyError: 'a'", samples=400, step=16)
-    assert not mistakes.is_repeated("KeyError: 'b'", samples=400, step=16)
-    assert mistakes.is_repeated("KeyError: 'a'", samples=416, step=16)
+    detector = RepeatedErrorDetector()
+
+    def fail(text, samples, now):
+        return detector.is_repeated(text, samples=samples, step=16, started_at=now - 1, now=now)
+
+    assert not fail(traceback("KeyError: 'a'"), 400, 10)
+    assert not fail(traceback("KeyError: 'a'"), 400, 10.5), "it failed together with the first"
+    assert not fail(traceback("KeyError: 'a'", line=4), 400, 20)
+    assert fail(traceback("KeyError: 'a'"), 416, 30)
     # The fleet has made progress, so an occasional bad sample does not stop the run.
-    assert not mistakes.is_repeated("KeyError: 'a'", samples=4000, step=16)
-    assert mistakes.is_repeated("KeyError: 'a'", samples=3900, step=16)
+    assert not fail(traceback("KeyError: 'a'"), 4000, 40)
+    assert fail(traceback("KeyError: 'a'"), 3900, 50)
 
 
 @pytest.mark.parametrize(
-    "error",
+    "text",
     [
-        "FileNotFoundError: [Errno 2] No such file or directory: '/mnt/data'",
-        "ConnectionResetError: [Errno 104]",
-        "MemoryError",
-        "torch.distributed.DistBackendError: NCCL error",
-        "shoal.errors.ExchangeFailed: w1 was lost",
-        "Killed",
+        traceback("FileNotFoundError: [Errno 2] No such file or directory: '/tmp/{}'"),
+        traceback("torch.OutOfMemoryError: Tried to allocate {} MiB"),
+        traceback("library.Error: failed\nin process {}"),
+        "giving up after {} s",
         "",
     ],
 )
-def test_transient_errors_are_not_script_bugs(error):
-    mistakes = RepeatedErrorDetector()
-    assert not any(mistakes.is_repeated(error, samples=0, step=16) for _ in range(3))
+def test_any_error_repeats_whatever_its_class_message_or_start_up(text):
+    detector = RepeatedErrorDetector()
+    assert [
+        detector.is_repeated(text.format(now), samples=0, step=16, started_at=now - 900, now=now)
+        for now in (1000, 2000)
+    ] == [False, True]
 
 
 @pytest.mark.parametrize(

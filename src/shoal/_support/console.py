@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -12,6 +13,28 @@ from typing import TYPE_CHECKING, TextIO
 if TYPE_CHECKING:
     from rich.console import RenderableType
     from rich.live import Live
+
+_CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
+
+
+def escape_controls(text: str) -> str:
+    """Make control characters visible, except tabs and line breaks. Valid JSON stays valid.
+
+    Names from files and directories could otherwise send commands to the terminal.
+    """
+    return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def strip_styles(text: str) -> str:
+    """Remove the sequences that set colors and move the cursor."""
+    return _ESCAPE_SEQUENCE.sub("", text)
+
+
+def echo(text: object = "", *, err: bool = False) -> None:
+    """Print a command's output. All of it goes through this function or :class:`LiveDisplay`."""
+    stream = sys.stderr if err else sys.stdout
+    print(escape_controls(str(text)), file=stream, flush=True)
 
 
 class LiveDisplay:
@@ -59,13 +82,14 @@ class LiveDisplay:
             return
         self._updated_at = self._clock()
         if self.is_terminal:
-            self._draw(status if render is None else render())
+            self._draw(escape_controls(status) if render is None else render())
         elif status and status != self._last_status:
             self.print(status)
         self._last_status = status
 
     def print(self, text: str) -> None:
         """Print a permanent line above the status."""
+        text = escape_controls(text)
         with contextlib.suppress(OSError):
             if self._live is None:
                 print(text, file=self._stream, flush=True)

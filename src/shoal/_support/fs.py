@@ -9,6 +9,8 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from shoal._support.console import strip_styles
+
 
 @contextlib.contextmanager
 def atomic_path(path: Path, *, fsync: bool = True, mode: int = 0o666) -> Iterator[Path]:
@@ -53,11 +55,11 @@ def write_json(
 
 
 def read_tail(path: Path, max_bytes: int = 1 << 16) -> str:
-    """Return the end of a text file, or ``""`` if it cannot be read."""
+    """Return the end of a text file without its colors, or ``""`` if it cannot be read."""
     try:
         with path.open("rb") as file:
             file.seek(max(0, os.fstat(file.fileno()).st_size - max_bytes))
-            return file.read().decode(errors="replace")
+            return strip_styles(file.read().decode(errors="replace"))
     except OSError:
         return ""
 

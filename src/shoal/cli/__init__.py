@@ -12,6 +12,8 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from shoal._support.console import echo
+
 if TYPE_CHECKING:
     import typer
 
@@ -34,11 +36,14 @@ def application() -> typer.Typer:
     """Build the Typer application."""
     import typer
 
+    from shoal.cli.help import HELP_OPTIONS
+
     app = typer.Typer(
         name="shoal",
         help="Elastic data-parallel training for PyTorch.",
         no_args_is_help=True,
         add_completion=False,
+        context_settings={"help_option_names": HELP_OPTIONS},
         pretty_exceptions_enable=False,
     )
 
@@ -63,9 +68,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line and return the exit code. ``arguments`` defaults to ``sys.argv[1:]``."""
     import typer
 
+    from shoal.cli.help import prepare_help
     from shoal.errors import ShoalError
 
     command = typer.main.get_command(application())
+    prepare_help(command)
     argv = list(sys.argv[1:] if arguments is None else arguments)
     try:
         result = command.main(args=argv, prog_name="shoal", standalone_mode=False)
@@ -98,13 +105,13 @@ def _print_version(requested: bool) -> None:
     from shoal import __version__
 
     if requested:
-        typer.echo(f"shoal {__version__}")
+        echo(f"shoal {__version__}")
         raise typer.Exit
 
 
 def _print_error(text: str) -> None:
     with contextlib.suppress(OSError):
-        print(text, file=sys.stderr, flush=True)
+        echo(text, err=True)
 
 
 def _flush() -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shoal._support.config import error_context
+from shoal._support.console import echo
 from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:
@@ -212,12 +213,12 @@ def advise(
     if as_json:
         # Released versions had their warnings among the notes.
         document = asdict(advice) | {"notes": [*advice.notes, *warnings]}
-        typer.echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
+        echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
         doubts = [f"Warning: {warning}" for warning in warnings]
         table = format_options(advice, "lr factor" if script else "lr")
         lines = [advice.headline, *doubts, "", *table, "", *advice.notes]
-        typer.echo("\n".join([*lines, "", command]))
+        echo("\n".join([*lines, "", command]))
 
 
 def _download(run: Path, *, checkpoints: bool) -> Path:
@@ -243,9 +244,7 @@ def _report_noise(run: Path, as_json: bool) -> None:
             f"{len(data.steps):,} steps. That needs all-reduce, and two workers or a micro_batch of "
             "at most half the local batch. Train that way, or add --probe to branch from this run."
         )
-    typer.echo(
-        json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale))
-    )
+    echo(json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale)))
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:
@@ -257,7 +256,7 @@ def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) ->
     with redirect_stdout(sys.stderr):
         config = load_run(run).config
         result = probe_run(run, config, recipe_file=recipe, samples=samples, log=print)
-    typer.echo(to_json(asdict(result)) if as_json else "\n".join(format_probe(result)))
+    echo(to_json(asdict(result)) if as_json else "\n".join(format_probe(result)))
 
 
 def _time_step(
@@ -319,12 +318,12 @@ def _measure_steps(
 
     devices = count_devices()
     if not spec.curves[predictor.curve].workload_parameters:
-        typer.echo("Timing a short run. To skip it, pass --run or --step-seconds.", err=True)
+        echo("Timing a short run. To skip it, pass --run or --step-seconds.", err=True)
         try:
             measured = measure_step_times(spec, predictor, local_batch, min(workers, devices))
             return measured, f"measured on this machine, which has room for {devices}"
         except ShoalError as error:
-            typer.echo(f"{error} Timing a plain loop instead.", err=True)
+            echo(f"{error} Timing a plain loop instead.", err=True)
     seconds = step_seconds(spec, predictor.curve, local_batch, seconds=0.2)
     return {1: seconds}, "measured on one CPU thread without coordination (--run is more accurate)"
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal._support.console import echo
 from shoal.cli.run import IsModule, _build_config
 
 if TYPE_CHECKING:
@@ -40,12 +41,12 @@ def check(
 
     def announce(scenario: str) -> None:
         if scenario == "survey":
-            typer.echo(
+            echo(
                 f"{train_script} will run several times, for a few steps each. Files that it writes are "
                 "restored after each run. Uploads and other effects during training are not undone.",
                 err=as_json,
             )
-        typer.echo(f"  running: {scenario}", err=as_json)
+        echo(f"  running: {scenario}", err=as_json)
 
     config = _build_config(
         "1",
@@ -58,7 +59,7 @@ def check(
         auto_resume=False,
     )
     report = check_script(config, steps=steps, announce=announce)
-    typer.echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
+    echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
     raise typer.Exit(EXIT_CODES[report.verdict])
 
 

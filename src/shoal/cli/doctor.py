@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal._support.console import echo
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -40,7 +42,7 @@ def doctor(
         checks = examine(run)
         config = read_run(run)[0] if run is not None else {}
     except UsageError as error:
-        typer.echo(f"shoal doctor: {error}", err=True)
+        echo(f"shoal doctor: {error}", err=True)
         raise typer.Exit(error.exit_code) from None
     if config:
         with contextlib.suppress(UsageError):  # already reported as a failed check
@@ -52,7 +54,7 @@ def doctor(
             "checks": [dataclasses.asdict(check) for check in checks],
             "learning_rate": [dataclasses.asdict(entry) for entry in rates],
         }
-        typer.echo(json.dumps(document))
+        echo(json.dumps(document))
     else:
         _print_checks(checks)
         _print_rates(rates, config.get("workers"))
@@ -65,17 +67,18 @@ def _print_checks(checks: Sequence[Check]) -> None:
     for check in checks:
         label, colour = _LABELS[check.level]
         mark = typer.style(f"{label:<4}", fg=colour, bold=check.level == "trap")
-        typer.echo(f"{mark}  {check.name:<{width}}  {check.line()}")
+        typer.echo(mark, nl=False)
+        echo(f"  {check.name:<{width}}  {check.line()}")
 
 
 def _print_rates(rates: Sequence[Outlook], now: object) -> None:
     if not rates:
         return
-    typer.echo("\nworkers  global batch  lr of the next step  lr target  ramp ends at step")
+    echo("\nworkers  global batch  lr of the next step  lr target  ramp ends at step")
     for entry in rates:
         mark = "  <- now" if entry.workers == now else ""
         end = "-" if entry.ramp_end_step is None else f"{entry.ramp_end_step:,}"
-        typer.echo(
+        echo(
             f"{entry.workers:>7}  {entry.global_batch:>12,}  {entry.lr:>19.6g}  "
             f"{entry.lr_target:>9.6g}  {end:>17}{mark}"
         )

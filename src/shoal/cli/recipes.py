@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from shoal._support.console import echo
 from shoal.errors import UsageError
 
 
@@ -28,15 +29,15 @@ def recipes(
             {"name": key, "paper": r.paper, "variants": list(r.variants), "settings": r.describe()}
             for key, r in found.items()
         ]
-        typer.echo(json.dumps({"recipes": rows}, default=str))
+        echo(json.dumps({"recipes": rows}, default=str))
     elif name:
         for key, entry in found[name].describe().items():
             assignment = f"{key} = {json.dumps(entry['value'], default=str)}"
-            typer.echo(f"{assignment:<52} # {entry['source']}")
+            echo(f"{assignment:<52} # {entry['source']}")
     else:
-        typer.echo(f"{'Recipe':<26}{'Paper':<18}Variants")
+        echo(f"{'Recipe':<26}{'Paper':<18}Variants")
         for key, recipe in found.items():
-            typer.echo(f"{key:<26}{recipe.paper:<18}{', '.join(recipe.variants)}".rstrip())
+            echo(f"{key:<26}{recipe.paper:<18}{', '.join(recipe.variants)}".rstrip())
 
 
 def register(app: typer.Typer) -> None:

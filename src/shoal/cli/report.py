@@ -8,6 +8,8 @@ from typing import Annotated
 
 import typer
 
+from shoal._support.console import echo
+
 
 def report(
     run: Annotated[
@@ -27,10 +29,10 @@ def report(
             loaded = load_run(directory)
             path = write_run_page(directory, loaded)
     except UsageError as error:
-        typer.echo(f"shoal report: {error}", err=True)
+        echo(f"shoal report: {error}", err=True)
         raise typer.Exit(error.exit_code) from None
     except OSError as error:
-        typer.echo(f"shoal report: Cannot write the report: {error}", err=True)
+        echo(f"shoal report: Cannot write the report: {error}", err=True)
         raise typer.Exit(1) from None
     if as_json:
         document = {
@@ -38,9 +40,9 @@ def report(
             "headline": summarize_run(loaded),
             "notes": list(loaded.notes),
         }
-        typer.echo(json.dumps(document))
+        echo(json.dumps(document))
     else:
-        typer.echo(str(path))
+        echo(str(path))
 
 
 def register(app: typer.Typer) -> None:

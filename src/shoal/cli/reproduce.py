@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal._support.console import echo
+
 if TYPE_CHECKING:
     from rich.console import Console
 
@@ -212,10 +214,10 @@ def _run(paper: Paper, options: ReproductionOptions, *, as_json: bool, strict: b
         check_writable(options.directory, "--out")  # fail before hours of training
         result = run_paper(paper, options, sys.stderr)
     except (ShoalError, OSError) as error:
-        typer.echo(f"shoal reproduce {paper.name}: {error}", err=True)
+        echo(f"shoal reproduce {paper.name}: {error}", err=True)
         raise typer.Exit(error.exit_code if isinstance(error, ShoalError) else 1) from None
     if as_json:
-        typer.echo(json.dumps(result.to_dict(), allow_nan=False, ensure_ascii=False))
+        echo(json.dumps(result.to_dict(), allow_nan=False, ensure_ascii=False))
     else:
         _show(result, options.directory)
     if strict and not result.all_tested_shown:

@@ -8,6 +8,8 @@ from typing import Annotated
 
 import typer
 
+from shoal._support.console import echo
+
 
 def resize(
     run: Annotated[
@@ -41,9 +43,9 @@ def resize(
     finally:
         client.close()
     if as_json:
-        typer.echo(json.dumps(reply))
+        echo(json.dumps(reply))
     else:
-        typer.echo(f"{run}: workers {reply['workers_before']} → {reply['workers_after']}")
+        echo(f"{run}: workers {reply['workers_before']} → {reply['workers_after']}")
 
 
 def register(app: typer.Typer) -> None:

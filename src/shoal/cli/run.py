@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import math
+import re
 import sys
 from dataclasses import replace
 from functools import partial
@@ -13,7 +15,8 @@ from typing import TYPE_CHECKING, Annotated, Any, TextIO
 import typer
 from typer.core import TyperCommand
 
-from shoal._support.console import LiveDisplay
+from shoal._support.console import LiveDisplay, echo
+from shoal.cli.torchrun import UNSUPPORTED, TorchrunOptions, is_listening, share_token
 from shoal.errors import UsageError
 
 if TYPE_CHECKING:
@@ -27,7 +30,14 @@ _HELP_TOPICS = {
     "Preemption": "notice_file notice_command sigterm_is_notice drain_seconds lease_seconds",
     "Failures": "max_restarts hang_seconds gather_seconds patience join_timeout timeout script",
     "Training settings": "global_batch lr_factor seed max_steps advice data smoke",
+    "torchrun's options, also with underscores": "nproc_per_node nnodes standalone rdzv_endpoint "
+    "rdzv_backend rdzv_id master_addr master_port node_rank",
 }
+# Scripts and their libraries often have options of these names.
+_COMMON_OPTIONS = (
+    "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
+    "--json --report --no-report --smoke --module --global-batch --lr-factor"
+)
 
 
 def _option(text: str, metavar: str | None = None, **more: Any) -> Any:
@@ -55,7 +65,12 @@ Arguments = Annotated[
     ),
 ]
 Workers = Annotated[
-    str, _option("Start N workers, or start MAX and continue with at least MIN.", "N|MIN:MAX")
+    str,
+    _option(
+        "Start N workers, or start MAX and continue with at least MIN. "
+        "`auto` is the number of GPUs, or else of cores.",
+        "N|MIN:MAX",
+    ),
 ]
 Groups = Annotated[
     int | None, _option("Split the workers into this many groups, each with its own coordinator.")
@@ -85,15 +100,25 @@ Join = Annotated[
 ]
 TokenFile = Annotated[
     Path | None,
-    _option("With --join: a file containing the token, or the run's control.json.", "FILE"),
+    _option(
+        "With --join or --nnodes: a file containing the token, or the run's control.json.", "FILE"
+    ),
 ]
 Bind = Annotated[str, _option("Address to listen on.", "ADDRESS")]
-Advertise = Annotated[str, _option("Address that other machines use to reach this one.", "ADDRESS")]
+Advertise = Annotated[
+    str,
+    typer.Option(
+        "--advertise",
+        "--local-addr",
+        metavar="ADDRESS",
+        help="Address that other machines use to reach this one.",
+    ),
+]
 Port = Annotated[int, _option("Port of the control endpoint. 0 picks a free port.")]
 CoordinatorPort = Annotated[
     int, _option("Port of the coordinator. Groups use the following ports. 0 picks free ports.")
 ]
-MaxRestarts = Annotated[int, _option("Maximum restarts without training progress in 5 minutes.")]
+MaxRestarts = Annotated[int, _option("Maximum restarts without training progress.")]
 HangSeconds = Annotated[float, _option("Kill a worker that makes no progress for this long.")]
 GatherSeconds = Annotated[
     float, _option("Time to wait for all workers at startup or, with --join, for the supervisor.")
@@ -180,6 +205,36 @@ IsModule = Annotated[
 MaxSteps = Annotated[
     int | None, _option("Train this many steps instead of the script's epochs or steps.", "N")
 ]
+AllOutput = Annotated[
+    bool,
+    typer.Option("--all-output", help="Also show the other workers' output, after their ranks."),
+]
+NprocPerNode = Annotated[
+    str | None, _option("A fixed number of workers on each machine.", "N|gpu|cpu|auto")
+]
+Nnodes = Annotated[
+    str | None,
+    _option(
+        "Number of machines. Run the same command on each, with the same SHOAL_TOKEN.", "N|MIN:MAX"
+    ),
+]
+Standalone = Annotated[bool, typer.Option("--standalone", help="Use one machine, as by default.")]
+RdzvEndpoint = Annotated[
+    str | None,
+    _option(
+        "The machine with this address supervises the run, and the others join it.", "HOST:PORT"
+    ),
+]
+RdzvBackend = Annotated[str | None, _option("Accepted, and not needed.", "c10d|static")]
+RdzvId = Annotated[
+    str | None, _option("Accepted, and not needed: the token identifies the run.", "ID")
+]
+MasterAddr = Annotated[str | None, _option("The host of --rdzv-endpoint.", "HOST")]
+MasterPort = Annotated[int | None, _option("The port of --master-addr, 29500 by default.", "PORT")]
+NodeRank = Annotated[
+    int | None,
+    _option("Node 0 supervises. The others get their ranks in the order in which they join.", "N"),
+]
 
 
 def check_ray_options(address: str | None, resources: list[str] | None) -> None:
@@ -228,13 +283,26 @@ def run(
     auto_resume: AutoResume = False,
     notice_command: NoticeCommand = None,
     sigterm_is_notice: SigtermIsNotice = False,
+    all_output: AllOutput = False,
+    nproc_per_node: NprocPerNode = None,
+    nnodes: Nnodes = None,
+    standalone: Standalone = False,
+    rdzv_endpoint: RdzvEndpoint = None,
+    rdzv_backend: RdzvBackend = None,
+    rdzv_id: RdzvId = None,
+    master_addr: MasterAddr = None,
+    master_port: MasterPort = None,
+    node_rank: NodeRank = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
     Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
     """
+    from shoal._support.urls import parse_url
+    from shoal.control.http import join_address
     from shoal.control.overrides import RunOverrides
     from shoal.distributed.elastic.timeouts import parse_timeouts
+    from shoal.launcher.rundir import latest_dir
 
     check_ray_options(ray, ray_resource)
     if ray is not None and join is not None:
@@ -249,6 +317,21 @@ def run(
             "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "
             "from the running fleet. Omit them."
         )
+    torchrun = TorchrunOptions(
+        nproc_per_node=nproc_per_node,
+        nnodes=nnodes,
+        standalone=standalone,
+        rdzv_endpoint=rdzv_endpoint,
+        rdzv_backend=rdzv_backend,
+        master_addr=master_addr,
+        master_port=master_port,
+        node_rank=node_rank,
+    )
+    endpoint = torchrun.find_endpoint()
+    if workers != "1" and (nproc_per_node or (nnodes and ":" in workers)):
+        raise UsageError("--workers and torchrun's options both set the size. Omit --workers.")
+    if endpoint is not None and (join or ray or parse_url(run_dir or "")):
+        raise UsageError("--nnodes cannot be combined with --join, --ray or a bucket. Omit it.")
     recipe_options = ([f"--data={data}"] if data else []) + (["--smoke"] if smoke else [])
     config = _build_config(
         workers,
@@ -261,7 +344,7 @@ def run(
         groups=groups,
         group_by=group_by,
         rebalance=rebalance,
-        resume=resume,
+        resume=resume and (endpoint is None or run_dir is not None),
         bind=bind,
         advertise=advertise,
         port=port,
@@ -280,14 +363,58 @@ def run(
         sigterm_is_notice=sigterm_is_notice,
         auto_resume=auto_resume,
         overrides=overrides,
+        shows_all_output=all_output,
     )
+    config = torchrun.apply(config)
+    _warn_of_misplaced_options(config)
     if advice is not None:
         config = _follow_advice(config, advice, is_joining=join is not None)
     if join is not None and groups is not None:
         raise UsageError(
             "The running fleet assigns groups to workers added with --join. Omit --groups."
         )
-    raise typer.Exit(_launch(config, join, token_file, as_json, report, ray, ray_resource or []))
+    launch = partial(
+        _launch,
+        token_file=token_file,
+        as_json=as_json,
+        report=report,
+        ray=ray,
+        ray_resources=ray_resource or [],
+    )
+    if endpoint is None:
+        raise typer.Exit(launch(config, join))
+    share_token(token_file)
+    supervisor = torchrun.place_supervisor(config, *endpoint)
+    if supervisor is not None and resume and run_dir is None:
+        # Only the supervisor's machine has a run to resume.
+        found = latest_dir(Path(f"{config.module}.py") if config.module else config.train_script)
+        supervisor = replace(supervisor, resume=True, run_dir=found)
+    if supervisor is not None and not is_listening(*endpoint):
+        try:
+            raise typer.Exit(launch(supervisor, None))
+        except UsageError:
+            # Another launcher on this machine may have been faster.
+            if not is_listening(*endpoint):
+                raise
+    raise typer.Exit(launch(config, join_address(*endpoint)))
+
+
+def _warn_of_misplaced_options(config: LaunchConfig) -> None:
+    """Point out shoal's options after the script's name, unless the script seems to have them too."""
+    if config.runner is not None:
+        return
+    names = {f"--{name}".replace("_", "-") for name in inspect.signature(run).parameters}
+    names -= set(_COMMON_OPTIONS.split())
+    for argument in config.arguments:
+        option = argument.partition("=")[0]
+        if option.replace("_", "-") in names:
+            word = re.sub("[-_]", "[-_]", option[2:])
+            if not re.search(f"--{word}\\b", config.train_script.read_text(errors="replace")):
+                echo(
+                    f"shoal: {option} follows the script's name, so it goes to the script. If you meant "
+                    "shoal's option, put it before the script.",
+                    err=True,
+                )
 
 
 def _build_config(
@@ -307,6 +434,10 @@ def _build_config(
                 f"-m {module}: no such module. Run from the directory that holds the package, or "
                 "install it. A package needs a __main__.py."
             )
+    if re.fullmatch(r"python[\d.]*|torchrun", fields["train_script"].name):
+        raise UsageError(
+            f"Omit {fields['train_script']}. The script's name follows shoal's options."
+        )
     if is_recipe(fields["train_script"]):
         fields["arguments"] += tuple(recipe_options)
         parse_command(str(fields["train_script"]), fields["arguments"])
@@ -350,6 +481,7 @@ def _follow_advice(config: LaunchConfig, study: Path, *, is_joining: bool) -> La
 def _launch(
     config: LaunchConfig,
     address: str | None,
+    *,
     token_file: Path | None,
     as_json: bool,
     report: bool,
@@ -378,10 +510,22 @@ def _launch(
     # A closed pipe must not change the exit code.
     with contextlib.suppress(OSError):
         if as_json and result.summary is not None:
-            typer.echo(to_json(result.summary))
+            echo(to_json(result.summary))
         elif result.summary_path is not None:
-            typer.echo(f"summary: {result.summary_path}")
+            _list_results(result.summary_path.parent, config.bucket_url)
     return result.exit_code
+
+
+def _list_results(run_dir: Path, bucket_url: str) -> None:
+    results = {
+        "summary": "summary.json",
+        "model": "model.safetensors",
+        "report": "report.html",
+        "logs": "logs",
+    }
+    for label, name in results.items():
+        if (run_dir / name).exists():
+            echo(f"{label}: {bucket_url.rstrip('/') or run_dir}/{name}")
 
 
 def _write_report(stream: TextIO, run_dir: Path) -> None:
@@ -401,7 +545,23 @@ def _write_report(stream: TextIO, run_dir: Path) -> None:
 
 
 class _RunCommand(TyperCommand):
-    """Lists the options by topic in ``--help``. The others stay under "Options"."""
+    """Lists the options by topic in ``--help``, and understands torchrun's spellings."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        takes_value = {
+            name: not vars(parameter).get("is_flag")
+            for parameter in self.params
+            for name in parameter.opts + parameter.secondary_opts
+        }
+        args, index = list(args), 0
+        while index < len(args) and args[index].startswith("-") and args[index] != "--":
+            given, equals, value = args[index].partition("=")
+            name = given.replace("_", "-")
+            if name in UNSUPPORTED:
+                raise UsageError(f"torchrun's {given} is not supported. {UNSUPPORTED[name]}.")
+            args[index] = name + equals + value
+            index += 1 + (takes_value.get(name, False) and not equals)
+        return super().parse_args(ctx, args)
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         for parameter in self.params:

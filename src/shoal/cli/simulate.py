@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal._support.console import echo
 from shoal._support.names import safe_filename
 
 if TYPE_CHECKING:
@@ -31,14 +32,14 @@ def simulate(
     try:
         document, lines = _run(recipe, out)
     except (ShoalError, OSError) as error:
-        typer.echo(f"shoal simulate: {error}", err=True)
+        echo(f"shoal simulate: {error}", err=True)
         raise typer.Exit(error.exit_code if isinstance(error, ShoalError) else 1) from None
     if as_json:
-        typer.echo(json.dumps(document, allow_nan=False))
+        echo(json.dumps(document, allow_nan=False))
         return
     for line in lines:
-        typer.echo(line)
-    typer.echo(f"report: {document['report']}")
+        echo(line)
+    echo(f"report: {document['report']}")
 
 
 def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
@@ -60,7 +61,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     torch.set_num_threads(1)  # the matrices are too small to benefit from threads
     try:
         for name, setup in recipe.setups.items():
-            typer.echo(f"simulating {name} ...", err=True)
+            echo(f"simulating {name} ...", err=True)
             sys.stderr.flush()
             found[name] = simulated(setup)
             found[name].settings = dict(recipe.settings[name])

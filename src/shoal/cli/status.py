@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from shoal._support.console import echo
 from shoal.errors import UsageError
 
 WATCH_SECONDS = 2.0
@@ -43,7 +44,7 @@ def status(
             found |= {"state": "unreachable", "read_error": str(error)}
         if watch and not as_json:
             Console().clear()
-        typer.echo(json.dumps(found) if as_json else format_status(found))
+        echo(json.dumps(found) if as_json else format_status(found))
         if not watch or found["state"] in ("finished", "stopped", "failed"):
             return
         time.sleep(WATCH_SECONDS)

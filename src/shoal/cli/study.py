@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shoal._support.console import echo
 from shoal.cli.run import RayAddress, RayResources, check_ray_options
 
 if TYPE_CHECKING:
@@ -86,9 +87,9 @@ def plan(
             runners=count_runner_slots("cpu") if processes is None else processes,
         )
         if as_json:
-            typer.echo(json.dumps(found.to_dict()))
+            echo(json.dumps(found.to_dict()))
         else:
-            typer.echo("\n".join(format_plan(found)))
+            echo("\n".join(format_plan(found)))
 
 
 @study.command("run")
@@ -201,7 +202,7 @@ def run(
                 max_steps=max_steps,
                 trials=trials,
                 device=resolve_device(device, StudyDirectory(directory)) if ray is None else "cuda",
-                log=partial(typer.echo, err=True),
+                log=partial(echo, err=True),
                 check=check_time,
             )
         elif arguments or goal or max_steps or trials:
@@ -370,13 +371,13 @@ def export(
         directory, _ = open_study(study)
         if as_csv:
             export_csv(directory.path, out)
-            typer.echo(json.dumps({"directory": str(out)}) if as_json else str(out))
+            echo(json.dumps({"directory": str(out)}) if as_json else str(out))
             return
         trials = export_archive(read_study(directory.path), out)
         if as_json:
-            typer.echo(json.dumps({"directory": str(out), "trials": trials}))
+            echo(json.dumps({"directory": str(out), "trials": trials}))
         else:
-            typer.echo(f"{out}: {trials:,} trials")
+            echo(f"{out}: {trials:,} trials")
 
 
 @study.command("import")
@@ -440,11 +441,11 @@ def import_(
                 "evaluations": report.evaluations,
                 "values": report.values,
             }
-            typer.echo(json.dumps({"directory": str(out), **counts, "problems": problems}))
+            echo(json.dumps({"directory": str(out), **counts, "problems": problems}))
             return
         for problem in problems:
-            typer.echo(f"{problem['path']}: {problem['reason']}")
-        typer.echo(
+            echo(f"{problem['path']}: {problem['reason']}")
+        echo(
             f"{out}: {report.searches:,} searches, {report.trials:,} trials, {report.values:,} values"
         )
 
@@ -489,13 +490,11 @@ def recenter(
                 raise UsageError(f"{out} already exists. Pass another file to --out.")
             out.write_text(text)
         if as_json:
-            typer.echo(
-                json.dumps({"study": str(directory.path), "changes": descriptions, "toml": text})
-            )
+            echo(json.dumps({"study": str(directory.path), "changes": descriptions, "toml": text}))
             return
         for line in descriptions:
-            typer.echo(line, err=True)
-        typer.echo(str(out) if out is not None else text)
+            echo(line, err=True)
+        echo(str(out) if out is not None else text)
 
 
 @study.command("compare")
@@ -553,9 +552,9 @@ def compare(
         pairs = compare_studies(found)
         if as_json:
             comparisons = [pair.to_dict() for pair in pairs]
-            typer.echo(json.dumps({"report": str(page), "comparisons": comparisons}))
+            echo(json.dumps({"report": str(page), "comparisons": comparisons}))
         else:
-            typer.echo("\n".join([*(line for pair in pairs for line in pair.lines()), str(page)]))
+            echo("\n".join([*(line for pair in pairs for line in pair.lines()), str(page)]))
 
 
 def _write_report(summary: StudySummary, out: Path, *, as_json: bool) -> Path:
@@ -591,7 +590,7 @@ def has_screen() -> bool:
 
 
 def _print(document: dict[str, object], lines: list[str], *, as_json: bool) -> None:
-    typer.echo(json.dumps(document) if as_json else "\n".join(lines))
+    echo(json.dumps(document) if as_json else "\n".join(lines))
 
 
 @contextlib.contextmanager
@@ -602,20 +601,21 @@ def one_line(verb: str) -> Iterator[None]:
     try:
         yield
     except ShoalError as error:
-        print(f"shoal study {verb}: {error}", file=sys.stderr, flush=True)
+        echo(
+            f"shoal study {verb}: {error}",
+            err=True,
+        )
         raise typer.Exit(error.exit_code) from None
     except KeyboardInterrupt:
-        print(
+        echo(
             f"shoal study {verb}: interrupted. Run the same command to resume.",
-            file=sys.stderr,
-            flush=True,
+            err=True,
         )
         raise typer.Exit(INTERRUPTED) from None
     except OSError as error:
-        print(
+        echo(
             f"shoal study {verb}: {error}. Everything measured so far is kept.",
-            file=sys.stderr,
-            flush=True,
+            err=True,
         )
         raise typer.Exit(1) from None
     except Exception as error:
@@ -626,11 +626,10 @@ def one_line(verb: str) -> Iterator[None]:
         ):
             raise
         message = str(error).partition("\n")[0]
-        print(
+        echo(
             f"shoal study {verb}: {message}. If a file in tables/ is corrupt, remove the folder "
             "tables/ and run the command again to rebuild it from rows/, which is unchanged.",
-            file=sys.stderr,
-            flush=True,
+            err=True,
         )
         raise typer.Exit(1) from None
 

@@ -9,6 +9,7 @@ import contextlib
 import importlib
 import os
 import platform
+import re
 import shutil
 import socket
 import sys
@@ -56,6 +57,7 @@ class Machine:
     system: str
     versions: Mapping[str, str | None]
     torchft_error: str = ""
+    missing_torch_names: tuple[str, ...] = ()
     cores: int
     threads: int
     gpus: int = 0
@@ -74,6 +76,7 @@ def inspect_machine(
     """Collect the facts. ``control`` is the content of the run's ``control.json``."""
     import torch
 
+    from shoal.compat import torch_internals
     from shoal.control.client import versions
 
     location = run if run is not None else Path.cwd()
@@ -83,6 +86,7 @@ def inspect_machine(
         system=sys.platform,
         versions=versions(),
         torchft_error=_import_error(),
+        missing_torch_names=tuple(torch_internals.missing),
         cores=available_cpus(),
         threads=torch.get_num_threads(),
         gpus=torch.cuda.device_count(),
@@ -178,6 +182,7 @@ def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> l
         else:
             rule = "The version handshake needs the package's metadata"
             results.append(trap(package, "not installed", rule, f"pip install {package}"))
+    results += _check_torch_release(machine)
     results += [
         _check_torchft(machine),
         _check_threads(machine, workers),
@@ -191,6 +196,22 @@ def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> l
     else:
         results.append(ok("loopback port", "available"))
     return results
+
+
+def _check_torch_release(machine: Machine) -> list[Check]:
+    from shoal.compat.torch_internals import NEWEST_TESTED, OLDEST_TESTED
+
+    tested = "torch {}.{} to {}.{}".format(*OLDEST_TESTED, *NEWEST_TESTED)
+    if machine.missing_torch_names:
+        rule = "The features that use these private names stop with an error"
+        value = f"lacks {', '.join(machine.missing_torch_names)}"
+        return [warn("torch release", value, rule, f"Upgrade shoal, or install {tested}")]
+    release = tuple(map(int, re.findall(r"\d+", machine.versions.get("torch") or "")[:2]))
+    if release > NEWEST_TESTED:
+        return [
+            ok("torch release", f"newer than the tested {tested}. `shoal check` tests a script")
+        ]
+    return []
 
 
 def _check_torchft(machine: Machine) -> Check:

@@ -13,7 +13,6 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Protocol, TextIO, cast
 
-from shoal._support.console import LiveDisplay
 from shoal._support.fs import last_line
 from shoal._support.journal import Journal, decode
 from shoal.control.client import ControlClient, RequestRejected, versions
@@ -22,7 +21,7 @@ from shoal.control.http import listen
 from shoal.errors import UsageError
 from shoal.launcher import grouping, rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.display import event_line
+from shoal.launcher.console import RunConsole
 from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.lease import FileHeartbeat, LeaseObserver
 from shoal.launcher.notices import PreemptionNotices
@@ -121,7 +120,8 @@ class NodeAgent:
     ) -> None:
         self._address, self._group = address, config.machine_group
         self.is_handed_over = False
-        self._print = LiveDisplay(stream).print
+        self._console = RunConsole(stream, config.run_dir, shows_all=config.shows_all_output)
+        self._print = self._console.print
         self._client = ControlClient(address, token)
         with contextlib.ExitStack() as undo:
             undo.callback(lambda: self._client.close())
@@ -162,7 +162,7 @@ class NodeAgent:
             checkpoint_seconds=self._settings["checkpoint_seconds"],
         )
         self._signals = SignalQueue()
-        self._process_manager = ProcessManager(config.python)
+        self._process_manager = ProcessManager(config.python, stream)
         self._process_manager.print_line = self._print
         self._workers = LocalWorkerGroup(
             self._config, self._process_manager, self._address, token, self._lease
@@ -214,10 +214,12 @@ class NodeAgent:
                 self._handle_signals()
                 self._poll_supervisor(time.monotonic())
                 self._watch_script()
+                self._console.follow({name: name for name in self._processes})
                 self._reap()
                 self._signals.wait(TICK_SECONDS)
             needs_supervisor = self._needs_supervisor()  # before the lease can expire
         finally:
+            self._console.close()
             self._process_manager.close()
             self._client.close()
             self._poll_client.close()
@@ -230,7 +232,7 @@ class NodeAgent:
             self._code = max(self._code, RESUMABLE)
         if self._is_lost and not self._can_take_over:
             self._message = self._prepare_resume()
-        if self._message:
+        if self._message and not self._console.has_shown(self._message):
             self._print(self._message)
         return self._code
 
@@ -327,14 +329,14 @@ class NodeAgent:
     def _start(self, name: str, group: int | None) -> None:
         self._group = group
         try:
-            pid = self._workers.start(name, group)
+            self._workers.start(name, group)
         except OSError as error:
             self._code = self._exit_codes[name] = FAILURE
             self._message = f"{name} could not be started: {error.strerror or error}"
             self._report_exit(name, FAILURE)
         else:
-            at = "" if group is None else f" · group {group}"
-            self._print(f"[worker_started] worker {name} · pid {pid}{at}")
+            at = "" if group is None else f" in group {group}"
+            self._print(f"Started worker {name}{at} for the run at {self._address}.")
 
     def _handle_signals(self) -> None:
         now = time.monotonic()
@@ -417,7 +419,7 @@ class NodeAgent:
     def _watch_script(self) -> None:
         change = self._script.poll(time.monotonic())
         if change is not None:
-            self._print(event_line({"kind": "script_changed", **change}))
+            self._print(str(change["text"]))
 
     def _local_names(self, reply: Mapping[str, object], key: str) -> list[str]:
         names = reply.get(key)
@@ -428,7 +430,12 @@ class NodeAgent:
     def _reap(self) -> None:
         for name, code in self._workers.reap():
             self._exit_codes[name] = self._unreported[name] = code
-            self._print(f"[worker_exited] worker {name} · code {code}")
+            has_succeeded = code in (SUCCESS, RESUMABLE)
+            self._console.finish(name, has_succeeded=has_succeeded)
+            if code > 0 and not has_succeeded:
+                self._console.print_traceback(name)
+            if not has_succeeded:
+                self._print(f"Worker {name} exited with code {code}.")
         if self._answered_at < self._polled_at:
             return
         for name, code in list(self._unreported.items()):

@@ -7,12 +7,14 @@ import math
 import os
 import re
 import secrets
+import subprocess
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
+from shoal._support.cpu import available_cpus
 from shoal._support.journal import read
 from shoal.control.client import MAX_PORT
 from shoal.control.event_script import ScriptedEvent
@@ -40,15 +42,20 @@ _DURATION_OPTIONS = {
 def parse_workers(text: str) -> tuple[int, int, int]:
     """Parse ``--workers`` into the initial, minimum and maximum number of workers.
 
-    ``N`` starts N workers and allows any size. ``MIN:MAX`` starts MAX and stays in that range.
+    ``N`` starts N workers and allows any size. ``MIN:MAX`` starts MAX and stays in that range. ``auto``
+    is the N of :func:`count_devices`.
 
     Example:
         >>> parse_workers("1:4")
         (4, 1, 4)
     """
+    if text.endswith("auto"):
+        text = text.replace("auto", str(count_devices("auto")))
     match = re.fullmatch(r"(\d+)(?::(\d+))?", text)
     if match is None:
-        raise UsageError(f"--workers {text} is invalid. Expected N or MIN:MAX, such as 4 or 1:4.")
+        raise UsageError(
+            f"--workers {text} is invalid. Expected N or MIN:MAX, such as 4, 1:4 or auto."
+        )
     first = int(match[1])
     if first < 1:
         raise UsageError(f"--workers {text} is invalid. A fleet needs at least 1 worker.")
@@ -60,6 +67,21 @@ def parse_workers(text: str) -> tuple[int, int, int]:
             f"--workers {text} has MIN above MAX. Did you mean --workers {last}:{first}?"
         )
     return last, first, last
+
+
+def count_devices(kind: str) -> int:
+    """Count the visible GPUs for ``"gpu"``, the cores for ``"cpu"``, and for ``"auto"`` GPUs if any."""
+    if kind == "cpu":
+        return available_cpus()
+    # In another process, because the launcher does not import torch.
+    command = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise UsageError(f"Cannot count the GPUs. {done.stderr.strip().rpartition(chr(10))[2]}")
+    gpus = int(done.stdout.split()[-1])
+    if kind == "gpu" and not gpus:
+        raise UsageError("--nproc-per-node gpu found no GPU. Use auto or a number.")
+    return gpus or available_cpus()
 
 
 def _given_hash_seed() -> int | None:
@@ -123,6 +145,7 @@ class LaunchConfig:
     notice_file: Path | None = None
     notice_command: str | None = None
     sigterm_is_notice: bool = False
+    shows_all_output: bool = False
     python: str = sys.executable
     # A script that workers run instead, with ``train_script`` (a recipe) as its first argument.
     runner: Path | None = None
@@ -278,14 +301,14 @@ class LaunchConfig:
     def explicit_address(self) -> str:
         """The externally usable address given in the options, or an empty string."""
         return self.advertise or (
-            "" if self.bind in _WILDCARD_ADDRESSES or _is_loopback(self.bind) else self.bind
+            "" if self.bind in _WILDCARD_ADDRESSES or is_loopback(self.bind) else self.bind
         )
 
     @property
     def reachable(self) -> str:
         """The address that workers connect to. Raises ``UsageError`` if the options conflict."""
         if self.advertise:
-            if _is_loopback(self.bind) and not _is_loopback(self.advertise):
+            if is_loopback(self.bind) and not is_loopback(self.advertise):
                 raise UsageError(
                     f"--advertise {self.advertise} is unreachable with --bind {self.bind}. Add --bind "
                     f"{self.advertise}."
@@ -314,7 +337,7 @@ def _is_valid_host(host: str) -> bool:
     return True
 
 
-def _is_loopback(host: str) -> bool:
+def is_loopback(host: str) -> bool:
     return host in ("::1", "localhost") or host.startswith("127.")
 
 

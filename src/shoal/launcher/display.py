@@ -1,28 +1,17 @@
-"""Format a run's progress and events, and echo the first worker's output."""
+"""Measure and format a run's progress, and choose the worker whose output is shown."""
 
 from __future__ import annotations
 
-import time
+import math
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from typing import TYPE_CHECKING
 
 from shoal._support.format import format_duration
 from shoal.launcher.registry import WorkerRecord, get_number, group_sizes
 
-if TYPE_CHECKING:
-    from rich.table import Table
-
 RATE_SECONDS = 10.0
 Row = Mapping[str, object]
-
-TRACEBACK = "Traceback (most recent call last):"
-SHOAL_PREFIX = "shoal: "
-# Upper bound on the time from a worker's fatal error to its exit. Warnings can be delayed this
-# long.
-HELD_SECONDS = 15.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,39 +86,6 @@ class RunStatusTracker:
         )
 
 
-def live_table(status: RunStatus, title: str) -> Table:
-    """Build the table of workers, with the progress line as its caption."""
-    from rich.table import Table
-
-    table = Table(title=title, caption=progress_line(status), caption_justify="left", expand=False)
-    columns = ["worker", "host", "pid", "phase", "step"]
-    if status.groups:
-        columns.insert(1, "group")
-    for column in columns:
-        table.add_column(column, justify="right" if column in ("pid", "step") else "left")
-    for member in status.members:
-        step = get_number(member.row, "step", -1)
-        table.add_row(
-            member.name,
-            *([str(member.group)] if status.groups else []),
-            member.host or "local",
-            str(member.pid or ""),
-            phase_text(member),
-            f"{step:.0f}" if step >= 0 else "",
-        )
-    return table
-
-
-def phase_text(member: WorkerRecord) -> str:
-    if member.leave_requested_at is not None:
-        return "leaving"
-    if member.row:
-        return str(member.row.get("phase", ""))
-    if member.at_barrier:
-        return "ready"
-    return "starting" if member.connected_at is None else "setting up"
-
-
 def progress_line(status: RunStatus) -> str:
     parts = [f"step {status.step:.0f}", f"samples {status.samples:,.0f}"]
     if status.total_samples:
@@ -159,121 +115,21 @@ def lr_text(lr: float, target: float | None) -> str:
     return f"lr {lr:.4g}" if target is None or target == lr else f"lr {lr:.4g} → {target:.4g}"
 
 
-def event_line(row: Row) -> str:
-    kind = str(row.get("kind"))
-    if kind in ("join", "leave", "kill"):
-        return _membership_line(kind, row)
-    if kind == "advice":
-        return f"[{kind}] step {row.get('step')} · {row.get('reason')}"
-    if kind == "release":
-        return f"[{kind}] {_format_value(row.get('names'))}"
-    if kind == "script_changed":
-        hashes = (str(row.get(key) or "none") for key in ("sha256_at_start", "sha256"))
-        return f"[{kind}] {row.get('text')} (sha256 {' → '.join(hashes)})"
-    hidden = ("kind", "time", "config", "survivor", "script_sha256", "hash_seed")
-    shown = {k: v for k, v in row.items() if k not in hidden and v not in (None, [], {})}
-    return " ".join(
-        [f"[{kind}]", " · ".join(f"{k} {_format_value(v)}" for k, v in shown.items())]
-    ).strip()
-
-
-def _membership_line(kind: str, row: Row) -> str:
-    names = row.get("names")
-    who = ", ".join(map(str, names)) if isinstance(names, list) else ""
-    group = row.get("group")
-    parts = [
-        f"[{kind}]"
-        + ("" if group is None else f" group {group} ·")
-        + f" step {_format_value(row.get('step'))}",
-        f"samples {_format_value(row.get('samples'))}",
-        f"workers {_format_value(row.get('workers_before'))} → {_format_value(row.get('workers_after'))}"
-        + (f" ({who})" if who else ""),
-        f"global batch {_format_value(row.get('global_batch'))}",
-    ]
-    lr = _optional_number(row, "lr")
-    if lr is not None:
-        parts.append(lr_text(lr, _optional_number(row, "lr_target")))
-    if row.get("ramp_end_step") is not None:
-        parts.append(f"ramp ends at step {_format_value(row['ramp_end_step'])}")
-    lost = _optional_number(row, "seconds_without_progress")
-    if lost is not None and row.get("names") != []:  # a resumed worker did not see the whole pause
-        parts.append(f"{lost:.2f} s without progress")
-    return " · ".join(parts)
-
-
-def _format_value(value: object) -> str:
-    if isinstance(value, float):
-        return f"{value:.4g}"
-    if isinstance(value, list):
-        return ", ".join(_format_value(item) for item in value)
-    return str(value)
-
-
 def _optional_number(row: Row, key: str) -> float | None:
     value = row.get(key)
     return value if isinstance(value, int | float) and not isinstance(value, bool) else None
 
 
-class LogFollower:
-    """Echoes new lines from one worker's log at a time.
+def label_workers(members: Sequence[WorkerRecord]) -> dict[str, str]:
+    """Map names to ranks, starting with the worker that is or will be the primary among ``members``."""
 
-    A failed run prints its error once, at the end. So tracebacks are skipped, and a ``shoal:`` line
-    is held back until it is known not to be the worker's fatal error.
-    """
+    def rank_order(member: WorkerRecord) -> tuple[float, int]:
+        return math.inf if member.start_rank is None else member.start_rank, member.index
 
-    def __init__(self, line: Callable[[str], None]) -> None:
-        self._print = line
-        self._log: Path | None = None
-        self._offset = 0
-        self._muted = False
-        self._held, self._held_since = "", 0.0
-
-    def follow(self, log: Path) -> None:
-        """Echo new lines. After switching to another log, start at its current end."""
-        if log != self._log:
-            self._release()
-            first = self._log is None
-            self._log, self._muted = log, False
-            self._offset = 0 if first else _size(log)
-        for text in self._new_lines(log):
-            self._release()
-            self._muted = self._muted or text.startswith(TRACEBACK)
-            if text.startswith(SHOAL_PREFIX) and not self._muted:
-                self._held, self._held_since = text, time.monotonic()
-            elif not self._muted:
-                self._print(text)
-        if time.monotonic() - self._held_since > HELD_SECONDS:
-            self._release()
-
-    def finish(self, log: Path, *, last_is_shown: bool = False) -> None:
-        """Echo the rest of an exited worker's log, except a last line that is shown elsewhere."""
-        if log == self._log:
-            self.follow(log)
-            if last_is_shown:
-                self._held = ""
-            self._release()
-
-    def _release(self) -> None:
-        held, self._held = self._held, ""
-        if held:
-            self._print(held)
-
-    def _new_lines(self, log: Path) -> list[str]:
-        if _size(log) <= self._offset:
-            return []
-        try:
-            with log.open("rb") as file:
-                file.seek(self._offset)
-                new = file.read()
-        except OSError:
-            return []
-        complete = new[: new.rfind(b"\n") + 1]
-        self._offset += len(complete)
-        return complete.decode(errors="replace").splitlines()
-
-
-def _size(log: Path) -> int:
-    try:
-        return log.stat().st_size
-    except OSError:
-        return 0
+    ranks = {m.name: f"rank {i}" for i, m in enumerate(sorted(members, key=rank_order))}
+    # A worker that started with the trained ones is no joiner, even if it has not reported yet.
+    trained_at = min((m.connected_at or 0.0 for m in members if m.commits > 0), default=math.inf)
+    order = sorted(
+        members, key=lambda m: (m.commits <= 0 and m.started_at > trained_at, rank_order(m))
+    )
+    return {member.name: ranks[member.name] for member in order}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import signal
 import time
 from collections.abc import Iterable
@@ -31,6 +32,11 @@ from shoal.launcher.worker_main import DIVERGED
 FAILURE_DRAIN_SECONDS = 10.0
 # An event arrives after its cause, and a file system has its own clock.
 _CLOCK_SLACK_SECONDS = 2.0
+_OUT_OF_MEMORY = re.compile(r"MemoryError|out of memory|can't allocate memory", re.IGNORECASE)
+_MEMORY_ADVICE = (
+    "To use less memory at the same batch size, pass micro_batch=N to fleet.batches, which then "
+    "accumulates gradients over passes of N samples. With a trainer, use its gradient accumulation."
+)
 _MISSING_RESULTS = (
     "The last checkpoint, the final model or the script's own output may be missing. Use --resume "
     "to write them."
@@ -51,6 +57,11 @@ class RunShutdown:
         self._kill_at: float | None = None
         self._started_at: float | None = None
         self._forced_exit_code: int | None = None
+
+    @property
+    def advice(self) -> str:
+        """What to do about the final error, if shoal can tell."""
+        return f"shoal: {_MEMORY_ADVICE}" if _OUT_OF_MEMORY.search(self.message) else ""
 
     def begin(self, code: int, seconds: float) -> None:
         """Give workers ``seconds`` to leave. An earlier exit code or deadline takes precedence."""
@@ -207,10 +218,8 @@ class ExitHandler:
             group_trains=registry.another_group_trains(member),
             spans_nodes=self._workers.spans_nodes,
         )
-        ends_with_error = decision.stop_code is not None or decision.reason == "user-error"
-        # A failed run prints one final message, not one per worker.
-        self._outputs.flush_log(
-            member.name, last_is_shown=ends_with_error or bool(self._shutdown.message)
+        self._outputs.finish_log(
+            member.name, has_succeeded=code in (SUCCESS, RESUMABLE), has_crashed=decision.is_crash
         )
         # A worker killed by a signal left no error message.
         error = last_line(log) if decision.is_crash and code > 0 else ""
@@ -223,8 +232,11 @@ class ExitHandler:
         elif registry.finished and decision.reason in ("crash", "killed", "hang"):
             self._fail_after_finish(member, decision)
         elif decision.replace and not stopping:
-            is_repeated = self._is_repeated_error(member, error)
-            self._replace(member, decision, now, is_unrecoverable=is_repeated and not others_train)
+            # Workers that are too few to train only wait for this one's replacement.
+            can_continue = others_train and len(training) >= self._config.minimum
+            is_repeated = decision.is_crash and self._is_repeated_error(member, now)
+            is_final = (is_repeated and not can_continue) or error == "bdb.BdbQuit"
+            self._replace(member, decision, now, is_unrecoverable=is_final)
         elif decision.reason == "user-error" and self._workers.exclude_node(member.name, training):
             text = f"The node of {member.name} is no longer used: {last_line(log)}"
             self._outputs.record("note", text=text)
@@ -315,7 +327,24 @@ class ExitHandler:
         )
         ran_alone = member.code == SUCCESS or member.killed == "hang"
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
-            self._warn_no_init(member)
+            if member.code == SUCCESS and self._registry.ever_committed:
+                self._report_exit_in_setup(member)
+            else:
+                self._warn_no_init(member)
+
+    def _report_exit_in_setup(self, member: WorkerRecord) -> None:
+        """Explain a later worker whose script ended before ``shoal.init``, although others have trained."""
+        log = self._outputs.log_path(member.name)
+        output = "in its log on that machine" if member.host else last_line(log)
+        text = (
+            f"{member.name} exited with code 0 before it reached shoal.init, so it did not join. A "
+            "replacement runs the script's set-up again, including rank 0's, so that code must accept "
+            f"the files of the running job. Its last output: {output}"
+        )
+        if len(self._registry.active()) < self._config.minimum and not self._registry.finished:
+            self.fail(FAILURE, text)  # The others write a checkpoint instead of waiting.
+        else:
+            self._outputs.record("note", text=text)
 
     def _warn_no_init(self, member: WorkerRecord) -> None:
         if not self._warned_no_init:
@@ -346,10 +375,13 @@ class ExitHandler:
             return
         self._shutdown.fail(FAILURE, message, already_stopping=False)
 
-    def _is_repeated_error(self, member: WorkerRecord, error: str) -> bool:
+    def _is_repeated_error(self, member: WorkerRecord, now: float) -> bool:
         samples = max(get_number(m.row, "samples", 0) for m in self._registry.members())
         step = get_number(member.row, "global_batch", 1)
-        return self._repeated_errors.is_repeated(error, samples=samples, step=step)
+        traceback = last_traceback(self._outputs.log_path(member.name))
+        return self._repeated_errors.is_repeated(
+            traceback, samples=samples, step=step, started_at=member.started_at, now=now
+        )
 
     def _schedule_restart(
         self, member: WorkerRecord, decision: ExitDecision, now: float
@@ -397,7 +429,8 @@ class ExitHandler:
                 "note", text=f"{member.name} is not replaced: too many failures (--max-restarts)."
             )
         elif decision.is_crash:
-            self.fail(FAILURE, last_traceback(self._outputs.log_path(member.name)))
+            traceback = last_traceback(self._outputs.log_path(member.name))
+            self.fail(FAILURE, traceback or f"{member.name} exited with code {member.code}.")
         elif decision.reason in ("diverged", "resumable"):
             code = FAILURE if decision.reason == "diverged" else RESUMABLE
             self.fail(code, last_line(self._outputs.log_path(member.name)))
@@ -407,6 +440,6 @@ class ExitHandler:
                 why
                 or (
                     f"Workers were killed more often than --max-restarts {config.max_restarts} "
-                    "allows."
+                    f"allows. The system may have killed them for lack of memory. {_MEMORY_ADVICE}"
                 ),
             )

@@ -9,20 +9,23 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TextIO
 
-from shoal._support.console import LiveDisplay
 from shoal._support.fs import atomic_write
 from shoal._support.journal import Journal
 from shoal.errors import UsageError
 from shoal.launcher import summary
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.display import LogFollower, RunStatus, event_line, live_table, progress_line
+from shoal.launcher.console import RunConsole
+from shoal.launcher.display import RunStatus, label_workers, progress_line
 from shoal.launcher.goal import format_goal
+from shoal.launcher.messages import (
+    count_workers,
+    describe_event,
+    describe_finish,
+)
 from shoal.launcher.noise_scale import format_options
+from shoal.launcher.registry import WorkerRecord
 from shoal.launcher.restart_policy import RESUMABLE
 from shoal.launcher.rundir import log_file, remove_created
-
-# These events are too long or too frequent to print.
-SILENT_KINDS = ("describe", "round", "account", "rounds")
 
 MAX_BUFFERED_ROWS = 10_000
 
@@ -52,6 +55,8 @@ class RunOutputs:
         self._config, self._created = config, created
         self._run_dir = config.run_dir
         self._warned: set[str] = set()
+        self._started_at = time.monotonic()
+        self.console = RunConsole(stream, self._run_dir, shows_all=config.shows_all_output)
         self._journal = BufferedJournal(self._run_dir / "events.jsonl", self.print)
         try:
             self._journal.open()
@@ -63,9 +68,6 @@ class RunOutputs:
             ) from None
         self.summary: dict[str, object] | None = None
         self.summary_path: Path | None = None
-        self._title = f"shoal run {config.train_script.name} · {self._run_dir}"
-        self._display = LiveDisplay(stream)
-        self._follower = LogFollower(self._display.print)
         self._logs: dict[str, Path] = {}
         self._metrics: dict[str, BufferedJournal] = {}
 
@@ -73,7 +75,7 @@ class RunOutputs:
         return self._logs.setdefault(name, log_file(self._run_dir, name))
 
     def print(self, text: str) -> None:
-        self._display.print(text)
+        self.console.print(text)
 
     def warn_once(self, what: str, error: OSError) -> None:
         if what not in self._warned:
@@ -81,12 +83,17 @@ class RunOutputs:
             self.print(f"{what}: {error.strerror or error}")
 
     def record(self, kind: str, **fields: object) -> None:
-        """Append an event to the journal and print it."""
+        """Append an event to the journal, and print it if the user needs to see it."""
         self._check_lease()
         row = {"kind": kind, "time": time.time(), **fields}
         self._journal.append(row)
-        if kind not in SILENT_KINDS:
-            self._display.print(event_line(row))
+        if kind == "start":
+            where = self._config.bucket_url or self._run_dir
+            self.print(
+                f"Starting {count_workers(self._config.start)}. The run directory is {where}."
+            )
+        elif text := describe_event(row):
+            self.print(text)
 
     def write_metrics(self, rows: Iterable[tuple[str, Mapping[str, object]]]) -> None:
         for name, row in rows:
@@ -95,16 +102,17 @@ class RunOutputs:
                 self._metrics[name] = BufferedJournal(path, self.print)
             self._metrics[name].append(row)
 
-    def show(self, status: RunStatus, leading: str | None) -> None:
-        """Update the status and echo new output of the ``leading`` worker."""
-        if self._display.due and (status.step > 0 or self._display.is_terminal):
-            self._display.update(progress_line(status), lambda: live_table(status, self._title))
-        if leading is not None:
-            self._follower.follow(self.log_path(leading))
+    def show(self, status: RunStatus, local: Sequence[WorkerRecord]) -> None:
+        """Show the ``local`` workers' new output, and the status."""
+        self.console.follow(label_workers(local))
+        if status.step > 0:
+            self.console.show_status(progress_line(status))
 
-    def flush_log(self, name: str, *, last_is_shown: bool) -> None:
-        """Echo the remaining output of an exited worker. See :meth:`LogFollower.finish`."""
-        self._follower.finish(self.log_path(name), last_is_shown=last_is_shown)
+    def finish_log(self, name: str, *, has_succeeded: bool, has_crashed: bool) -> None:
+        """Show the rest of an exited worker's output, and any worker's traceback."""
+        self.console.finish(name, has_succeeded=has_succeeded)
+        if has_crashed:
+            self.console.print_traceback(name)
 
     def write_run_config(self, row: dict[str, object]) -> None:
         config = self._config
@@ -119,7 +127,7 @@ class RunOutputs:
             self.warn_once("run.json cannot be written", error)
 
     def close_display(self) -> None:
-        self._display.close()
+        self.console.close()
 
     def finish(self, exit_code: int, total_samples: int | None, *, is_handing_over: bool) -> None:
         """Close the journals and write the summary. ``total_samples`` is the planned total."""
@@ -132,6 +140,8 @@ class RunOutputs:
         for journal in (self._journal, *self._metrics.values()):
             journal.close()
         self._write_summary(exit_code)
+        if exit_code == 0 and self.summary is not None and self.summary.get("steps"):
+            self.print(describe_finish(self.summary, time.monotonic() - self._started_at))
         if exit_code == 0 and isinstance(goal := (self.summary or {}).get("goal"), dict):
             self.print(format_goal(goal))
         elif exit_code == 0 and isinstance(noise := (self.summary or {}).get("noise_scale"), dict):

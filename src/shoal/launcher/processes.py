@@ -12,13 +12,15 @@ import select
 import signal
 import subprocess
 import sys
+import termios
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
-from typing import IO
+from typing import IO, TextIO
 
 from shoal._support.fs import read_tail
+from shoal.launcher.terminal import LoggedTerminal
 from shoal.launcher.worker_main import PARENT_VARIABLE
 from shoal.transfer.leftovers import sweep
 
@@ -30,8 +32,11 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 class ChildProcess:
     """A child that leads its own process group."""
 
-    def __init__(self, popen: subprocess.Popen[bytes]) -> None:
+    def __init__(
+        self, popen: subprocess.Popen[bytes], terminal: LoggedTerminal | None = None
+    ) -> None:
         self._popen = popen
+        self._terminal = terminal
         self.pid = popen.pid
 
     def poll(self) -> int | None:
@@ -44,10 +49,14 @@ class ChildProcess:
             if os.waitid(os.P_PID, self.pid, flags) is None:
                 return None
             self.kill()
-        return self._popen.poll()
+            self.wait()
+        return self._popen.returncode
 
     def wait(self) -> None:
+        """Wait until the process has exited and its log is complete."""
         self._popen.wait()
+        if self._terminal is not None:
+            self._terminal.close()
 
     def send(self, signum: int) -> None:
         """Send a signal to the process only."""
@@ -66,14 +75,21 @@ class ProcessManager:
     """Starts children and registers them with the guard process.
 
     Use it only from the main thread: the parent-death signal fires when the starting thread exits.
+
+    Args:
+        stream: Where the workers' output is shown. If that is standard output or error, they share the
+            launcher's input. If it is a terminal, each of them writes to a terminal too.
     """
 
     # ``shoal.testing.forked`` replaces this.
     popen: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen
 
-    def __init__(self, python: str = sys.executable) -> None:
+    def __init__(self, python: str = sys.executable, stream: TextIO | None = None) -> None:
         assert threading.current_thread() is threading.main_thread()
         self._python = python
+        self._stream = stream if stream in (sys.stdout, sys.stderr) else None
+        # A worker that is killed at a debugger's prompt leaves the terminal without echo.
+        self._input_modes = termios.tcgetattr(0) if self._stream and os.isatty(0) else None
         self.print_line: Callable[[str], None] = lambda _text: None
         self._children: list[ChildProcess] = []
         self._guard = subprocess.Popen(
@@ -90,16 +106,25 @@ class ProcessManager:
 
         If the log cannot be opened, the output is discarded. A failed spawn raises ``OSError``.
         """
-        with self._open(log) as output:
+        stream = self._stream if program == "worker_main.py" else None
+        terminal = None
+        with contextlib.ExitStack() as cleanup:
+            output = cleanup.enter_context(self._open(log))
+            if stream is not None and stream.isatty():
+                with contextlib.suppress(OSError):
+                    terminal = LoggedTerminal(output, stream.fileno())
+                    cleanup.pop_all()
+                    cleanup.push(lambda failure, *_: failure and terminal.close())
+                    output = terminal.output
             popen = self.popen(
                 [self._python, program if program == "-m" else str(HERE / program), *arguments],
-                stdin=subprocess.DEVNULL,
+                stdin=None if stream else subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 env={**environment, PARENT_VARIABLE: str(os.getpid())},
                 start_new_session=True,
             )
-        process = ChildProcess(popen)
+        process = ChildProcess(popen, terminal)
         self._children.append(process)
         self._notify_guard("+", process.pid)
         return process
@@ -121,6 +146,10 @@ class ProcessManager:
         with contextlib.suppress(OSError):
             self._guard.stdin.close()
         self._guard.wait()
+        with contextlib.suppress(OSError, termios.error):
+            # A background job would be stopped for this, and has not read the terminal.
+            if self._input_modes is not None and os.tcgetpgrp(0) == os.getpgrp():
+                termios.tcsetattr(0, termios.TCSANOW, self._input_modes)
 
     def _open(self, log: Path) -> IO[bytes]:
         try:

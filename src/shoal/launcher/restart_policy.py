@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import builtins
 import math
+import re
 import signal
 from dataclasses import dataclass
 
@@ -15,7 +15,6 @@ MAX_DELAY_SECONDS = 30.0
 # This many exceptions before the first commit stop the run.
 MAX_STARTUP_EXCEPTIONS = 3
 MIN_PROGRESS_STEPS = 10
-_TRANSIENT_ERRORS = (OSError, MemoryError)
 
 SUCCESS, FAILURE, USER_ERROR = 0, 1, 2
 # The shell's convention for a command ended by Ctrl-C.
@@ -32,12 +31,13 @@ class RestartPolicy:
     A failure is not counted if the worker had trained and the fleet has advanced since the previous
     failure, so a run survives occasional failures indefinitely. The first counted failure in the
     window restarts immediately, and the n-th waits ``0.5 * 2**(n - 2)`` seconds, at most 30.
-    Trained workers that fail together count once.
+    Trained workers that fail together count once. A failure leaves the window only if the fleet has
+    advanced since, so a slow start-up cannot make the restarts endless.
     """
 
     def __init__(self, max_restarts: int, window_seconds: float) -> None:
         self._max_restarts, self._window_seconds = max_restarts, window_seconds
-        self._failure_times: list[float] = []
+        self._failures: list[tuple[float, float]] = []  # time and commits
         self._commits_at_last_failure = -1.0
         self._exceptions = 0
         self._last_failure: tuple[float, float | None] = (-math.inf, None)  # time, restart time
@@ -65,10 +65,13 @@ class RestartPolicy:
         return due
 
     def _count_failure(self, now: float) -> float | None:
-        self._failure_times = [t for t in self._failure_times if now - t < self._window_seconds] + [
-            now
+        commits = self._commits_at_last_failure
+        self._failures = [
+            (time, before)
+            for time, before in [*self._failures, (now, commits)]
+            if now - time < self._window_seconds or before == commits
         ]
-        count = len(self._failure_times)
+        count = len(self._failures)
         if count > self._max_restarts:
             return None
         if count == 1:
@@ -84,28 +87,40 @@ class RestartPolicy:
 
 
 class RepeatedErrorDetector:
-    """Detects script bugs: the same built-in exception twice with no progress in between."""
+    """Detects script bugs: an exception that a replacement raises again, with no progress in between."""
 
     def __init__(self) -> None:
-        self._seen: dict[str, float] = {}
+        self._seen: dict[str, tuple[float, float]] = {}  # samples and time, by exception
 
-    def is_repeated(self, error: str, *, samples: float, step: float) -> bool:
-        """Record an exception and return whether it repeats an earlier one.
+    def is_repeated(
+        self, traceback: str, *, samples: float, step: float, started_at: float, now: float
+    ) -> bool:
+        """Record a worker's exception and return whether it repeats an earlier one.
 
         Args:
-            error: The last line of the traceback.
+            traceback: Or the last output of a worker that exited without one.
             samples: The fleet's sample count.
             step: Samples per step. A few steps are not progress, because workers start at different
                 times.
+            started_at: When the worker started. Workers that fail together count as one attempt.
         """
-        kind = getattr(builtins, error.partition(":")[0], None)
-        if not (isinstance(kind, type) and issubclass(kind, Exception)) or issubclass(
-            kind, _TRANSIENT_ERRORS
-        ):
+        key = identify_error(traceback)
+        before, failed_at = self._seen.get(key, (-math.inf, now))
+        if samples > before + MIN_PROGRESS_STEPS * step:
+            self._seen[key] = (samples, now)
             return False
-        before = self._seen.get(error)
-        self._seen[error] = samples
-        return before is not None and samples <= before + MIN_PROGRESS_STEPS * step
+        return started_at >= failed_at
+
+
+def identify_error(traceback: str) -> str:
+    """Return an exception's place and class. Its message may hold sizes or paths that vary.
+
+    Example:
+        >>> identify_error('  File "a.py", line 3, in f\\n    g()\\nOSError: 12 bytes\\nfree')
+        'File "a.py", line 3, in f OSError'
+    """
+    found = re.findall(r'^  (File ".*)\n(?: .*\n)*([\w.]+)', traceback, re.MULTILINE)
+    return " ".join(found[-1]) if found else re.sub(r"\d+", "", traceback.rpartition("\n")[2])
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,6 @@ import contextlib
 import os
 import platform
 import signal
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -49,7 +48,11 @@ class RunResources:
     """
 
     def __init__(
-        self, config: LaunchConfig, handlers: ControlHandlers, lease: RunLease | None
+        self,
+        config: LaunchConfig,
+        handlers: ControlHandlers,
+        lease: RunLease | None,
+        stream: TextIO,
     ) -> None:
         run_dir = config.run_dir
         with contextlib.ExitStack() as undo:
@@ -76,7 +79,7 @@ class RunResources:
             self.lease = lease or RunLease(run_dir, config.lease_seconds, find_lease(run_dir))
             if lease is None:
                 undo.callback(self.lease.release)
-            self.process_manager = ProcessManager(config.python)
+            self.process_manager = ProcessManager(config.python, stream)
             undo.callback(self.process_manager.close)
             log = partial(rundir.log_file, run_dir)
             self.coordinators = LighthouseSet(config, self.process_manager, log)
@@ -180,7 +183,7 @@ class Supervisor:
         with contextlib.ExitStack() as undo:
             undo.callback(self._signals.close)
             handlers = ControlHandlers(self.registry, self._status, self._join_config)
-            self._resources = RunResources(config, handlers, lease)
+            self._resources = RunResources(config, handlers, lease, stream)
             undo.callback(self._resources.abandon)
             self._outputs = RunOutputs(
                 config,
@@ -321,9 +324,8 @@ class Supervisor:
         self._start_missing(now)
         self._check_minimum(now)
         alive = self.registry.alive()
-        leading = next((m.name for m in alive if m.name in self._workers), None)
         self._last_status = self._progress.update(alive, now)
-        self._outputs.show(self._last_status, leading)
+        self._outputs.show(self._last_status, [m for m in alive if m.name in self._workers])
         ending = self.registry.stopping or self.registry.finished or self._count_missing() <= 0
         return not alive and not self._exits.pending_restarts(now) and ending
 
@@ -350,8 +352,7 @@ class Supervisor:
             if not is_handing_over and self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
         if self._shutdown.message:
-            with contextlib.suppress(OSError):
-                print(self._shutdown.message, file=sys.stderr, flush=True)
+            self._outputs.console.print_failure(self._shutdown.message, self._shutdown.advice)
         return code
 
     def _handle_signals(self) -> None:
@@ -508,15 +509,16 @@ class Supervisor:
 
     def _kill_hung(self, now: float) -> None:
         is_over = self.registry.finished
-        for hang in self._watchdog.find_hung(self.registry.alive(), now, is_over=is_over):
+        watched = [m for m in self.registry.alive() if m.name not in self._outputs.console.debugged]
+        for hang in self._watchdog.find_hung(watched, now, is_over=is_over):
             member = self.registry.get(hang.name)
             assert member is not None
             self._outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
             if hang.phase not in ("start", "silent"):
                 self._outputs.record(
                     "note",
-                    text=f"Killing {hang.name}, which made no progress for {hang.seconds:.0f} s. If it was "
-                    "working, wrap that code in `with fleet.long_operation():`, or raise --hang-seconds.",
+                    text=f"If {hang.name} was working, wrap that code in `with fleet.long_operation():`, "
+                    "or raise --hang-seconds.",
                 )
             self._exits.on_hang(member)
             self._workers.kill(hang.name)

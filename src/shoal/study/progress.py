@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, TextIO
 
-from shoal._support.console import LiveDisplay
+from shoal._support.console import LiveDisplay, escape_controls
 from shoal._support.format import format_duration
 from shoal.study.run import Running
 from shoal.study.status import BatchStatus, read_status, seconds_left
@@ -54,11 +54,11 @@ def build_table(rows: Sequence[BatchStatus], title: str) -> Table:
     """Build the table for a terminal."""
     from rich.table import Table
 
-    shown = Table(title=title, title_justify="left")
+    shown = Table(title=escape_controls(title), title_justify="left")
     for column in COLUMNS:
         shown.add_column(column, justify="left" if column in ("curve", "engine") else "right")
     for row in rows:
-        shown.add_row(*format_cells(row))
+        shown.add_row(*map(escape_controls, format_cells(row)))
     return shown
 
 

@@ -94,7 +94,7 @@ def test_a_script_with_stored_ranks_equals_ddp_when_rank_zero_is_replaced(tmp_pa
 def test_an_exception_before_a_collective_is_the_diagnosis(tmp_path, script):
     options = "--workers", "2:2", "--max-restarts", 0
     code, log = launch(tmp_path, *options, script, tmp_path / "out", "raise in body")
-    assert code == 1 and "OSError: no space" in log.partition("[end]")[2], log
+    assert code == 1 and "The traceback above ends in OSError: no space" in log, log
 
 
 WAITING = """

@@ -1,0 +1,158 @@
+"""Translate torchrun's options into those of ``shoal run``."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from shoal.errors import UsageError
+
+if TYPE_CHECKING:
+    from shoal.launcher.config import LaunchConfig
+
+RENDEZVOUS_PORT = 29400
+MASTER_PORT = 29500
+_OUTPUT = (
+    "shoal shows the primary worker's output, or every worker's with --all-output, and logs all"
+)
+_SCRIPT = "shoal runs Python scripts, or modules with -m"
+_UNNEEDED = "shoal needs no such setting. Omit it"
+UNSUPPORTED = {
+    "--rdzv-conf": "Use --gather-seconds, --patience and --timeout",
+    "--log-dir": "Use --run-dir, whose logs directory has each worker's output",
+    "--signals-to-handle": "SIGINT, SIGTERM and SIGHUP stop the run. See also --sigterm-is-notice",
+    "--shutdown-timeout": "Use --drain-seconds",
+    "--event-log-handler": "Events go to events.jsonl in --run-dir",
+    "--numa-binding": "Start shoal run under numactl",
+    "--virtual-local-rank": "Each worker uses the GPU with the index LOCAL_RANK. Omit it",
+    **dict.fromkeys(("--no-python", "--run-path"), _SCRIPT),
+    **dict.fromkeys(("--monitor-interval", "--start-method", "--role"), _UNNEEDED),
+    **dict.fromkeys(("-t", "--tee", "-r", "--redirects", "--local-ranks-filter"), _OUTPUT),
+    **dict.fromkeys(("--logs-specs", "--duplicate-stdout-filters"), _OUTPUT),
+    "--duplicate-stderr-filters": _OUTPUT,
+}
+"""What to do instead of each option that has no meaning in shoal."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class TorchrunOptions:
+    """torchrun's options, by their names. None means that one was not given."""
+
+    nproc_per_node: str | None
+    nnodes: str | None
+    standalone: bool
+    rdzv_endpoint: str | None
+    rdzv_backend: str | None
+    master_addr: str | None
+    master_port: int | None
+    node_rank: int | None
+
+    def apply(self, config: LaunchConfig) -> LaunchConfig:
+        """Set the fleet's size. As under torchrun, it does not train below the smallest number of nodes."""
+        from shoal.launcher.config import count_devices
+
+        if self.rdzv_backend not in (None, "c10d", "static"):
+            raise UsageError(
+                f"--rdzv-backend {self.rdzv_backend} is not supported, because the first machine is the "
+                "rendezvous. Omit it, and pass that machine as --rdzv-endpoint HOST:PORT."
+            )
+        fewest, most = self._parse_nodes()
+        if self.nproc_per_node is None and self.nnodes is None:
+            return config
+        text = self.nproc_per_node or str(config.start)
+        if not re.fullmatch(r"auto|cpu|gpu|[1-9]\d*", text):
+            raise UsageError(f"--nproc-per-node {text} is invalid. Use a number, gpu, cpu or auto.")
+        local = int(text) if text.isdecimal() else count_devices(text)
+        return replace(config, start=local, minimum=fewest * local, maximum=most * local)
+
+    def find_endpoint(self) -> tuple[str, int] | None:
+        """Return the host and port of the first machine, or None if the run has only one."""
+        from shoal.control.client import MAX_PORT
+
+        if self._parse_nodes()[1] == 1:
+            return None
+        if not (self.rdzv_endpoint or self.master_addr):
+            raise UsageError(
+                f"--nnodes {self.nnodes} needs the first machine's address. Pass --rdzv-endpoint "
+                "HOST:PORT on every machine, or use --workers here and --join on the others."
+            )
+        text = self.rdzv_endpoint or f"{self.master_addr}:{self.master_port or MASTER_PORT}"
+        found = re.fullmatch(r"\[?(.+?)\]?(?::(\d+))?", text)
+        port = int(found[2] or RENDEZVOUS_PORT) if found else 0
+        if found is None or not 0 < port <= MAX_PORT:
+            raise UsageError(f"The endpoint {text} is invalid. Use HOST:PORT with a fixed port.")
+        return found[1], port
+
+    def _parse_nodes(self) -> tuple[int, int]:
+        found = re.fullmatch(r"([1-9]\d*)(?::(\d+))?", self.nnodes or "1")
+        if found is None or int(found[1]) > int(found[2] or found[1]):
+            raise UsageError(
+                f"--nnodes {self.nnodes} is invalid. Use N or MIN:MAX, such as 2 or 1:4."
+            )
+        fewest, most = int(found[1]), int(found[2] or found[1])
+        if self.standalone and most > 1:
+            raise UsageError(f"--standalone means one machine. Omit it, or --nnodes {self.nnodes}.")
+        if not 0 <= (self.node_rank or 0) < most:
+            raise UsageError(
+                f"--node-rank {self.node_rank} must be below --nnodes, which is {most}."
+            )
+        return fewest, most
+
+    def place_supervisor(self, config: LaunchConfig, host: str, port: int) -> LaunchConfig | None:
+        """Return the settings with which this machine supervises the run, or None if it has to join.
+
+        The supervisor is node 0, or without ``--node-rank`` the machine that has the address ``host``.
+        """
+        from shoal.control.http import listen
+        from shoal.launcher.config import is_loopback
+
+        if self.node_rank:
+            return None
+        try:
+            with listen(host) as probe:
+                address = str(probe.getsockname()[0])
+        except UsageError:
+            if self.node_rank is None:
+                return None
+            address = ""
+        if config.explicit_address:
+            own = config.explicit_address
+            bind = (
+                config.bind
+                if not is_loopback(config.bind)
+                else own
+                if own == address
+                else "0.0.0.0"
+            )
+            return replace(config, bind=bind, port=port)
+        if not address or (is_loopback(address) and not is_loopback(host)):
+            raise UsageError(
+                f"On this machine, {host} is {address or 'not a local address'}, which the others cannot "
+                "reach. Add --local-addr with this machine's IP address."
+            )
+        return replace(config, bind=address, port=port)
+
+
+def share_token(token_file: Path | None) -> None:
+    """Make the token that all machines were given the token of a run that starts here."""
+    from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
+
+    if token_file is None and not os.environ.get(TOKEN_VARIABLE):
+        raise UsageError(
+            f"A run on several machines needs a shared secret. Give all of them the same {TOKEN_VARIABLE} "
+            "or --token-file, for example the output of `openssl rand -hex 16`."
+        )
+    os.environ[TOKEN_VARIABLE] = read_token(token_file)
+
+
+def is_listening(host: str, port: int) -> bool:
+    """Return whether a launcher on this machine already has the endpoint."""
+    try:
+        socket.create_connection((host, port), timeout=1).close()
+    except OSError:
+        return False
+    return True
