@@ -11,7 +11,9 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 
+from shoal.compat.patches import Patch
 from shoal.errors import ResumableStop
 
 LOCK_FILE = ".supervisor.lock"
@@ -20,7 +22,19 @@ LEASE_VARIABLE = "SHOAL_LEASE"
 SUPERVISOR_LOST_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGTERM)
 _CHECK_SECONDS = 0.5
 
+SIGNALS = Patch(
+    "The handlers of `SIGTERM`, and under `shoal run` of `SIGUSR1` and `SIGRTMAX`",
+    active="from `shoal.init` under `shoal run` or torchrun",
+    purpose="A preempted worker leaves after its step, and one that loses the supervisor writes a checkpoint.",
+)
+
 _is_supervisor_lost = False
+
+
+def handle_signal(signum: int, handler: Callable[[int, FrameType | None], None]) -> None:
+    """Install one of a worker's signal handlers. Main thread only."""
+    previous = signal.signal(signum, handler)
+    SIGNALS.track(lambda: signal.signal(signum, previous or signal.SIG_DFL))
 
 
 def is_revoked(lease: Path) -> bool:
@@ -65,6 +79,6 @@ def watch_supervisor(is_starting: Callable[[], bool]) -> None:
             time.sleep(_CHECK_SECONDS)
             check_lease()
 
-    signal.signal(SUPERVISOR_LOST_SIGNAL, record_loss)
+    handle_signal(SUPERVISOR_LOST_SIGNAL, record_loss)
     if os.environ.get(LEASE_VARIABLE):
         threading.Thread(target=watch_lease, name="shoal-lease", daemon=True).start()

@@ -20,7 +20,7 @@ from collections.abc import Mapping
 
 from shoal.control.client import ControlClient, RequestRejected, versions
 from shoal.control.coordination_client import CoordinationClient
-from shoal.control.failover import watch_supervisor
+from shoal.control.failover import handle_signal, watch_supervisor
 from shoal.errors import ResumableStop, UsageError
 
 REPORT_SECONDS = 0.25  # minimum interval between changed reports
@@ -211,8 +211,8 @@ class HttpSupervisorClient:
             self._signalled = True
 
         watch_supervisor(lambda: self._is_starting)
-        signal.signal(signal.SIGTERM, request)
-        signal.signal(signal.SIGUSR1, request)
+        handle_signal(signal.SIGTERM, request)
+        handle_signal(signal.SIGUSR1, request)
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
         self._reported += 1

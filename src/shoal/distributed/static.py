@@ -19,6 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from shoal.control.failover import handle_signal
 from shoal.distributed.base import (
     Change,
     Membership,
@@ -195,7 +196,7 @@ class StaticWorld:
                 signal.raise_signal(number)
             self.request_leave()
 
-        signal.signal(signal.SIGTERM, handle)
+        handle_signal(signal.SIGTERM, handle)
 
     @property
     def left(self) -> bool:

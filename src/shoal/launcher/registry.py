@@ -628,7 +628,7 @@ class WorkerRegistry:
                 ),
                 "fleet_trained": self.finished or any(self._is_trained(m) for m in all_others),
                 # Groups have no minimum. The supervisor enforces the fleet's.
-                "min_workers": self.minimum if self.groups is None else 1,
+                "min_workers": self._count_required() if self.groups is None else 1,
                 "patience_seconds": self.patience_seconds,
                 "timeouts": self.timeouts,
                 "timeout_scale": self.timeout_scale,
@@ -642,6 +642,14 @@ class WorkerRegistry:
         with self._changed:
             self._changed.wait_for(lambda: self._version != seen, seconds)
             return self.state_for(name)
+
+    def _count_required(self) -> int:
+        """Return the minimum without the ranks whose scripts went past this fleet and get no replacement."""
+        ranks = (m for m in self._members.values() if m.start_rank is not None and m.commits > 0)
+        done = sum(
+            m.fleet > self.fleet or (m.code == 0 and m.leave_requested_at is None) for m in ranks
+        )
+        return max(1, self.minimum - done)
 
     def _notify(self) -> None:
         self._version += 1

@@ -263,7 +263,7 @@ def rendezvous(*answered: QuorumRequest) -> Rendezvous:
         _link=SimpleNamespace(joins=lambda: 1),
         timing=ElasticTimeouts(),
         _coordinator=SimpleNamespace(request_quorum=lambda *_, **__: {b.name: b for b in answered}),
-        _min_workers=1,
+        required_workers=1,
         _members={"w0": None, "w1": None},
         membership=Membership(names=("w0", "w1"), ranks=(0,), token="duo"),
         group=None,

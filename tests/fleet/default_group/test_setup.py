@@ -7,8 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 import shoal
+from shoal.distributed.election import assign_ranks
 from shoal.fleet.default_group.peers import SetupPeers
 from shoal.fleet.default_group.registration import _replay
+from shoal.launcher.registry import WorkerRegistry
 from shoal.launcher.setup_exchange import SetupExchange
 
 
@@ -76,6 +78,28 @@ def test_a_replacement_gets_the_free_rank_although_an_additional_worker_is_older
     assert run.exchange.position("w2") == (1, 2)
     run.names = ["w1", "w2", "w3"]
     assert run.exchange.position("w3") == (0, 2)
+
+
+def test_a_replacement_gets_the_rank_of_a_worker_that_is_still_leaving():
+    registry = WorkerRegistry(start=2)
+    exchange = SetupExchange(registry)
+    assert [exchange.position(registry.add().name)[0] for _ in "ab"] == [0, 1]
+    registry.request_leave("w0")
+    registry.grow(1)
+    assert exchange.position(registry.add().name) == exchange.position("w0") == (0, 2)
+
+
+def test_rank_zero_stays_on_the_first_machine_and_a_resize_removes_the_last_ranks():
+    registry = WorkerRegistry(start=2)
+    exchange = SetupExchange(registry)
+    for _ in "ab":
+        exchange.position(registry.add().name)
+    registry.record_exit("w0", -9)
+    assert [exchange.position(registry.add(host).name)[0] for host in ("other", "")] == [1, 0]
+    assert assign_ranks({m.name: m.start_rank for m in registry.active()}) == ["w3", "w1", "x2"]
+    for size, names in (2, ["w1", "w3"]), (1, ["w3"]):
+        registry.resize(size)
+        assert [m.name for m in registry.active()] == names
 
 
 def test_a_replacement_passes_a_call_that_the_survivor_of_a_fleet_made_alone():

@@ -81,7 +81,8 @@ def assert_equals_ddp(directory, script):
 
 
 @pytest.mark.parametrize(
-    "fault", ["kill in forward", "kill at end", "raise in update", "raise in body"]
+    "fault",
+    ["kill in forward", "kill at end", "raise in forward", "raise in update", "raise in body"],
 )
 def test_a_script_with_stored_ranks_equals_ddp_when_rank_zero_is_replaced(tmp_path, script, fault):
     code, log = launch(tmp_path, "--workers", "2:2", script, tmp_path / "out", fault)
@@ -95,6 +96,26 @@ def test_an_exception_before_a_collective_is_the_diagnosis(tmp_path, script):
     options = "--workers", "2:2", "--max-restarts", 0
     code, log = launch(tmp_path, *options, script, tmp_path / "out", "raise in body")
     assert code == 1 and "The traceback above ends in OSError: no space" in log, log
+
+
+BREAKING = """
+import os, sys, torch, shoal
+shoal.init_process_group()
+model = torch.nn.Linear(4, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for x in fleet.steps(torch.ones(64, 4), local_batch=4, max_steps=8):
+    if os.environ["SHOAL_WORKER"] == "w0" and fleet.step_count == 3:
+        break
+    fleet.backward(model(x).mean())
+    fleet.step()
+print("ended at", fleet.step_count)
+"""
+
+
+def test_the_others_do_not_wait_for_the_replacement_of_a_worker_that_breaks(tmp_path):
+    (tmp_path / "train.py").write_text(BREAKING)
+    code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py")
+    assert code == 0 and "ended at 8" in (tmp_path / "run/logs/w1.log").read_text(), log
 
 
 WAITING = """

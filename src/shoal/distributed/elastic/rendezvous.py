@@ -121,6 +121,11 @@ class Rendezvous:
         return self._base_timing.for_fleet(self._link)
 
     @property
+    def required_workers(self) -> int:
+        """The minimum, which the supervisor lowers for a worker that has left by ``break`` for good."""
+        return min(self._min_workers, getattr(self._link, "min_workers", self._min_workers))
+
+    @property
     def coordinator_reachable(self) -> bool:
         return self._coordinator.reachable
 
@@ -189,7 +194,7 @@ class Rendezvous:
                 here, peers = peers, select_members(request, peers)
                 # An evaluation admits no replacement, so it has to end without one.
                 is_evaluating = any(peer.shrink_only for peer in peers.values())
-                minimum = 1 if is_evaluating else self._min_workers
+                minimum = 1 if is_evaluating else self.required_workers
                 refused = rejection_reason(request.name, peers, minimum)
                 is_awaited = False
                 if not refused and (
@@ -216,7 +221,7 @@ class Rendezvous:
                             # Every joiner so far is now a member or will repeat its request.
                             self.joins_seen = self._link.joins()
                         self.notes = {name: peer.note for name, peer in peers.items()}
-                        self.is_below_minimum = len(peers) < self._min_workers
+                        self.is_below_minimum = len(peers) < self.required_workers
                         self.restore_status()
                         return healing
                 elif refused != last_reason:
@@ -330,7 +335,7 @@ class Rendezvous:
         if peers is None:
             raise RendezvousError("the coordinator did not answer in time")
         peers = select_members(request, peers)
-        refused = rejection_reason(request.name, peers, self._min_workers)
+        refused = rejection_reason(request.name, peers, self.required_workers)
         if refused:
             raise RendezvousError(refused)
         pending = plan_membership(peers, self.membership, joins_seen)

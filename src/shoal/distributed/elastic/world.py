@@ -337,8 +337,9 @@ class ElasticWorld:
             leaving=self.wants_to_leave,
             # A worker that requested its own leave runs no further step.
             step_seconds=0.0 if self._leave else self._timeout.step_seconds,
-            # After a ``break``, the others follow soon and must not wait for replacements.
-            is_drained=not self._leave,
+            # After a ``break``, the others follow soon and must not wait for replacements. If the script
+            # has read its rank they wait to see whether an exception was the cause.
+            is_drained=not self._leave or getattr(self._link, "start_rank", None) is not None,
         )
         if self.is_run_stopping:
             self._protocol.write_stop(slots)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import compress
@@ -12,12 +12,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.compat.patches import Patch, Undo
 from shoal.errors import UsageError
 from shoal.fleet.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
 from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
 from shoal.fleet.step.packing import StatePacker, is_plain
 from shoal.fleet.step.rates import LearningRates, write_rate
+
+OPTIMIZER_HOOKS = Patch(
+    "The optimizer's `add_param_group`, and hooks before its `step` and around its `load_state_dict`",
+    active="from `shoal.init` to `fleet.close()`",
+    purpose="A direct step is refused, a repeated line adds its group once, and loaded state keeps its dtypes.",
+)
 
 _NAMES = "parameter_names"
 _SCALED_RATES = "_shoal_scaled_rates"
@@ -57,17 +64,19 @@ class ManagedOptimizer:
         self._packer = StatePacker(self._layers, parameters)
         self._initial_parameters = [p for g in optimizer.param_groups for p in g["params"]]
         self._attributes = ChangedAttributes()
-        self._hooks = []
+        reverts: list[Callable[[], object]] = []
         for number, layer in enumerate(self._layers):
             self._attributes.watch(str(number), layer)
             # A wrapper that skips Optimizer.__init__ has no hooks of its own.
             if "_optimizer_step_pre_hooks" in vars(layer):
-                self._hooks.append(layer.register_step_pre_hook(self._reject_direct_step))
+                reverts.append(layer.register_step_pre_hook(self._reject_direct_step).remove)
             if _has_load_hooks(layer):
                 hook = layer.register_load_state_dict_post_hook(self.rates.ignore_reload)
-                self._hooks.append(hook)
+                reverts.append(hook.remove)
         for i, part in enumerate(self._parts):
             vars(part)["add_param_group"] = partial(self._add_param_group_once, i)
+            reverts.append(partial(vars(part).pop, "add_param_group", None))
+        self._undo: list[Undo] = [OPTIMIZER_HOOKS.track(revert) for revert in reverts]
 
     @property
     def base_lrs(self) -> list[float]:
@@ -248,10 +257,8 @@ class ManagedOptimizer:
 
     def close(self) -> None:
         """Remove everything that was installed on the optimizer."""
-        for hook in self._hooks:
-            hook.remove()
-        for part in self._parts:
-            vars(part).pop("add_param_group", None)
+        for undo in self._undo:
+            undo()
         if scaled := self.rates.list_scaled():
             vars(self._parts[0])[_SCALED_RATES] = scaled
 

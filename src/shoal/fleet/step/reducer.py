@@ -23,12 +23,18 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.hooks import RemovableHandle
 
+from shoal.compat.patches import Patch, Undo
 from shoal.compat.torch_internals import copy_all, count_storage_users
 from shoal.distributed.base import Work
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.step.device import match_strides, upload
+
+GRADIENT_HOOKS = Patch(
+    "A post-accumulate-grad hook on each trained parameter",
+    active="from `shoal.init` to `fleet.close()`",
+    purpose="It moves the gradient into its bucket, which is reduced while backward runs.",
+)
 
 AllReduceCall = Callable[[Tensor], Work]
 BucketLayout = Mapping[int, tuple[int, ...]]
@@ -86,7 +92,7 @@ class GradientReducer:
         self._collecting = self._sending = False
         self._publishes_copies = False
         self._is_released = False
-        self._hooks: list[RemovableHandle] = []
+        self._hooks: list[Undo] = []
         self.layout: BucketLayout = {}
         self.reset_layout()
         self._build(0)
@@ -317,8 +323,8 @@ class GradientReducer:
 
     def close(self) -> None:
         """Remove the hooks and leave the gradients in place."""
-        for hook in self._hooks:
-            hook.remove()
+        for remove in self._hooks:
+            remove()
         self._hooks = []
 
     def _build(self, header_capacity: int) -> None:
@@ -351,7 +357,8 @@ class GradientReducer:
                 requires_grad = parameter.requires_grad
                 parameter.requires_grad_(True)
                 hook = partial(self._on_gradient, i, number, indices is groups[-1])
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+                handle = parameter.register_post_accumulate_grad_hook(hook)
+                self._hooks.append(GRADIENT_HOOKS.track(handle.remove))
                 parameter.requires_grad_(requires_grad)
         self._storages = [bucket.exposed.untyped_storage()._cdata for bucket in self.buckets]
         self._own_references = self._count_references()
