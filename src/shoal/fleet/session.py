@@ -345,17 +345,16 @@ class WorkerSession:
 
     def begin(self, kind: Collective) -> Membership:
         """Return the membership of the next collective, healing this worker if it lags."""
-        with self.waiting_for_quorum(kind):
+        with self.waiting_for_quorum(kind, is_boundary=kind != "evaluate"):
             membership = self.world.start_step(shrink_only=kind in ("evaluate", "catch_up"))
         self.set_membership(membership)
         return membership
 
     @contextmanager
-    def waiting_for_quorum(self, kind: Collective) -> Iterator[None]:
+    def waiting_for_quorum(self, kind: Collective, *, is_boundary: bool = True) -> Iterator[None]:
         """Enclose the world's call that starts a collective. :meth:`set_membership` must follow."""
         if self.pending_error and not self.is_alone:
             self.raise_pending_error()
-        is_boundary = kind not in ("evaluate", "output")
         if self.world.left and not self.has_left:
             self.exit(checkpoint=is_boundary or not self._may_have_swapped_weights)
         commits = self.progress.commits

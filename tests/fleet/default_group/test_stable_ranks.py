@@ -98,6 +98,27 @@ def test_an_exception_before_a_collective_is_the_diagnosis(tmp_path, script):
     assert code == 1 and "The traceback above ends in OSError: no space" in log, log
 
 
+RAISING_UNDER_A_RULE = """
+import os, torch, shoal
+model = torch.nn.Linear(4, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), sync=shoal.sync.Leader())
+for epoch in fleet.epochs(2):
+    for x in fleet.batches(torch.ones(16, 4), local_batch=4):
+        fleet.backward(model(x).mean())
+        fleet.step()
+    if os.environ["SHOAL_WORKER"] == "w1":
+        raise OSError("no space")
+    fleet.gather(epoch)
+"""
+
+
+def test_an_exception_before_a_gather_fails_only_that_worker_under_a_sync_rule(tmp_path):
+    (tmp_path / "train.py").write_text(RAISING_UNDER_A_RULE)
+    code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py")
+    assert code == 0, log
+    assert "left the loop while the others" in (tmp_path / "run/logs/w1.log").read_text()
+
+
 BREAKING = """
 import os, sys, torch, shoal
 shoal.init_process_group()

@@ -42,13 +42,14 @@ from shoal.distributed.elastic.quorum import QuorumClient, QuorumRequest
 from shoal.distributed.elastic.state_server import (
     StateServer,
     await_exchanges,
+    fetch_first_reduction,
     fetch_state,
     is_receiving,
     reaches,
 )
 from shoal.distributed.elastic.timeouts import Backoff, ElasticTimeouts, WaitDeadline, fleet_scale
 from shoal.distributed.election import plan_transfers, rank_order
-from shoal.errors import ResumableStop, UsageError
+from shoal.errors import ResumableStop, ShoalError, UsageError
 from shoal.transfer.serialization import TransferError
 
 _log = logging.getLogger(__name__)
@@ -268,9 +269,19 @@ class Rendezvous:
         check_supervisor()
         if self._wants_to_leave() and not stays:
             raise ResumableStop("This worker was asked to leave while waiting for other workers.")
+        if waited_seconds > 0 and self._wants_to_leave() and self._is_peer_evaluating():
+            raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
         if waited_seconds > 0 and not is_expected and monotonic() >= self._announce_at:
             self._announce_at = monotonic() + self.timing.heartbeat_timeout_seconds
             self._link.announce()
+
+    def _is_peer_evaluating(self) -> bool:
+        """Return whether the next rank waits for this worker in a call of the script, not in a quorum."""
+        if self.group is None or self.membership is None:
+            return False
+        exchange = self.membership.token, self.server.exchanges_ended
+        theirs = fetch_first_reduction(self.peers[0].state, *exchange, self._link.token)
+        return (theirs or "").startswith("evaluate")
 
     def _find_missing_peer(self, peers: Mapping[str, QuorumRequest], answer_seconds: float) -> str:
         """Describe a live member that the quorum omits, as can happen after a coordinator restart."""

@@ -348,10 +348,11 @@ class PeriodicStrategy(SyncStrategy):
     def begin(self, kind: Collective) -> Membership:
         if kind == "evaluate":
             return self.session.begin(kind)
+        is_evaluating = kind == "output" or bool(self._request.evaluates)
         while True:
-            with self.session.waiting_for_quorum(kind):
+            with self.session.waiting_for_quorum(kind, is_boundary=not is_evaluating):
                 sync_point = self.world.start_sync_point(
-                    self._report(kind), shrink_only=kind == "output"
+                    self._report(kind), shrink_only=is_evaluating
                 )
             self.quorum = Quorum(sync_point, self.progress.lineage)
             self.session.set_membership(sync_point.membership)
