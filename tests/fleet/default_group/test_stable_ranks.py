@@ -98,6 +98,14 @@ def test_an_exception_before_a_collective_is_the_diagnosis(tmp_path, script):
     assert code == 1 and "The traceback above ends in OSError: no space" in log, log
 
 
+def test_a_replacement_that_ends_in_its_set_up_is_reported_with_its_output(tmp_path):
+    guard = "if rank == 0:\n    if name != 'w0':\n        print('It exists.')\n        sys.exit()\n"
+    (script := tmp_path / "train.py").write_text(SCRIPT.replace("if rank == 0:\n", guard, 1))
+    code, log = launch(tmp_path, "--workers", "2:2", script, tmp_path / "out", "kill in forward")
+    assert code == 1 and "Its last output: It exists." in log, log
+    assert list((tmp_path / "run/checkpoints").glob("step-*4"))
+
+
 RAISING_UNDER_A_RULE = """
 import os, torch, shoal
 model = torch.nn.Linear(4, 1)
