@@ -228,6 +228,51 @@ def plain_accelerator(_):
     return fleet.step_count
 
 
+def accelerate_setup(_):
+    """Uses collectives before and after training. Rank 0 is replaced in between."""
+    from accelerate.utils import broadcast_object_list, gather_object
+
+    (folder,) = broadcast_object_list([WORKER])
+    accelerator, model = Accelerator(cpu=True), nn.Linear(4, 1)
+    first_rank = accelerator.process_index
+    with accelerator.split_between_processes(list("abc")) as letters:
+        letters = gather_object([first_rank, *letters])
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(DATA[:, 0, :1], 4))
+    seen = sum(len(accelerator.gather_for_metrics(batch)) for batch in loader)
+    for epoch in accelerator.epochs(2):
+        for batch in loader:
+            if (WORKER, epoch) == ("w0", 1):
+                os.kill(os.getpid(), signal.SIGKILL)
+            accelerator.backward(model(batch.expand(-1, 4)).mean())
+            optimizer.step()
+    accelerator.end_training()
+    return folder, letters, seen, gather_object([[first_rank, accelerator.process_index]])
+
+
+def lightning_replaced(_):
+    """Has a seed per rank. Rank 0's replacement continues its log."""
+    strategy = ShoalStrategy()
+    first_rank = strategy.global_rank
+    L.seed_everything(7 + first_rank)
+
+    def die(trainer, *_):
+        if (WORKER, trainer.global_step) == ("w0", 6):
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    trainer = L.Trainer(
+        strategy=strategy,
+        max_epochs=3,
+        logger=L.loggers.CSVLogger("logs", flush_logs_every_n_steps=1),
+        callbacks=[L.callbacks.LambdaCallback(on_train_batch_start=die)],
+    )
+    data = torch.ones(32)
+    trainer.fit(Scalar(), DataLoader(data, 8 // trainer.world_size), DataLoader(data, 4))
+    logs = [path.read_text().count("\n") - 1 for path in Path("logs").rglob("metrics.csv")]
+    folders = len(list(Path("logs/lightning_logs").iterdir()))
+    return first_rank, trainer.global_rank, trainer.global_step, folders, logs[: not first_rank]
+
+
 def run_case(case, name):
     function, _, argument = case.partition("-")
     Path(f"{name}.json").write_text(json.dumps(globals()[function](argument)))

@@ -39,8 +39,9 @@ class FleetOrder(torch.utils.data.Sampler):
 
 def plan_for(workers, monkeypatch):
     """Stand in for the launcher, which tells the adapters how many workers it has started."""
-    for module in ("base", "accelerate"):
-        monkeypatch.setattr(f"shoal.integrations.{module}.count_start_workers", lambda: workers)
+    for module in ("base", "accelerate", "transformers", "lightning.strategy"):
+        if (imported := sys.modules.get(f"shoal.integrations.{module}")) is not None:
+            monkeypatch.setattr(imported, "count_start_workers", lambda: workers)
 
 
 def die(world, fleet):
@@ -48,6 +49,12 @@ def die(world, fleet):
     fleet._session.stop_communicating()
     world.close()
     raise Over("killed")
+
+
+def list_warnings(caplog):
+    """Return shoal's warnings, without the reports of membership changes."""
+    own = [r.message for r in caplog.records if r.name.startswith("shoal") and r.levelno >= 30]
+    return [message for message in own if " -> " not in message]
 
 
 def assert_close(actual, expected):

@@ -1,9 +1,8 @@
 """The drop-in Accelerator gives the results of Accelerate's own."""
 
-import sys
-from functools import partial
+import copy
+from collections import deque
 from pathlib import Path
-from types import ModuleType, SimpleNamespace
 
 import accelerate
 import pytest
@@ -230,17 +229,20 @@ def test_the_functions_of_accelerate_utils_reach_all_workers():
     assert gather_object(["alone"]) == ["alone"]
 
 
-class ModuleProxy:
-    """Passes for a module, as the ``lib`` of a cffi extension such as cryptography's does."""
+def test_a_collective_is_global_under_any_name():
+    hidden = {"call": accelerate.utils.operations.gather_object}
 
-    __class__ = ModuleType
+    def communicate(accelerator):
+        from accelerate.utils.operations import copy_tensor_to_devices
 
+        rank = accelerator.process_index
+        generator = torch.Generator().manual_seed(rank)
+        accelerate.utils.synchronize_rng_states(["generator"], generator)
+        copied = copy_tensor_to_devices(torch.ones(2) if rank else None)
+        return hidden["call"]([Path(str(rank))]), generator.initial_seed(), copied.tolist()
 
-@pytest.mark.parametrize("entry", [ModuleProxy(), None], ids=["proxy", "blocked"])
-def test_other_objects_in_sys_modules_are_left_alone(entry, monkeypatch):
-    monkeypatch.setitem(sys.modules, "extension.lib", entry)
-    results = run_after_each_epoch(2, lambda own: gather_object([own.process_index]))
-    assert results == [[[0, 1]] * 3] * 2
+    expected = [Path("0"), Path("1")], 0, [1, 1]
+    assert run_after_each_epoch(2, communicate) == [[expected] * 3] * 2
 
 
 def test_a_function_runs_on_the_chosen_worker():
@@ -319,14 +321,112 @@ def test_a_scheduler_that_steps_before_the_optimizer_is_not_ignored():
                 scheduler.step()
 
 
-def test_three_workers_have_different_indices_before_training(monkeypatch):
-    support.plan_for(3, monkeypatch)
-    monkeypatch.setattr("shoal.integrations.accelerate.is_launched", lambda: True)
-    for rank in range(3):
-        client = partial(SimpleNamespace, rank=rank)
-        monkeypatch.setattr("shoal.integrations.accelerate.SetupClient", client)
-        monkeypatch.setenv("SHOAL_WORKER", f"w{rank}")
-        assert Accelerator(cpu=True).process_index == rank
+class History:
+    """Its state holds objects that only a pickle can."""
+
+    def __init__(self):
+        self.norms = deque(maxlen=3)
+
+    def state_dict(self):
+        return {"norms": self.norms}
+
+    def load_state_dict(self, state):
+        self.norms = state["norms"]
+
+
+def train_with_teacher(fleet, *, stop_step=None, load=None):
+    """A teacher, a registered object and a value that hooks save all enter the loss."""
+    accelerator, model, optimizer, loader, _, _ = prepare(
+        fleet, data=TensorDataset(*DATA[:32]), accumulation=2
+    )
+    teacher = accelerator.prepare(copy.deepcopy(model).requires_grad_(False))
+    history, scale, calls = History(), torch.ones(()), []
+
+    def save_scale(models, weights, directory):
+        assert len(models) == len(weights) == 2
+        accelerator.wait_for_everyone()
+        if accelerator.is_main_process:
+            accelerator.save([scale, models[0].weight.half()], Path(directory, "scale.pt"))
+
+    def load_scale(models, directory):
+        value, weight = torch.load(Path(directory, "scale.pt"))
+        scale.copy_(value)
+        models[0].weight.detach().copy_(weight)
+        calls.append(len(models))
+
+    accelerator.register_for_checkpointing(history)
+    accelerator.register_save_state_pre_hook(save_scale)
+    accelerator.register_load_state_pre_hook(load_scale)
+    if load:
+        accelerator.load_state(load)
+    for epoch in range(bool(load), 3) if fleet is None else accelerator.epochs(3):
+        for x, y in loader:
+            target = y * scale + teacher(x) / (1 + sum(history.norms))
+            with accelerator.accumulate(model):
+                accelerator.backward(nn.functional.mse_loss(model(x), target))
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                teacher.weight.lerp_(model.weight.detach(), 0.3)
+                history.norms.append(model.weight.detach().norm())
+                scale.mul_(0.9)
+            if fleet and accelerator.fleet.step_count == stop_step:
+                accelerator.fleet.stop()
+        if fleet is None and epoch == 0:
+            accelerator.save_state("plain")
+    accelerator.end_training()
+    return [model.weight, teacher.weight, scale], calls
+
+
+def test_what_survives_accelerates_resume_survives_a_resume_and_a_join(caplog):
+    train_with_teacher(None)
+    expected, (hook_call,) = train_with_teacher(None, load="plain")
+    train_with_teacher({"run_dir": "run"}, stop_step=6)
+    result, calls = train_with_teacher({"run_dir": "run", "resume": True})
+    assert_close(result, expected)
+    assert set(calls) == {hook_call}
+
+    def worker(world):
+        return train_with_teacher({"world": world, "batch_policy": "constant:8"})[0]
+
+    for result in survivors(3, worker, SCRIPTS["kill and join"]):
+        assert_close(result, expected)
+    assert not support.list_warnings(caplog)
+
+
+def test_a_teacher_is_not_updated_by_a_step_that_is_repeated():
+    def run(fleet, size):
+        data = TensorDataset(*DATA[:32])
+        accelerator, model, optimizer, loader, _, _ = prepare(fleet, data=data, batch_size=size)
+        teacher = accelerator.prepare(copy.deepcopy(model).requires_grad_(False))
+        for _ in getattr(accelerator, "epochs", range)(1):
+            for x, y in loader:
+                accelerator.backward(nn.functional.mse_loss(model(x), y))
+                optimizer.step()
+                optimizer.zero_grad()
+                teacher.weight.lerp_(model.weight.detach(), 0.3)
+        accelerator.end_training()
+        return teacher.weight
+
+    script = ThreadScript(failures={2: [0, 1]})
+    assert_close(survivors(2, lambda w: run({"world": w}, 4), script), [run(None, 8)] * 2)
+
+
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_zero_grad_may_keep_zeros(set_to_none):
+    def run(accelerator):
+        model = nn.ParameterList([torch.ones(()), torch.ones(())])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(range(4)))
+        for _ in getattr(accelerator, "epochs", range)(1):
+            for index in loader:
+                accelerator.backward(model[0] * (1 if index else model[1]))
+                optimizer.step()
+                optimizer.zero_grad(set_to_none)
+        accelerator.end_training()
+        return list(model)
+
+    assert_close(run(Accelerator(cpu=True)), run(accelerate.Accelerator(cpu=True)))
 
 
 def test_loops_that_shoal_cannot_drive_are_named():

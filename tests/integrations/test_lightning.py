@@ -4,6 +4,7 @@ import copy
 import csv
 import os
 import warnings
+from collections import deque
 from functools import partial
 
 import lightning as L
@@ -14,8 +15,8 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
-from torchmetrics import MeanMetric
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
+from torchmetrics import MaxMetric, MeanMetric
 
 import shoal
 from shoal.integrations.lightning import ShoalStrategy
@@ -33,7 +34,6 @@ DATA = TensorDataset(*torch.randn(2, 34, 3, generator=torch.Generator().manual_s
 @pytest.fixture(autouse=True)
 def isolate(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PL_GLOBAL_SEED", "0")
     monkeypatch.setattr(rank_zero_only, "rank", 0)
 
 
@@ -69,6 +69,14 @@ class Regression(L.LightningModule):
             {"scheduler": lr_scheduler.MultiStepLR(optimizer, [2], 0.5)},
             {"scheduler": plateau, "monitor": "loss"},
         ]
+
+
+class Scheduled(Regression):
+    def configure_optimizers(self):
+        self.total = total = self.trainer.estimated_stepping_batches
+        optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.5)
+        scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (total + 1))
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 class Skipping(Regression):
@@ -145,6 +153,7 @@ def fit(
     module=Regression,
     batch_size=4,
     val_batch=20,
+    datamodule=None,
     **options,
 ):
     stopping = [callbacks.EarlyStopping("val", min_delta=9, patience=patience)] if patience else []
@@ -162,7 +171,7 @@ def fit(
         data and DataLoader(data, batch_size, drop_last=drop_last),
         DataLoader(DATA, val_batch),
     )
-    trainer.fit(module(), *loaders, ckpt_path=ckpt_path)
+    trainer.fit(module(), *[datamodule] if datamodule else loaders, ckpt_path=ckpt_path)
     return trainer
 
 
@@ -262,6 +271,241 @@ def test_a_checkpoint_written_without_shoal_resumes(when, workers):
     for trainer in survivors(workers, worker, ThreadScript()):
         for key in ("weight", "counts", "lr"):
             assert_close(outcome(trainer)[key], expected[key])
+
+
+class Remembering(Scheduled):
+    """Its loss depends on what only ``on_save_checkpoint`` saves."""
+
+    def __init__(self):
+        super().__init__()
+        self.norms, self.calls = deque([1.0], maxlen=2), []
+
+    def training_step(self, batch):
+        return super().training_step(batch) / sum(self.norms)
+
+    def on_train_batch_end(self, *_):
+        if not self.trainer.fit_loop._should_accumulate():
+            self.norms.append(self.weight.norm().item())
+
+    def on_save_checkpoint(self, checkpoint):
+        if self.trainer.is_global_zero:
+            checkpoint["norms"] = self.norms
+
+    def on_load_checkpoint(self, checkpoint):
+        self.calls.append(["module", *sorted(checkpoint)])
+        self.norms = checkpoint.pop("norms")
+
+
+class Average(L.Callback):
+    """Creates its state in ``on_fit_start``, and has tensors in it that belong to a graph."""
+
+    loaded = None
+
+    def on_fit_start(self, trainer, module):
+        module.calls.append("on_fit_start")
+        self.average = module.weight.clone() if self.loaded is None else self.loaded
+
+    def on_train_epoch_end(self, trainer, module):
+        self.average = (self.average + module.weight) / 2
+
+    def on_load_checkpoint(self, trainer, module, checkpoint):
+        self.calls = module.calls
+        self.calls.append("on_load_checkpoint")
+
+    def state_dict(self):
+        return {"average": self.average}
+
+    def load_state_dict(self, state):
+        self.calls.append("load_state_dict")
+        self.average = self.loaded = state["average"]
+
+
+class LateCounter(L.Callback):
+    """Lightning itself cannot resume it, since it loads before ``on_fit_start``."""
+
+    def on_fit_start(self, trainer, module):
+        self.count = torch.zeros(())
+
+    def on_train_epoch_start(self, trainer, module):
+        self.count += 1
+
+    def state_dict(self):
+        return {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.count.copy_(state["count"])
+
+
+def stop_at(step):
+    def stop(trainer, *_):
+        if trainer.global_step == step:
+            trainer.strategy.fleet.stop()
+
+    return callbacks.LambdaCallback(on_train_batch_end=stop)
+
+
+def resume_and_join(train, step=7):
+    """Return the trainers of a resumed run, and of a run that has lost rank 0 and gained a worker."""
+    train(ShoalStrategy(run_dir="run"), stop_at(step))
+    resumed = train(ShoalStrategy(run_dir="run", resume=True))
+    strategy = partial(ShoalStrategy, batch_policy="constant:8")
+    script = ThreadScript(kills={0: 3}, joins={2: step + 4})
+    return [resumed, *survivors(3, lambda world: train(strategy(world=world)), script)]
+
+
+def test_what_survives_lightnings_resume_survives_a_resume_and_a_join(caplog):
+    def train(strategy, *extra, **options):
+        own = [Average(), callbacks.WeightAveraging(), *extra]
+        return fit(strategy, module=Remembering, extra=own, patience=0, **options)
+
+    def state(trainer):
+        return trainer.lightning_module.weight, trainer.callbacks[1].average
+
+    saver = callbacks.ModelCheckpoint("plain", "{epoch}", save_top_k=-1)
+    train("auto", saver, enable_checkpointing=True)
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setenv("TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD", "1")
+        expected = train("auto", ckpt_path="plain/epoch=0.ckpt")
+    resumed, survivor, joiner = resume_and_join(train)
+    for trainer in (resumed, survivor, joiner):
+        assert_close(state(trainer), state(expected))
+    for trainer in (resumed, joiner):
+        assert trainer.lightning_module.calls[:4] == expected.lightning_module.calls
+    assert not support.list_warnings(caplog)
+
+
+def test_a_callback_may_load_into_what_its_start_hook_creates():
+    def train(strategy, *extra):
+        return fit(strategy, extra=[LateCounter(), *extra], patience=0)
+
+    assert [trainer.callbacks[1].count for trainer in resume_and_join(train)] == [3] * 3
+
+
+def test_fine_tuning_continues():
+    class Unfreezing(callbacks.BaseFinetuning):
+        def freeze_before_training(self, module):
+            self.freeze(module.head)
+
+        def finetune_function(self, module, epoch, optimizer):
+            if epoch == 1:
+                self.unfreeze_and_add_param_group(module.head, optimizer, lr=0.05)
+
+    class Headed(Regression):
+        def __init__(self):
+            super().__init__()
+            self.head = nn.Linear(3, 3, bias=False)
+            nn.init.eye_(self.head.weight)
+
+        def training_step(self, batch):
+            return super().training_step([self.head(batch[0]), batch[1]])
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD([self.weight], lr=0.1, momentum=0.5)
+            scheduler = lr_scheduler.ExponentialLR(optimizer, 0.9)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    def train(strategy, *extra):
+        return fit(strategy, module=Headed, extra=[Unfreezing(), *extra], patience=0)
+
+    expected = train("auto").lightning_module.state_dict()
+    for trainer in resume_and_join(train):
+        assert_close(trainer.lightning_module.state_dict(), expected)
+
+
+@pytest.mark.parametrize("every", [0, 2])
+def test_the_loaders_are_those_that_the_run_has_made(every):
+    class Data(L.LightningDataModule):
+        def __init__(self, offset):
+            super().__init__()
+            self.offset = offset
+
+        def train_dataloader(self):
+            self.offset += every
+            size = 32 - 4 * self.trainer.current_epoch
+            return DataLoader(TensorDataset(DATA[:size][0] + self.offset / 9, DATA[:size][1]), 4)
+
+        def val_dataloader(self):
+            return DataLoader(TensorDataset(*DATA[self.trainer.current_epoch :]), 40)
+
+        def state_dict(self):
+            return {"offset": self.offset}
+
+        def load_state_dict(self, state):
+            self.offset = state["offset"]
+
+    def train(strategy, *extra):
+        is_new = not getattr(strategy, "_options", {}).get("resume")
+        options = {"max_epochs": 5, "reload_dataloaders_every_n_epochs": every, "patience": 0}
+        return fit(strategy, extra=extra, datamodule=Data(1 if is_new else 5), **options)
+
+    expected = outcome(train("auto"))
+    for trainer in resume_and_join(train, step=13):
+        for key in ("weight", "counts", "history"):
+            assert_close(outcome(trainer)[key], expected[key])
+
+
+def test_a_module_in_the_style_of_the_hydra_template(monkeypatch, caplog):
+    """It divides its batch by the workers, and keeps its loss and its best score in metrics."""
+
+    class Template(Scheduled):
+        def __init__(self):
+            super().__init__()
+            self.val_loss, self.worst = MeanMetric(), MaxMetric()
+
+        def train_dataloader(self):
+            data, size = TensorDataset(*DATA[:32]), self.trainer.world_size
+            return DataLoader(data, 8 // size, sampler=DistributedSampler(data, size, 0, False))
+
+        def on_train_start(self):
+            self.worst.reset()
+
+        def training_step(self, batch):
+            loss = nn.functional.mse_loss(batch[0] @ self.weight, batch[1])
+            self.mean(loss)
+            self.log("loss", self.mean, on_step=False, on_epoch=True)
+            return loss if self.global_step != 1 else None
+
+        def validation_step(self, batch):
+            self.val_loss(nn.functional.mse_loss(batch[0] @ self.weight, batch[1]))
+            self.log("val", self.val_loss)
+
+        def on_validation_epoch_end(self):
+            self.worst(self.val_loss.compute())
+            self.log("worst", self.worst.compute(), sync_dist=True)
+
+    def train(strategy, *extra):
+        return fit(strategy, module=Template, data=None, extra=extra, patience=0)
+
+    def worker(world, *extra, **options):
+        return train(ShoalStrategy(world=world, run_dir="run", **options), *extra)
+
+    expected = outcome(train("auto"))
+    support.plan_for(2, monkeypatch)
+    survivors(2, lambda world: worker(world, stop_at(4)), ThreadScript())
+    for trainer in survivors(2, partial(worker, resume=True), ThreadScript()):
+        assert trainer.world_size == 2
+        assert_close(outcome(trainer), expected)
+    assert not support.list_warnings(caplog)
+
+
+def test_optimizer_zero_grad_may_keep_zeros():
+    class Keeping(Scheduled):
+        def __init__(self):
+            super().__init__()
+            self.rare = nn.Parameter(torch.zeros(()))
+
+        def training_step(self, batch):
+            return super().training_step(batch) - (self.rare if self.global_step % 5 == 1 else 0)
+
+        def optimizer_zero_grad(self, epoch, batch_idx, optimizer):
+            optimizer.zero_grad(set_to_none=False)
+
+    def train(strategy, *extra):
+        return fit(strategy, module=Keeping, extra=extra, patience=0)
+
+    expected = train("auto").lightning_module.rare
+    for trainer in resume_and_join(train):
+        assert_close(trainer.lightning_module.rare, expected)
 
 
 def test_a_validation_that_an_exception_ended_is_repeated():
@@ -391,14 +635,6 @@ def test_callbacks_can_be_copied_during_a_fit():
 
     fit(ShoalStrategy(), extra=[copier := Copier()], max_epochs=1)
     assert copier.twin.trainer.global_step == 5
-
-
-class Scheduled(Regression):
-    def configure_optimizers(self):
-        self.total = total = self.trainer.estimated_stepping_batches
-        optimizer = torch.optim.SGD(self.parameters(), lr=0.1, momentum=0.5)
-        scheduler = lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / (total + 1))
-        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
 def test_schedules_are_planned_as_under_ddp(monkeypatch):

@@ -10,6 +10,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer_callback import ExportableState
 
 import shoal
 from shoal.control.overrides import RunOverrides
@@ -173,6 +174,87 @@ def test_resume(step):
     resumed = build({"run_dir": "run"}, patience=5)
     resumed.train(resume_from_checkpoint=True)
     assert_close(outcome(resumed), outcome(train(patience=5)))
+
+
+class Counter(TrainerCallback, ExportableState):
+    """Exports one number as an argument, and one as an attribute."""
+
+    def __init__(self, steps=0):
+        self.steps, self.total = steps, 0
+
+    def on_step_end(self, args, state, control, **_):
+        self.steps += 1
+        self.total += self.steps
+
+    def state(self):
+        return {"args": {"steps": self.steps}, "attributes": {"total": self.total}}
+
+
+class Averaging(Trainer):
+    """Keeps an average of the weights in a file of the checkpoint."""
+
+    average = 0.0
+
+    def log(self, logs, *args):
+        if "loss" in logs:
+            self.average = (self.average + self.model.weight.detach()) / 2
+        super().log(logs, *args)
+
+    def _save(self, output_dir, *args, **kwargs):
+        super()._save(output_dir, *args, **kwargs)
+        torch.save(self.average, Path(output_dir, "average.pt"))
+
+    def _load_from_checkpoint(self, path, *args):
+        super()._load_from_checkpoint(path, *args)
+        self.average = torch.load(Path(path, "average.pt"))
+
+
+def test_what_survives_trainers_resume_survives_a_resume_and_a_join():
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_training_stop |= state.global_step == 7
+
+    def run(fleet, *extra, path=None):
+        options = {"restore_callback_states_from_checkpoint": True, "logging_steps": 1}
+        trainer = build(None, kind=Averaging, data=DATA[:32], eval_steps=2, **options)
+        trainer.args.load_best_model_at_end = False
+        for callback in (Counter(), *extra):
+            trainer.add_callback(callback)
+        (trainer if fleet is None else elastic(trainer, **fleet)).train(path)
+        counter = trainer.pop_callback(Counter)
+        return trainer.model.weight, trainer.average, counter.steps, counter.total
+
+    run(None)
+    expected = run(None, path="plain/checkpoint-6")
+    run({"run_dir": "run"}, Stop())
+    assert_close(run({"run_dir": "run", "resume": True}), expected)
+    script = SCRIPTS["kill and join"]
+    for result in survivors(3, lambda w: run({"world": w, "batch_policy": "constant:8"}), script):
+        assert_close(result, expected)
+
+
+def test_the_order_follows_the_seed_of_rank_zero():
+    def run(fleet, seed):
+        trainer = build(fleet, seed=seed, train_sampling_strategy="random", max_steps=2)
+        torch.manual_seed(99)
+        trainer.train()
+        return trainer.model.weight
+
+    def worker(world):
+        return run({"world": world, "batch_policy": "constant:8"}, 1 + world.number)
+
+    assert not torch.allclose(run({}, 1), run({}, 2))
+    assert_close(survivors(2, worker, ThreadScript()), [run({}, 1)] * 2)
+
+
+@pytest.mark.parametrize(("policy", "size"), [("proportional", 2), ("constant:16", 1)])
+def test_the_arguments_give_the_global_batch(policy, size, monkeypatch):
+    def worker(world):
+        trainer = train({"world": world, "batch_policy": policy}, max_steps=2)
+        return trainer.args.world_size, trainer.get_total_train_batch_size(trainer.args)
+
+    support.plan_for(2, monkeypatch)
+    assert survivors(2, worker, ThreadScript()) == [(size, 16)] * 2
 
 
 @pytest.mark.parametrize(("step", "workers"), [(4, 1), (8, 1), (10, 1), (4, 2)])

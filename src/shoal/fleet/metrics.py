@@ -14,9 +14,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal.compat.patches import Patch
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
+
+_SYNC = Patch(
+    "`torchmetrics.Metric.sync`",
+    active="While a fleet has several workers, until it has warned once",
+    purpose="Warns when `compute()` sees one worker's samples, where DDP would synchronize them.",
+)
 
 
 def is_torchmetric(value: object) -> bool:
@@ -66,11 +73,10 @@ class MetricMerger:
         is_updated = any(metric.update_called for metric in modules)
         return [metric.metric_state if is_updated else None for metric in modules]
 
-    def merge(self, states: Sequence[Sequence[Any]]) -> dict[str, Any]:
-        """Load the combination of ``states`` into the metrics and return their values by name."""
+    def load(self, states: Sequence[Sequence[Any]]) -> None:
+        """Load the combination of ``states`` into the metrics."""
         self.reset()
-        modules = self._modules()
-        for index, metric in enumerate(modules):
+        for index, metric in enumerate(self._modules()):
             parts = [state[index] for state in states if state[index] is not None]
             for name, reduce in metric._reductions.items() if parts else ():
                 values = [part[name] for part in parts]
@@ -81,8 +87,14 @@ class MetricMerger:
                     items = [item for value in values for item in value]
                     moved = [i.to(metric.device) if isinstance(i, Tensor) else i for i in items]
                     setattr(metric, name, moved)
-            # Under torchrun, compute() would otherwise add up the merged states again.
-            metric._update_count, metric._to_sync = len(parts), False
+            metric._update_count = len(parts)
+
+    def merge(self, states: Sequence[Sequence[Any]]) -> dict[str, Any]:
+        """Load the combination of ``states``, and return the metrics' values by name."""
+        self.load(states)
+        modules = self._modules()
+        for metric in modules:  # Under torchrun, compute() would add up the merged states again.
+            metric._to_sync = False
         try:
             return {name: metric.compute() for name, metric in self._named.items()}
         finally:
@@ -106,21 +118,25 @@ def _to_python(value: Any) -> Any:
 
 
 def warn_about_local_metrics(enabled: bool) -> None:
-    """Warn once when a metric is computed from one worker's share, where DDP would synchronize it."""
+    """Warn once when a metric is computed from one worker's share, where DDP would synchronize it.
+
+    An adapter gives a metric the function ``has_all_samples`` where it needs no synchronization.
+    """
+    _SYNC.undo()
     base = getattr(sys.modules.get("torchmetrics"), "Metric", None)
-    if base is None:
+    if base is None or not enabled:
         return
-    original = getattr(base.sync, "without_warning", base.sync)
+    original = base.sync
 
     def sync(metric: Any, *args: Any, **kwargs: Any) -> None:
         original(metric, *args, **kwargs)
-        if kwargs.get("should_sync", True) and not metric._is_synced:
-            base.sync = original
+        is_complete = metric._is_synced or vars(metric).get("has_all_samples", bool)()
+        if kwargs.get("should_sync", True) and not is_complete:
+            _SYNC.undo()
             _log.warning(
                 "%s.compute() sees only this worker's samples. Pass the metric to fleet.evaluate(..., "
                 "metrics=) or to fleet.all_reduce(), or create it with sync_on_compute=False.",
                 type(metric).__name__,
             )
 
-    vars(sync)["without_warning"] = original
-    base.sync = sync if enabled else original
+    _SYNC.set(base, "sync", sync)

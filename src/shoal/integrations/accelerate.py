@@ -7,47 +7,53 @@ from shoal.integrations.base import (
     TrainerRun,
     count_start_workers,
     is_first_worker,
-    is_launched,
     join_modules,
+    keeping_weights,
     may_join_a_run,
     overriding,
     refuse,
     require_extra,
+    taking_turns,
 )
 
 require_extra("accelerate", "accelerate")
 
+import inspect
 import json
 import math
-import os
 import shutil
 import zlib
-from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import accelerate.accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import DistributedType
-from filelock import FileLock
 from torch import Tensor
 from torch.utils.data import DataLoader
 
 from shoal.control.overrides import RunOverrides
-from shoal.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.accelerate_functions import redirect_functions
+from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
+from shoal.integrations.packing import PackedState, capture_files, extracted
+from shoal.transfer.serialization import copy_to_host
 
 __all__ = ["Accelerator"]
+
+check_names("accelerate")
+redirect_functions()  # A script may use accelerate.utils before it creates its Accelerator.
 
 
 class Accelerator(FleetAccelerator):
@@ -62,6 +68,7 @@ class Accelerator(FleetAccelerator):
     """
 
     def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **kwargs: Any) -> None:
+        check_names("accelerate")
         super().__init__(*args, **kwargs)
         refuse(
             {
@@ -73,9 +80,10 @@ class Accelerator(FleetAccelerator):
             }
         )
         self.processes = count_start_workers()
-        # Only the first worker acts as the primary before it has joined, not its replacement.
-        start_rank = SetupClient().rank if is_launched() and self.processes > 2 else 1
-        self.rank = 0 if is_first_worker() else max(1, start_rank)
+        redirect_functions(self)
+        self._prepared = _Prepared()
+        self._save_hooks: Mapping[int, Callable[..., None]] = {}
+        self._load_hooks: Mapping[int, Callable[..., None]] = {}
         self._options = shoal or {}
         self._train_loader: PreparedLoader | None = None
         self._run: TrainerRun | None = None
@@ -90,7 +98,7 @@ class Accelerator(FleetAccelerator):
         self._accumulates = False
         self._rounds: EvaluationRounds | None = None
         self._open_passes: list[_Pass] = []
-        self._has_read_whole = False
+        self._whole_passes = 0
         self._last_rank = self.processes - 1
         self._tracker_settings: list[Any] | None = None
         self._missing_checkpoint: object = None
@@ -123,39 +131,60 @@ class Accelerator(FleetAccelerator):
     def _open(self) -> TrainerRun:
         if self._run is not None:
             return self._run
-        if not (self._models and self._optimizers and self._train_loader):
+        prepared = self._prepared
+        if not (prepared.models and prepared.optimizers and self._train_loader):
             raise UsageError(
                 "Pass the model, the optimizer and the training loader to accelerator.prepare() first."
             )
         run = TrainerRun(self._train_loader.loader, self.gradient_accumulation_steps, self._options)
-        optimizers = [wrapper.optimizer for wrapper in self._optimizers]
+        optimizers = [wrapper.optimizer for wrapper in prepared.optimizers]
         is_manual = len(optimizers) > 1 or needs_closure(optimizers[0])
         if not is_manual:
-            self._optimizers[0].__class__ = _Optimizer
-            vars(self._optimizers[0]).update(commit=self._commit, scaler=None)
+            vars(prepared.optimizers[0]).update(commit=self._commit, scaler=None)
         trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
-        models = [m for m in self._models if not trained.isdisjoint(m.parameters())]
+        models = [m for m in prepared.models if not trained.isdisjoint(m.parameters())]
+        joined = join_modules(models, optimizers)
         run.open(
-            _AcceleratorState(self),
-            join_modules(models, optimizers),
+            _AcceleratorState(self, joined),
+            joined,
             optimizers,
-            [wrapper.scheduler for wrapper in self._schedulers],
+            [wrapper.scheduler for wrapper in prepared.schedulers],
             device=self.device,
             is_manual=is_manual,
             scaler=self.scaler,
             precision="fp32" if is_manual else self.hand_over_scaler(),
         )
-        for index, obj in enumerate(self._custom_objects):
-            run.fleet.register(f"trainer.custom.{index}", obj)
         self._run = run
+        for index, model in enumerate(prepared.models):
+            if model not in models:
+                self._register(f"trainer.model.{index}", model)
+        for index, obj in enumerate(prepared.custom):
+            self._register(f"trainer.custom.{index}", obj)
         return run
 
+    def _register(self, name: str, obj: Any) -> None:
+        try:
+            copy_to_host(obj.state_dict(), copy=lambda tensor: tensor)
+        except UsageError:
+            obj = PackedState(obj)
+        self.fleet.register(name, obj)
+
     # prepare()
+
+    def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
+        model, models = super().prepare_model(*args, **kwargs), self._prepared.models
+        # Accelerate's own resume does not cover a model that is prepared during training either.
+        if model not in models and self._epochs is None:
+            models.append(model)
+            if self._run is not None:
+                self._register(f"trainer.model.{len(models) - 1}", model)
+        return model
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(data_loader, PreparedLoader):
             return data_loader
-        whole = super().prepare_data_loader(data_loader, *args, **kwargs)
+        with overriding(self, has_read_whole=False):  # A PreparedLoader knows when it is read.
+            whole = super().prepare_data_loader(data_loader, *args, **kwargs)
         prepared = PreparedLoader(self, data_loader, whole)
         if self._train_loader is None:
             self._train_loader = prepared
@@ -170,15 +199,25 @@ class Accelerator(FleetAccelerator):
                 )
             }
         )
-        return super().prepare_optimizer(*args, **kwargs)
+        with overriding(accelerate.accelerator, AcceleratedOptimizer=_Optimizer):
+            optimizer = super().prepare_optimizer(*args, **kwargs)
+        if optimizer not in self._prepared.optimizers:
+            self._prepared.optimizers.append(optimizer)
+        return optimizer
 
     def prepare_scheduler(self, scheduler: Any) -> Any:
         name = "preparing a scheduler after the first use of the fleet"
         refuse({name: (self._run, "Prepare it together with the optimizer.")})
-        scheduler = super().prepare_scheduler(scheduler)
-        scheduler.__class__ = _Scheduler
+        with overriding(accelerate.accelerator, AcceleratedScheduler=_Scheduler):
+            scheduler = super().prepare_scheduler(scheduler)
         vars(scheduler)["count_steps"] = self._count_scheduler_steps
+        if scheduler not in self._prepared.schedulers:
+            self._prepared.schedulers.append(scheduler)
         return scheduler
+
+    def free_memory(self, *objects: Any) -> Any:
+        self._prepared = _Prepared(custom=self._prepared.custom)
+        return super().free_memory(*objects)
 
     def _count_scheduler_steps(self) -> int:
         # Accelerate steps a scheduler once per process, also between epochs.
@@ -193,10 +232,25 @@ class Accelerator(FleetAccelerator):
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """Also give the objects' state to joiners, and keep it in the run's own checkpoints."""
-        first = len(self._custom_objects)
         super().register_for_checkpointing(*objects)
-        for index, obj in enumerate(objects if self._run else (), first):
-            self.fleet.register(f"trainer.custom.{index}", obj)
+        for index, obj in enumerate(objects if self._run else (), len(self._prepared.custom)):
+            self._register(f"trainer.custom.{index}", obj)
+        self._prepared.custom += objects
+
+    def register_save_state_pre_hook(self, hook: Callable[..., None]) -> Any:
+        """Also run the hook, in a temporary directory, for joiners and the run's own checkpoints."""
+        handle = super().register_save_state_pre_hook(hook)
+        self._save_hooks = handle.hooks_dict_ref() or {}
+        return handle
+
+    def register_load_state_pre_hook(self, hook: Callable[..., None]) -> Any:
+        """Also run the hook when this worker joins or resumes a run."""
+        handle = super().register_load_state_pre_hook(hook)
+        self._load_hooks = handle.hooks_dict_ref() or {}
+        if self._run is not None:  # The run's state may have arrived already.
+            with overriding(self, _load_hooks={handle.id: hook}):
+                self._run.load_checkpoint()
+        return handle
 
     # Training
 
@@ -217,6 +271,7 @@ class Accelerator(FleetAccelerator):
         run.planned_workers = self.processes  # The script has planned with this launch's number.
         self.workers = run.workers
         self.workers.shares = True
+        self.has_read_whole = False
         redirect_functions(self)
         self.workers.on_rank_change = self._update_rank
         self._last_epoch = total and total - 1
@@ -255,6 +310,7 @@ class Accelerator(FleetAccelerator):
         run = self._open()
         self._is_epoch_open = False
         self._end_evaluations()
+        run.start()
         while step := run.fleet.begin_step(run.source):
             run.workers.follow()
             self._step = step
@@ -301,7 +357,7 @@ class Accelerator(FleetAccelerator):
         self, run: TrainerRun, updates: ManualUpdates, step: TrainingStep
     ) -> Iterator[Any]:
         """Commit after the loop's body, since any number of optimizer steps may come before that."""
-        updates.begin(step, self._custom_objects)
+        updates.begin(step, [PackedState(obj) for obj in self._prepared.custom])
         reference_steps = 1 if self._max_steps else run.preview_advance(self._step_batches)
         for index, batch in enumerate(step.micro_batches):
             self.sync_gradients = index == len(step) - 1
@@ -365,9 +421,14 @@ class Accelerator(FleetAccelerator):
         if step.state is not StepState.REDUCED:
             return False
         loss_scale = run.fleet.loss_scale
+        if self._prepared.optimizers[0].keeps_zeros is False:
+            run.zeroed.clear()
+        else:
+            run.fill_gradients()
         # Scripts count their steps by this flag, so it turns off if the step has to be repeated.
         self.sync_gradients = step.commit()
         if not self.sync_gradients:
+            run.fleet._loop.undo_rest_of_step()  # Such as the update of a teacher.
             return True
         reference_steps = run.advance(self._step_batches)
         if run.fleet.loss_scale < loss_scale:
@@ -377,7 +438,12 @@ class Accelerator(FleetAccelerator):
 
     def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:
         if self.workers is None:
-            yield from prepared.whole
+            self.has_read_whole = True
+            self._whole_passes += 1
+            try:
+                yield from prepared.whole
+            finally:
+                self._whole_passes -= 1
             return
         self._stop_after_break()
         workers = self.workers
@@ -396,7 +462,7 @@ class Accelerator(FleetAccelerator):
                 stack.enter_context(overriding(self, _rounds=rounds))
             else:
                 stack.enter_context(workers.sharing(False))
-            self._has_read_whole = not rounds.is_split and workers.can_gather
+            self.has_read_whole = not rounds.is_split and workers.can_gather
             for batch in rounds if rounds.is_split else prepared.whole:
                 yield batch
                 if own in self._open_passes:
@@ -411,32 +477,35 @@ class Accelerator(FleetAccelerator):
 
     def _end_evaluations(self) -> None:
         """Training goes on, so a loader that is still open supplies it, as in ``zip(train, other)``."""
-        self._has_read_whole = False
+        self.has_read_whole = False
         while self._open_passes:
             self._open_passes[-1].stack.close()
 
     # Other workers
 
-    def _note_split(self) -> None:
-        """Do nothing: the functions of ``accelerate.utils`` reach all workers."""
+    @property
+    def has_peers(self) -> bool:
+        return super().has_peers and (self.workers is not None or not self._whole_passes)
 
-    def _gather_values(self, value: Any) -> list[Any]:
+    def gather_values(self, value: Any, call: str = "gather()") -> list[Any]:
         self._stop_after_break()
         if self._rounds is not None:
             return self._rounds.gather(value, drop_repeats=False)
-        return super()._gather_values(value)
+        return super().gather_values(value, call)
 
     def gather(self, tensor: Any) -> Any:
-        self._warn_about_repeats()
+        self._warn_about_totals()
         return super().gather(tensor)
 
     def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
         if reduction == "sum":
-            self._warn_about_repeats()
+            self._warn_about_totals()
         return super().reduce(tensor, reduction, scale)
 
-    def _warn_about_repeats(self) -> None:
-        if self._has_read_whole and self.workers is not None and self.workers.shares:
+    def _warn_about_totals(self) -> None:
+        if self.workers is not None and self._rounds is None:
+            self.workers.warn_if_epoch_is_partial("the accelerator's gather or sum")
+        if self.has_read_whole and self.workers is not None and self.workers.shares:
             self._warn_once(
                 "Every worker has read the whole of the last prepared loader, because it is a stream or "
                 "has its own sampler. A sum or a gather after that loop counts each sample once per "
@@ -444,27 +513,22 @@ class Accelerator(FleetAccelerator):
             )
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        self._stop_after_break()
         if self._rounds is None:
-            self._warn_about_repeats()
+            self._warn_about_totals()
             return super().gather_for_metrics(input_data, use_gather_object)
         gather = partial(self._rounds.gather, drop_repeats=True)
         return self._concatenate(input_data, gather, as_objects=use_gather_object)
 
-    def wait_for_everyone(self) -> None:
-        """Wait for the other workers, once training has begun."""
-        self._gather_values(None)
-
     def main_process_first(self) -> Any:
         """Run the block on one worker at a time. Any of them may be the first on its machine."""
-        if not is_launched() or self.workers is not None:
-            return nullcontext()
-        return FileLock(Path(os.environ["SHOAL_RUN_DIR"]) / "prepare_data.lock", is_singleton=True)
+        return taking_turns() if self.workers is None else nullcontext()
 
     local_main_process_first = main_process_first
 
     def _update_rank(self) -> None:
         assert self.workers is not None
-        self.rank = self.workers.rank
+        self.set_rank(self.workers.rank)
         self._last_rank = self.fleet.workers - 1
         if self.is_main_process and self._tracker_settings is not None and not self.trackers:
             self.init_trackers(*self._tracker_settings)
@@ -487,7 +551,8 @@ class Accelerator(FleetAccelerator):
     def _write(self, action: Any) -> None:
         self._stop_after_break()
         if (workers := self.workers) is None:
-            return action() if self.is_main_process else None
+            is_repeated = self._epochs is None and not is_first_worker()  # By a replacement.
+            return action() if self.is_main_process and not is_repeated else None
         output = workers.latest_output_model()
 
         def write() -> None:
@@ -546,8 +611,19 @@ class Accelerator(FleetAccelerator):
         if self._run is not None:
             self._run.fleet.close()
         self.workers = None
+        self.has_read_whole = False
         for tracker in self.trackers:
             tracker.finish()
+
+
+@dataclass
+class _Prepared:
+    """What the script has passed to ``prepare`` and ``register_for_checkpointing``."""
+
+    models: list[Any] = field(default_factory=list)
+    optimizers: list[Any] = field(default_factory=list)
+    schedulers: list[Any] = field(default_factory=list)
+    custom: list[Any] = field(default_factory=list)
 
 
 @dataclass(eq=False)
@@ -598,18 +674,31 @@ class PreparedLoader:
 
 
 class _Optimizer(AcceleratedOptimizer):
+    """Accelerate's own, until it gets the ``commit`` that makes the fleet's update.
+
+    Attributes:
+        keeps_zeros: whether the script's ``zero_grad`` leaves zeros. It is None before the first call.
+    """
+
+    commit: Callable[[], bool] | None = None
+    keeps_zeros: bool | None = None
     _was_skipped = False
 
     def step(self, closure: Any = None) -> None:
+        if self.commit is None:
+            return super().step(closure)
         refuse({"optimizer.step(closure)": (closure, "Call the closure first, and then step().")})
-        self._was_skipped = vars(self)["commit"]()
+        self._was_skipped = self.commit()
 
     @property
     def step_was_skipped(self) -> bool:
-        return self._was_skipped
+        return self._was_skipped or super().step_was_skipped
 
     def zero_grad(self, set_to_none: bool | None = None) -> None:
-        """Do nothing: every step starts without gradients."""
+        """The fleet's steps start without gradients anyway."""
+        self.keeps_zeros = set_to_none is False
+        if self.commit is None:
+            super().zero_grad(set_to_none)
 
 
 class _Scheduler(AcceleratedScheduler):
@@ -626,8 +715,58 @@ class _Scheduler(AcceleratedScheduler):
 class _AcceleratorState:
     """The part of an Accelerator that joiners, idle workers and checkpoints receive."""
 
-    def __init__(self, accelerator: Accelerator) -> None:
+    def __init__(self, accelerator: Accelerator, model: Any) -> None:
         self._accelerator = accelerator
+        self._model = model
+        self.as_primary = accelerator.as_primary
+
+    def _writing_directly(self) -> AbstractContextManager[None]:
+        accelerator = self._accelerator
+        return overriding(
+            accelerator,
+            workers=None,
+            is_local=True,
+            _rounds=None,
+            _step=None,
+            _write=lambda action: action(),
+        )
+
+    def save_checkpoint(self) -> Any:
+        accelerator, models = self._accelerator, list(self._accelerator._prepared.models)
+        if not (accelerator._save_hooks and accelerator._load_hooks):
+            return None
+
+        def write(directory: str) -> None:
+            weights = [accelerator.get_state_dict(model, unwrap=False) for model in models]
+            for hook in accelerator._save_hooks.values():
+                hook(models, weights, directory)
+
+        with self._writing_directly():
+            return {"files": capture_files(write)}
+
+    def load_checkpoint(self, saved: Any) -> None:
+        accelerator, models = self._accelerator, list(self._accelerator._prepared.models)
+        if "files" in saved and accelerator._load_hooks:
+            files = extracted(saved["files"])
+            with files as directory, keeping_weights(self._model), self._writing_directly():
+                for hook in accelerator._load_hooks.values():
+                    hook(models, directory)
+
+    def carried_objects(self) -> list[object]:
+        """Include the script's variables that a load hook uses."""
+        accelerator = self._accelerator
+        carried = [
+            accelerator,
+            *accelerator._prepared.optimizers,
+            *accelerator._prepared.schedulers,
+        ]
+        for hook in accelerator._load_hooks.values():
+            carried.append(getattr(hook, "__self__", hook))
+            if inspect.isfunction(hook):
+                with suppress(ValueError):  # A variable of its closure is not bound yet.
+                    used = inspect.getclosurevars(hook)
+                    carried += [*used.nonlocals.values(), *used.globals.values()]
+        return [*carried, accelerator.project_configuration]
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -1,4 +1,4 @@
-"""An ``Accelerator`` whose ranks and collectives follow a fleet. Both Hugging Face adapters use it."""
+"""Accelerate's collectives and ranks on a run's workers. Both Hugging Face adapters use them."""
 
 from __future__ import annotations
 
@@ -6,36 +6,141 @@ import copy
 import logging
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import wraps
 from types import SimpleNamespace
 from typing import Any
 
 import accelerate
 import torch
-from accelerate.utils import concatenate, recursively_apply, send_to_device
+from accelerate.utils import concatenate, find_device, recursively_apply, send_to_device
 from torch import Tensor
-from torch.utils._pytree import tree_leaves
 
-from shoal.integrations.workers import Workers
+from shoal.compat.patches import Patch
+from shoal.compat.torch_internals import tree_leaves
+from shoal.fleet import default_group
+from shoal.integrations.base import count_start_workers, overriding, read_start_rank
+from shoal.integrations.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)
 
 
-class FleetAccelerator(accelerate.Accelerator):
-    """Accelerate's shared state keeps seeing one process, so it wraps and shards nothing.
+_SCALER = Patch(
+    "`Accelerator.scaler`",
+    active="With fp16 under a Hugging Face adapter",
+    purpose="The fleet scales the loss, so that all workers skip the same steps.",
+)
+
+
+class Collectives:
+    """Cover a fleet's workers during training, and those of the launcher before and after it.
 
     Attributes:
-        workers: set while a fleet trains. Collectives return this worker's own value otherwise.
-        rank: this worker's rank; 0 on the primary.
-        processes: what ``num_processes`` reports.
+        workers: set while a fleet trains.
+        is_local: whether code outside training has all of the data, so that its own value is the result.
+        has_read_whole: whether every worker has read all of the latest prepared loader.
     """
 
     # Class attributes, because a Trainer's accelerator gets this class after it was created.
     workers: Workers | None = None
-    rank = 0
-    processes = 1
+    is_local = False
+    has_read_whole = False
+    device: Any = None
+    _rank: int | None = None
     _warnings: frozenset[str] = frozenset()
+
+    @property
+    def rank(self) -> int:
+        """This worker's rank; 0 on the primary."""
+        return read_start_rank() if self._rank is None else self._rank
+
+    def set_rank(self, rank: int) -> None:
+        self._rank = rank
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether a collective covers other workers here."""
+        if self.workers is not None:
+            return bool(self.workers.shares) and self.workers.can_gather
+        return not self.is_local and count_start_workers() > 1
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings |= {message}
+            _log.warning(message)
+
+    def gather_values(self, value: Any, call: str = "gather()") -> list[Any]:
+        """Return every worker's value, in rank order."""
+        if self.workers is not None:
+            return self.workers.gather_shares(value)
+        if not self.has_peers:
+            return [value]
+        if self.has_read_whole and call == "gather()":
+            self._warn_once(
+                "Before and after training every worker reads the whole of a prepared loader. A gather "
+                "or a sum that follows therefore returns this worker's own value."
+            )
+            return [value]
+        return list(map(from_bytes, default_group.outside_peers().gather(call, to_bytes(value))))
+
+    def wait_for_everyone(self) -> None:
+        if self.workers is None and self.has_peers:
+            default_group.outside_peers().gather("barrier()", b"")
+        else:
+            self.gather_values(None)
+
+    def gather(self, tensor: Any) -> Any:
+        """Concatenate the workers' tensors, which may differ in length."""
+        return self._concatenate(tensor, self.gather_values)
+
+    def _concatenate(
+        self, value: Any, gather: Callable[[Any], list[Any]], *, as_objects: bool = False
+    ) -> Any:
+        if as_objects or not all(isinstance(leaf, Tensor) for leaf in tree_leaves(_plain(value))):
+            parts = gather(value)
+            return parts[0] if len(parts) == 1 else [item for part in parts for item in part]
+        parts = gather(recursively_apply(Tensor.detach, _plain(value)))
+        device = self.device or find_device(_plain(value))
+        if not parts:  # Only repeated batches have arrived.
+            return recursively_apply(lambda leaf: torch.atleast_1d(leaf)[:0], value)
+        if len(parts) == 1 and not self.has_peers:
+            return send_to_device(parts[0], device)
+        return send_to_device(concatenate(recursively_apply(torch.atleast_1d, parts)), device)
+
+    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
+        def reduce_one(value: Tensor) -> Tensor:
+            parts = torch.stack(self.gather_values(value.detach())).to(value.device)
+            if reduction == "max":
+                return parts.amax(0)
+            return parts.sum(0) / len(parts) if reduction == "mean" else parts.sum(0)
+
+        return recursively_apply(reduce_one, tensor, error_on_other_type=True)
+
+    def pad_across_processes(
+        self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
+    ) -> Any:
+        def pad(value: Tensor) -> Tensor:
+            if not -value.dim() <= dim < value.dim():
+                return value
+            shape = list(value.shape)
+            shape[dim] = max(self.gather_values(value.shape[dim])) - value.shape[dim]
+            padding = value.new_full(shape, pad_index)
+            return torch.cat([padding, value] if pad_first else [value, padding], dim)
+
+        if not self.has_peers:
+            return tensor
+        return recursively_apply(pad, tensor, error_on_other_type=True)
+
+
+class FleetAccelerator(Collectives, accelerate.Accelerator):
+    """Accelerate's shared state keeps seeing one process, so it wraps and shards nothing.
+
+    Attributes:
+        processes: what ``num_processes`` reports.
+    """
+
+    device = accelerate.Accelerator.device
+    processes = 1
 
     @property
     def num_processes(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
@@ -48,17 +153,15 @@ class FleetAccelerator(accelerate.Accelerator):
     is_local_main_process = is_main_process  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+        self.has_read_whole |= self.workers is None
         # Accelerate would shard the loader for `num_processes`.
-        processes, self.processes = self.processes, 1
-        try:
+        with overriding(self, processes=1):
             return super().prepare_data_loader(*args, **kwargs)
-        finally:
-            self.processes = processes
 
     def hand_over_scaler(self) -> str:
         """Turn off Accelerate's loss scaler, and return the ``precision`` that replaces it."""
         if self.scaler is not None:
-            self.scaler = None
+            _SCALER.set(self, "scaler", None)
             self._had_scaler = True
         return "fp16" if getattr(self, "_had_scaler", False) else "fp32"
 
@@ -86,19 +189,23 @@ class FleetAccelerator(accelerate.Accelerator):
 
     on_local_main_process = on_main_process
 
-    def _warn_once(self, message: str) -> None:
-        if message not in self._warnings:
-            self._warnings |= {message}
-            _log.warning(message)
+    def as_primary(self) -> AbstractContextManager[None]:
+        return overriding(self, _rank=0)
+
+    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
+        if not self.has_peers:
+            return super().gather_for_metrics(input_data, use_gather_object)
+        return self._concatenate(input_data, self.gather_values, as_objects=use_gather_object)
 
     @contextmanager
     def split_between_processes(self, inputs: Any, apply_padding: bool = False) -> Iterator[Any]:
         """Divide ``inputs`` between the workers that a gather would cover here."""
-        rank, size = (0, 1) if self.workers is None else self.workers.share_position
-        if size == 1:
+        if not self.has_peers:
             yield inputs
             return
-        self._note_split()
+        self.has_read_whole = False
+        outside = default_group.outside_peers
+        rank, size = outside().position() if self.workers is None else self.workers.share_position
         state: Any = SimpleNamespace(num_processes=size, process_index=rank, device=self.device)
         split = accelerate.PartialState.split_between_processes
         own = (
@@ -106,62 +213,6 @@ class FleetAccelerator(accelerate.Accelerator):
         )  # Accelerate changes a dict.
         with split(state, own, apply_padding) as share:
             yield _pad_tensors(share, inputs, size) if apply_padding else share
-
-    def _note_split(self) -> None:
-        self._warn_once(
-            "split_between_processes() has divided its input between the workers. Combine the results "
-            "with accelerator.gather_for_metrics(), because accelerate.utils.gather_object() and the "
-            "other functions of that module see only one worker under a Trainer."
-        )
-
-    def _gather_values(self, value: Any) -> list[Any]:
-        return [value] if self.workers is None else self.workers.gather_shares(value)
-
-    def gather(self, tensor: Any) -> Any:
-        """Concatenate the workers' tensors, which may differ in length."""
-        return self._concatenate(tensor, self._gather_values)
-
-    def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
-        if self.workers is None or not self.workers.shares:
-            return super().gather_for_metrics(input_data, use_gather_object)
-        return self._concatenate(input_data, self._gather_values, as_objects=use_gather_object)
-
-    def _concatenate(
-        self, value: Any, gather: Callable[[Any], list[Any]], *, as_objects: bool = False
-    ) -> Any:
-        if as_objects or not all(isinstance(leaf, Tensor) for leaf in tree_leaves(_plain(value))):
-            parts = gather(value)
-            return parts[0] if len(parts) == 1 else [item for part in parts for item in part]
-        parts = gather(recursively_apply(Tensor.detach, _plain(value)))
-        if not parts:  # Only repeated batches have arrived.
-            return recursively_apply(lambda leaf: torch.atleast_1d(leaf)[:0], value)
-        if len(parts) == 1 and (self.workers is None or not self.workers.can_gather):
-            return send_to_device(parts[0], self.device)
-        return send_to_device(concatenate(recursively_apply(torch.atleast_1d, parts)), self.device)
-
-    def reduce(self, tensor: Any, reduction: str = "sum", scale: float = 1.0) -> Any:
-        def reduce_one(value: Tensor) -> Tensor:
-            parts = torch.stack(self._gather_values(value.detach())).to(value.device)
-            if reduction == "max":
-                return parts.amax(0)
-            return parts.sum(0) / len(parts) if reduction == "mean" else parts.sum(0)
-
-        return recursively_apply(reduce_one, tensor, error_on_other_type=True)
-
-    def pad_across_processes(
-        self, tensor: Any, dim: int = 0, pad_index: int = 0, pad_first: bool = False
-    ) -> Any:
-        def pad(value: Tensor) -> Tensor:
-            if not -value.dim() <= dim < value.dim():
-                return value
-            shape = list(value.shape)
-            shape[dim] = max(self._gather_values(value.shape[dim])) - value.shape[dim]
-            padding = value.new_full(shape, pad_index)
-            return torch.cat([padding, value] if pad_first else [value, padding], dim)
-
-        if self.workers is None or not self.workers.shares:
-            return tensor
-        return recursively_apply(pad, tensor, error_on_other_type=True)
 
 
 def _pad_tensors(share: Any, whole: Any, workers: int) -> Any:

@@ -1,96 +1,119 @@
-"""Make the collectives of ``accelerate.utils`` follow an accelerator's fleet.
+"""Make the collectives of ``accelerate.utils`` cover the workers.
 
-They read Accelerate's shared state, which sees one process, and would return their argument.
+They read Accelerate's shared state, which sees one process, and would return their argument. A script may
+have imported them under any name, so each function object gets another body.
 """
 
 from __future__ import annotations
 
-import sys
+import inspect
 import threading
 import weakref
 from collections.abc import Callable
-from functools import wraps
-from types import ModuleType
+from functools import partial
+from types import FunctionType
 from typing import Any
 
+import accelerate.accelerator
+import accelerate.data_loader
 import accelerate.utils
+import torch
 from accelerate.utils import recursively_apply
 
-from shoal.integrations.accelerate_collectives import FleetAccelerator
+from shoal.compat.patches import Patch, list_active
+from shoal.integrations.accelerate_collectives import Collectives
 
-# Accelerate's and Transformers' own calls are written for the one process that they see.
-_UNCHANGED = ("accelerate.", "transformers.")
-
+_FUNCTIONS = Patch(
+    "The collectives of `accelerate.utils`, such as `gather_object` and `broadcast`",
+    active="From the import of the Accelerate or Trainer adapter on",
+    purpose="Accelerate's shared state sees one process, so they would return their argument.",
+)
 _current = threading.local()
 
 
-def _receive(accelerator: FleetAccelerator, value: Any, source: int) -> Any:
+def _receive(peers: Collectives, value: Any, source: int) -> Any:
     """Return the value of the rank ``source``, or of the first one if that is idle or lost."""
-    values = dict(accelerator._gather_values((accelerator.rank, value)))
+    values = dict(peers.gather_values((peers.rank, value), "broadcast()"))
     return values.get(source, next(iter(values.values()), value))
 
 
-def _broadcast(accelerator: FleetAccelerator, tensor: Any, from_process: int = 0) -> Any:
+def _broadcast(peers: Collectives, tensor: Any, from_process: int = 0) -> Any:
     def copy(own: Any) -> Any:
-        own.detach().copy_(_receive(accelerator, own.detach(), from_process))
+        own.detach().copy_(_receive(peers, own.detach(), from_process))
         return own
 
     return recursively_apply(copy, tensor, error_on_other_type=True)
 
 
 def _broadcast_object_list(
-    accelerator: FleetAccelerator, object_list: list[Any], from_process: int = 0
+    peers: Collectives, object_list: list[Any], from_process: int = 0
 ) -> list[Any]:
-    object_list[:] = _receive(accelerator, list(object_list), from_process)
+    object_list[:] = _receive(peers, list(object_list), from_process)
     return object_list
 
 
-def _gather_object(accelerator: FleetAccelerator, object: Any) -> Any:
-    return [item for part in accelerator._gather_values(object) for item in part]
+def _gather_object(peers: Collectives, object: Any) -> Any:
+    return [item for part in peers.gather_values(object, "gather()") for item in part]
 
 
-def _reduce(
-    accelerator: FleetAccelerator, tensor: Any, reduction: str = "mean", scale: float = 1.0
-) -> Any:
-    return accelerator.reduce(tensor, reduction, scale)
+def _reduce(peers: Collectives, tensor: Any, reduction: str = "mean", scale: float = 1.0) -> Any:
+    return peers.reduce(tensor, reduction, scale)
 
 
-def _replace(name: str, collective: Callable[..., Any]) -> tuple[int, Callable[..., Any]]:
-    """Return the identity of Accelerate's function, and the function that takes its place."""
-    original = getattr(accelerate.utils, name)
-
-    @wraps(original)
-    def call(*args: Any, **kwargs: Any) -> Any:
-        accelerator = getattr(_current, "accelerator", lambda: None)()
-        workers = accelerator and accelerator.workers
-        if not (workers and workers.shares and workers.can_gather):
-            return original(*args, **kwargs)
-        return collective(accelerator, *args, **kwargs)
-
-    return id(original), call
+def _synchronize_rng_state(peers: Collectives, rng_type: Any, generator: Any = None) -> None:
+    kind = getattr(rng_type, "value", rng_type)
+    if kind == "generator":
+        generator.set_state(_receive(peers, generator.get_state(), 0))
+    else:
+        module: Any = torch if kind == "torch" else torch.get_device_module(kind)
+        module.set_rng_state(_receive(peers, module.get_rng_state(), 0))
 
 
-_REPLACEMENTS = dict(
-    _replace(name, collective)
-    for name, collective in {
-        "broadcast": _broadcast,
-        "broadcast_object_list": _broadcast_object_list,
-        "gather": lambda accelerator, tensor: accelerator.gather(tensor),
-        "gather_object": _gather_object,
-        "pad_across_processes": FleetAccelerator.pad_across_processes,
-        "reduce": _reduce,
-    }.items()
-)
+_COLLECTIVES: dict[str, Callable[..., Any]] = {
+    "broadcast": _broadcast,
+    "broadcast_object_list": _broadcast_object_list,
+    "gather": lambda peers, tensor: peers.gather(tensor),
+    "gather_object": _gather_object,
+    "pad_across_processes": Collectives.pad_across_processes,
+    "reduce": _reduce,
+    "synchronize_rng_state": _synchronize_rng_state,
+    "wait_for_everyone": lambda peers: peers.wait_for_everyone(),
+}
 
 
-def redirect_functions(accelerator: FleetAccelerator) -> None:
-    """Send this thread's calls to ``accelerator``, also from modules that have imported them."""
-    _current.accelerator = weakref.ref(accelerator)
-    for module_name, module in list(sys.modules.items()):
-        is_changed = module_name == "accelerate.utils" or not module_name.startswith(_UNCHANGED)
-        # isinstance() would accept objects that only claim to be modules, such as cffi's.
-        if is_changed and issubclass(type(module), ModuleType):
-            # vars() would make a lazy module import itself.
-            for name, value in list(ModuleType.__getattribute__(module, "__dict__").items()):
-                if id(value) in _REPLACEMENTS:
-                    setattr(module, name, _REPLACEMENTS[id(value)])
+def _call(collective: Any, original: Any, *args: Any, **kwargs: Any) -> Any:
+    peers = getattr(_current, "peers", lambda: None)() or Collectives()
+    return collective(peers, *args, **kwargs) if peers.has_peers else original(*args, **kwargs)
+
+
+def _forward(*args: Any, shoal_call: Any, **kwargs: Any) -> Any:
+    # This code runs with Accelerate's globals, so it gets its target as a default argument.
+    return shoal_call(*args, **kwargs)
+
+
+def _set_body(function: Any, code: Any, defaults: Any, keyword_defaults: Any) -> None:
+    function.__code__ = code
+    function.__defaults__ = defaults
+    function.__kwdefaults__ = keyword_defaults
+
+
+def redirect_functions(peers: Collectives | None = None) -> None:
+    """Send this thread's calls to ``peers``, or to the workers that the run started with."""
+    if peers is not None:
+        _current.peers = weakref.ref(peers)
+    if _FUNCTIONS in list_active():
+        return
+    for name, collective in _COLLECTIVES.items():
+        function = inspect.unwrap(getattr(accelerate.utils, name))
+        body = function.__code__, function.__defaults__, function.__kwdefaults__
+        original = FunctionType(function.__code__, function.__globals__)
+        _set_body(original, *body)
+        _FUNCTIONS.track(partial(_set_body, function, *body))
+        call = partial(_call, collective, original)
+        _set_body(function, _forward.__code__, None, {"shoal_call": call})
+        # Accelerate's own calls are written for the one process that it sees.
+        for module in (accelerate.accelerator, accelerate.data_loader):
+            if hasattr(module, name):
+                _FUNCTIONS.set(module, name, original)
+    _FUNCTIONS.set(accelerate.data_loader, "synchronize_rng_states", lambda *_, **__: None)
+    _FUNCTIONS.set(accelerate.accelerator, "pad_across_processes", lambda tensor, **_: tensor)

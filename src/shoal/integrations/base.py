@@ -12,18 +12,23 @@ import math
 import os
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass
+from functools import cache, partial
 from importlib.util import find_spec
-from typing import Any
+from pathlib import Path
+from typing import Any, Protocol
 
+import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import BatchSampler, DataLoader
 
+from shoal._support.tensors import states_equal
+from shoal.compat.patches import Patch
 from shoal.control.overrides import RunOverrides, is_under_torchrun
-from shoal.control.setup_client import SetupClient
+from shoal.control.setup_client import read_start_position
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import Constant, batch_policy
 from shoal.fleet.init import init
@@ -31,12 +36,25 @@ from shoal.fleet.replica import Stateful
 from shoal.fleet.trackers import to_scalars
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
+from shoal.integrations.packing import pack, unpack
 from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
+from shoal.transfer.serialization import copy_to_host
 
 _log = logging.getLogger(__name__)
 
 _SHARDED_MODULES = {"FullyShardedDataParallel", "FSDPModule"}
+
+_OVERRIDES = Patch(
+    "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
+    active="During one call of an adapter, at most until training ends",
+    purpose="The framework's own code then runs with the fleet's backward pass, ranks and gathers.",
+)
+_BATCH_SIZE = Patch(
+    "The `batch_size` of an adapter's training loader",
+    active="In a study's trial, and with `--advice`",
+    purpose="The batch size has to divide the global batch that the launcher imposes.",
+)
 
 
 def require_extra(extra: str, *packages: str) -> None:
@@ -54,7 +72,7 @@ def is_launched() -> bool:
 
 
 def is_first_worker() -> bool:
-    """Whether this worker acts as the primary until it has joined and knows its rank."""
+    """Whether this worker started the run as rank 0. Its replacement finds its files in use."""
     return os.environ.get("SHOAL_WORKER", "w0") == "w0"
 
 
@@ -73,18 +91,51 @@ def refuse(options: Mapping[str, tuple[object, str]]) -> None:
 def overriding(obj: object, **attributes: object) -> Iterator[None]:
     """Set instance attributes for the duration of the block."""
     before = {name: vars(obj)[name] for name in attributes if name in vars(obj)}
-    vars(obj).update(attributes)
-    try:
-        yield
-    finally:
+
+    def restore() -> None:
         for name in attributes:
             del vars(obj)[name]
         vars(obj).update(before)
 
+    vars(obj).update(attributes)
+    undo = _OVERRIDES.track(restore)
+    try:
+        yield
+    finally:
+        undo()
+
 
 def count_start_workers() -> int:
     """Return the number of workers that the launcher started with. Groups plan for one."""
-    return SetupClient().size if is_launched() and "SHOAL_GROUP" not in os.environ else 1
+    return _read_position(os.getpid())[1] if is_launched() else 1
+
+
+def read_start_rank() -> int:
+    """Return the rank that this worker has before it joins. A replacement gets its predecessor's."""
+    return _read_position(os.getpid())[0] if is_launched() else 0
+
+
+@cache
+def _read_position(pid: int) -> tuple[int, int]:
+    return (int(not is_first_worker()), 1) if "SHOAL_GROUP" in os.environ else read_start_position()
+
+
+def taking_turns() -> AbstractContextManager[Any]:
+    """Run a block on one worker at a time. Any of them may be the first on its machine."""
+    from filelock import FileLock
+
+    if not is_launched():
+        return nullcontext()
+    return FileLock(Path(os.environ["SHOAL_RUN_DIR"]) / "prepare_data.lock", is_singleton=True)
+
+
+@contextmanager
+def keeping_weights(model: nn.Module) -> Iterator[None]:
+    """Undo what a load hook does to the fleet's model. Its files may have another precision."""
+    weights = copy_to_host(model.state_dict())
+    yield
+    if not states_equal(weights, model.state_dict()):
+        model.load_state_dict(weights)
 
 
 def count_batches(loader: Any) -> float:
@@ -111,6 +162,29 @@ class EpochPosition:
     validated_batches: int = 0
 
 
+class FrameworkState(Stateful, Protocol):
+    """A trainer's state, apart from the model, the optimizers and the schedulers.
+
+    ``state_dict`` runs none of the script's hooks, so it works at any time.
+    """
+
+    def save_checkpoint(self) -> Any:
+        """Run the script's save hooks, and return what they saved as a state, or None."""
+        ...
+
+    def load_checkpoint(self, saved: Any) -> None:
+        """Run the script's load hooks as the framework's own resume does."""
+        ...
+
+    def as_primary(self) -> AbstractContextManager[object]:
+        """Make the framework report rank 0, since hooks often save only there."""
+        ...
+
+    def carried_objects(self) -> Iterable[object]:
+        """Return the script's objects that this state covers."""
+        ...
+
+
 class TrainerRun:
     """Connect one framework trainer to a fleet: :meth:`open`, :meth:`join`, then :meth:`epochs`.
 
@@ -122,9 +196,12 @@ class TrainerRun:
         limit_batches: the most that one worker trains in an epoch. The argument may be a fraction.
         extra_steps: the framework's step count minus the fleet's. A batch may have any number of updates.
         updates: set if the script's optimizers run outside the fleet's step.
+        has_started: whether the start hooks have run. No framework calls a save hook before them.
+        zeroed: the positions of the parameters that have a gradient of zeros between steps.
     """
 
     differs_by_worker = True  # A trainer's state has timings and local metrics.
+    runs_hooks = True
 
     def __init__(
         self,
@@ -190,6 +267,10 @@ class TrainerRun:
         self._first_step = 0
         self.extra_steps = 0
         self.updates: ManualUpdates | None = None
+        self.has_started = False
+        self.zeroed: set[int] = set()
+        self._received: Any = None
+        self._saves_as_primary = True
 
     @property
     def manual_update_conflict(self) -> str:
@@ -206,7 +287,7 @@ class TrainerRun:
 
     def open(
         self,
-        trainer: Stateful,
+        trainer: FrameworkState,
         model: nn.Module,
         optimizers: Sequence[Optimizer],
         schedulers: Iterable[Any],
@@ -222,6 +303,7 @@ class TrainerRun:
         """
         check_unwrapped(model)
         self._trainer = trainer
+        self._parameters = list(model.parameters())
         self._schedulers = list(schedulers)
         optimizer = optimizers[0]
         if is_manual:
@@ -246,6 +328,8 @@ class TrainerRun:
         self.loader = loader
         if self.overrides.global_batch is not None:
             _fit_batch_size(loader, self.overrides.global_batch)
+        if self._limit_steps is None:
+            self.epoch_batches = count_batches(loader)
         self.source = self.fleet.source(
             loader, local_batch=self._local_batch, limit_steps=self._limit_steps
         )
@@ -279,7 +363,7 @@ class TrainerRun:
         if batches and not is_whole:
             boundaries = reader.boundaries
             progress.cursor += boundaries[batches] if boundaries else batches * self.batch_size
-            if reader.settings.shuffle and is_first_worker():
+            if reader.settings.shuffle and read_start_rank() == 0:
                 _log.warning(
                     "The checkpoint is from the middle of epoch %d. Unless shoal wrote it, the rest of "
                     "that epoch has another random order, so some samples repeat and others are missed.",
@@ -349,9 +433,25 @@ class TrainerRun:
             if not is_under_way:
                 self.position = EpochPosition(epoch)
             yield is_under_way
-        # Only the primary knows which checkpoint files exist.
-        if (state := self.workers.receive_from_primary(self.state_dict)) is not None:
-            self.load_state_dict(state)
+        # Only the primary knows which checkpoint files exist. Under a sync rule the hooks' state differs.
+        if self.workers.can_gather:
+            with overriding(self, has_started=self.has_started and not self.workers.step_together):
+                state = self.workers.receive_from_primary(self.state_dict)
+            if state is not None:
+                self.load_state_dict(state)
+
+    def start(self) -> None:
+        """Note that the start hooks have run, so that the script's objects now hold the run's state."""
+        self.has_started = True
+        self._received = None
+
+    def fill_gradients(self) -> None:
+        """Follow ``zero_grad(set_to_none=False)``: a parameter that had a gradient keeps one of zeros."""
+        for index, parameter in enumerate(self._parameters):
+            if parameter.grad is not None:
+                self.zeroed.add(index)
+            elif index in self.zeroed and parameter.requires_grad:
+                parameter.grad = torch.zeros_like(parameter)
 
     def limit_steps(self, max_steps: int) -> None:
         """End the run when the framework has counted this many steps."""
@@ -481,8 +581,27 @@ class TrainerRun:
             "position": asdict(self.position),
             "planned_workers": self.planned_workers,
             "extra_steps": self.extra_steps,
-            "trainer": self._trainer.state_dict(),
+            "zeroed": sorted(self.zeroed),
+            "trainer": pack(self._trainer.state_dict()),
+            "checkpoint": self._save_checkpoint() if self.has_started else self._received,
         }
+
+    def _save_checkpoint(self) -> Any:
+        with self.workers.isolating(), self.fleet.long_operation():
+            if self._saves_as_primary:
+                try:
+                    with self._trainer.as_primary():
+                        return self._trainer.save_checkpoint()
+                except Exception as error:
+                    if self.fleet.is_primary:
+                        raise
+                    self._saves_as_primary = False
+                    _log.warning(
+                        "A save hook raised %r when this worker ran it in place of rank 0. What the "
+                        "hooks save only on rank 0 is lost with that worker. Create it on every worker.",
+                        error,
+                    )
+            return self._trainer.save_checkpoint()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         if self.workers.is_repeating_gather:
@@ -490,7 +609,22 @@ class TrainerRun:
         self.position = EpochPosition(**state_dict["position"])
         self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
         self.extra_steps = state_dict.get("extra_steps", 0)
-        self._trainer.load_state_dict(copy.deepcopy(state_dict["trainer"]))
+        self.zeroed = set(state_dict.get("zeroed", ()))
+        self._trainer.load_state_dict(unpack(state_dict["trainer"]))
+        # Up to 0.3, no hooks were run, and "trainer" held the callbacks' states.
+        self._received = state_dict.get("checkpoint", {"released": state_dict["trainer"]})
+        self.load_checkpoint()
+
+    def load_checkpoint(self) -> None:
+        """Run the load hooks on the state that has arrived. It is kept until :meth:`start`."""
+        if self._received is not None:
+            with self.workers.isolating(), self.fleet.long_operation():
+                self._trainer.load_checkpoint(self._received)
+        if self.has_started:
+            self._received = None
+
+    def carried_objects(self) -> Iterable[object]:
+        return self._trainer.carried_objects()
 
 
 def check_unwrapped(model: nn.Module) -> None:
@@ -518,9 +652,10 @@ def _fit_batch_size(loader: Any, global_batch: int) -> None:
     """Lower a loader's batch size to a divisor of the global batch that the launcher imposes."""
     if type(sampler := getattr(loader, "batch_sampler", None)) is BatchSampler:
         size = next(n for n in range(sampler.batch_size, 0, -1) if global_batch % n == 0)
-        sampler.batch_size = size
-        if loader.batch_size is not None:
-            vars(loader)["batch_size"] = size  # DataLoader refuses an assignment.
+        _BATCH_SIZE.set(sampler, "batch_size", size)
+        if loader.batch_size is not None:  # DataLoader refuses an assignment.
+            _BATCH_SIZE.track(partial(vars(loader).update, batch_size=loader.batch_size))
+            vars(loader)["batch_size"] = size
 
 
 def _read_batch_size(loader: DataLoader[Any]) -> int:

@@ -6,23 +6,28 @@ from __future__ import annotations
 from shoal.integrations.base import (
     TrainerRun,
     check_unwrapped,
-    is_first_worker,
+    count_start_workers,
     is_launched,
     join_modules,
     may_join_a_run,
     overriding,
+    read_start_rank,
     refuse,
     require_extra,
+    taking_turns,
 )
+from shoal.integrations.framework_names import TESTED_VERSIONS, check_names
 
 require_extra("transformers", "transformers", "accelerate")
+check_names("transformers")
 
 import copy
 import logging
 import math
 import os
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -32,10 +37,8 @@ from packaging.version import Version
 from torch import Tensor
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers import Trainer, TrainingArguments
-from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
 from transformers.optimization import GreedyLR
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import (
     PREFIX_CHECKPOINT_DIR,
     EvalLoopOutput,
@@ -43,11 +46,14 @@ from transformers.trainer_utils import (
     get_last_checkpoint,
 )
 
+from shoal.compat.patches import Patch
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator
+from shoal.integrations.accelerate_functions import redirect_functions
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
+from shoal.integrations.transformers_state import TransformersState
 from shoal.integrations.workers import SharedPass
 
 __all__ = ["ShoalTrainer", "elastic"]
@@ -57,26 +63,21 @@ _log = logging.getLogger(__name__)
 TrainerT = TypeVar("TrainerT", bound=Trainer)
 
 _OLDEST_VERSION = (5, 20)
-_NEWEST_TESTED_VERSION = (5, 27)
-_SHARED_FIELDS = (
-    "epoch",
-    "global_step",
-    "total_flos",
-    "num_input_tokens_seen",
-    "log_history",
-    "best_metric",
-    "best_global_step",
-    "best_model_checkpoint",
+_NEWEST_TESTED_VERSION = Version(TESTED_VERSIONS["transformers"]).release
+
+_CLASSES = Patch(
+    "The classes of a Hugging Face trainer and of its accelerator",
+    active="From `elastic()` or `ShoalTrainer()` on",
+    purpose="An instance of any subclass gets the fleet's loop, ranks and collectives.",
 )
-_SHARED_TOTALS = (
-    "_total_loss_scalar",
-    "_globalstep_last_logged",
-    "_initial_global_step",
-    "current_flos",
-    "_last_update",
-    "_planned_steps",
-    "_total_train_tokens",  # TRL's
+_ARGUMENTS = Patch(
+    "The rank, size and device of a trainer's `TrainingArguments`, and their `main_process_first`",
+    active="From `elastic()` or `ShoalTrainer()` on",
+    purpose="They report the workers, although there is no process group.",
 )
+
+check_names("accelerate")
+redirect_functions()  # A script may use accelerate.utils before it creates its trainer.
 
 
 def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **options: Any) -> TrainerT:
@@ -97,13 +98,11 @@ def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **option
         raise UsageError(f"elastic() takes a transformers.Trainer, got {type(trainer).__name__}.")
     _check_trainer(trainer)
     kind = cast(Any, type(trainer))
-    if kind is Trainer:
-        trainer.__class__ = ShoalTrainer  # pyright: ignore[reportAttributeAccessIssue]
-    elif not isinstance(trainer, ShoalTrainer):
+    if not isinstance(trainer, ShoalTrainer):
         # The subclass comes first, so that its overrides reach shoal's loop through super().
-        trainer.__class__ = type(  # pyright: ignore[reportAttributeAccessIssue]
-            kind.__name__, (kind, ShoalTrainer), {"__module__": kind.__module__}
-        )
+        bases, namespace = (kind, ShoalTrainer), {"__module__": kind.__module__}
+        kind = ShoalTrainer if kind is Trainer else type(kind.__name__, bases, namespace)
+        _CLASSES.set(trainer, "__class__", kind)
     assert isinstance(trainer, ShoalTrainer)
     trainer._attach({"split_validation": split_validation, **options})
     return trainer
@@ -154,7 +153,9 @@ class ShoalTrainer(Trainer):
         self._is_fleet_open = False
         self._evaluates_together = False
         self._missing_checkpoint: str | None = None
-        self.accelerator.__class__ = FleetAccelerator
+        self._is_scheduler_planned = False
+        _CLASSES.set(self.accelerator, "__class__", FleetAccelerator)
+        redirect_functions(self.accelerator)
         if _claim_arguments(self.args):
             self._train_batch_size = self.args.train_batch_size
             if self.place_model_on_device:
@@ -172,36 +173,63 @@ class ShoalTrainer(Trainer):
             is_complete = os.path.isfile(os.path.join(path, TRAINER_STATE_NAME))
             resume_from_checkpoint = path if is_complete else None
             self._missing_checkpoint = None if is_complete else path
-        return super().train(resume_from_checkpoint, *args, **kwargs)
-
-    def _inner_training_loop(
-        self,
-        batch_size: int | None = None,
-        args: Any = None,
-        resume_from_checkpoint: str | None = None,
-        trial: Any = None,
-        ignore_keys_for_eval: list[str] | None = None,
-    ) -> TrainOutput:
+        trial = args[0] if args else kwargs.get("trial")
         refuse({"hyperparameter_search()": (trial is not None, "Start one run for each trial.")})
-        self.accelerator.free_memory()
+        self._ignored_keys = args[1] if args[1:] else kwargs.get("ignore_keys_for_eval")
+        self._has_checkpoint = bool(resume_from_checkpoint)
+        # Trainer prepares, loads its checkpoint and finishes as usual, around a loop of no epochs.
+        # The fleet's loop takes the place of the event that precedes that loop.
+        with (
+            ExitStack() as self._until_finished,
+            overriding(
+                self,
+                get_train_dataloader=partial(self._load_data, self.get_train_dataloader),
+                set_initial_training_values=partial(self._plan, self.set_initial_training_values),
+            ),
+            overriding(self.callback_handler, on_train_begin=self._train_with_fleet),
+        ):
+            return super().train(resume_from_checkpoint, *args, **kwargs)
+
+    def _load_data(self, load: Callable[[], Any]) -> Any:
+        if self._is_fleet_open:  # A callback is asking.
+            return load()
         with overriding(self.accelerator, prepare_data_loader=lambda loader, **_: loader):
-            loader = self.get_train_dataloader()
+            return load()
+
+    def _plan(self, plan: Callable[..., Any], args: Any, loader: Any) -> tuple[Any, ...]:
+        """Give Trainer the lengths of DDP on the planned workers, and no epochs to run itself."""
         run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._options)
         run.framework_trainer = self
         args.gradient_accumulation_steps = run.accumulation
         args.max_steps = run.overrides.max_steps or args.max_steps
         if run.overrides.end_step is not None:  # An advised run follows trials, which have none.
             self.pop_callback(transformers.EarlyStoppingCallback)
-        epochs, _, _, samples, *_ = self.set_initial_training_values(args, loader)
-        self._ignored_keys = ignore_keys_for_eval
-        self._open_fleet(epochs, resume_from_checkpoint)
-        transformers.logging.get_logger("transformers.trainer").info("***** Running training *****")
-        with run.fleet as self.fleet, overriding(self, _is_fleet_open=True):
-            with overriding(self.accelerator, workers=run.workers), run.workers.sharing(True):
-                self._run_epochs(epochs)
-            self._check_best_model()
-            with run.fleet.long_operation():
-                return self._finalize_training(None, samples, self._start_time)
+        self._set_size(run.reference_batches // run.accumulation)
+        self._epochs, _, examples, samples, batch, batches, _ = plan(args, loader)
+        steps = self._reference_steps
+        epoch_steps = steps if run.epoch_batches == math.inf else run.epoch_steps
+        return 0, epoch_steps, examples, samples, batch, batches, steps
+
+    def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
+        self._is_scheduler_planned = self.lr_scheduler is None
+        return super().create_scheduler(*args, **kwargs)
+
+    def _train_with_fleet(self, *_: Any, **__: Any) -> Any:
+        stack = self._until_finished
+        self.state.num_train_epochs = self._epochs
+        self._open_fleet()
+        run = self._run
+        self.fleet = stack.enter_context(run.fleet)
+        redirect_functions(self.accelerator)
+        self.accelerator.has_read_whole = False
+        stack.enter_context(overriding(self.accelerator, workers=run.workers))
+        stack.enter_context(run.workers.sharing(True))
+        with overriding(self, _is_fleet_open=True):
+            self._run_epochs(self._epochs)
+        self._check_best_model()
+        stack.enter_context(run.fleet.long_operation())
+        stack.enter_context(overriding(self.args, eval_on_start=False))
+        return self.control
 
     @property
     def _reference_steps(self) -> int:
@@ -209,39 +237,34 @@ class ShoalTrainer(Trainer):
             return self.args.max_steps
         return math.ceil(self.args.num_train_epochs * self._run.epoch_steps)
 
-    def _open_fleet(self, epochs: int, checkpoint: str | None) -> None:
+    def _open_fleet(self) -> None:
         run, args, steps = self._run, self.args, self._reference_steps
-        epoch_steps = steps if run.epoch_batches == math.inf else run.epoch_steps
-        self._init_training_state(steps, epoch_steps, epochs, checkpoint, None)
-        self._prepare_for_training(steps, run.loader, checkpoint)
         self._set_rank(args.process_index)
         self._start_time = time.time()
-        self._tr_loss = torch.zeros((), device=args.device)
-        self._total_loss_scalar = 0
         self._planned_steps = 0
-        self._globalstep_last_logged = self._initial_global_step = self.state.global_step
-        self._initial_num_input_tokens_seen = self.state.num_input_tokens_seen
         self._last_update: tuple[Any, Any] = (None, None)
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
         run.open(
-            _TransformersState(self),
+            TransformersState(self),
             self._trained_module,
             [self.optimizer],
             [self.lr_scheduler],
             device=args.device,
-            seed=args.seed if args.data_seed is None else args.data_seed,
-            resume=True if checkpoint else None,
+            resume=self._has_checkpoint or None,
             precision=self.accelerator.hand_over_scaler(),
         )
         if getattr(args, "sync_ref_model", False) and vars(self).get("ref_model") is not None:
             run.fleet.register("trainer.ref_model", vars(self)["ref_model"])
         if self.state.global_step:
             self._start_from_state()
-        run.join(
-            resume_option="resume_from_checkpoint" if checkpoint else None,
-            missing_checkpoint=self._missing_checkpoint,
-        )
-        if steps != self._reference_steps and self._created_lr_scheduler:
+        with torch.random.fork_rng(devices=[]):  # A new run takes the seed that rank 0 has set.
+            seed = args.seed if args.data_seed is None else args.data_seed
+            torch.default_generator.manual_seed(seed)
+            run.join(
+                resume_option="resume_from_checkpoint" if self._has_checkpoint else None,
+                missing_checkpoint=self._missing_checkpoint,
+            )
+        if steps != self._reference_steps and self._is_scheduler_planned:
             with overriding(self, lr_scheduler=None):
                 run.replan(lambda: [self.create_scheduler(self._reference_steps)])
         run.workers.on_rank_change = self._update_rank
@@ -274,6 +297,7 @@ class ShoalTrainer(Trainer):
             for is_under_way in epochs:
                 with run.running_hooks(replay=is_under_way):
                     self._call_event("on_epoch_begin")
+                run.start()
                 if args.num_train_epochs % 1 and fleet.step_count >= self.state.max_steps:
                     fleet.stop()
                 while step := fleet.begin_step(run.source):
@@ -300,13 +324,19 @@ class ShoalTrainer(Trainer):
             state.num_input_tokens_seen, self._total_train_tokens = tokens
             return
         self._call_event("on_optimizer_step")
-        self._last_update = (norm, self._get_learning_rate())
+        is_stepped = not isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR)
+        rate = (
+            self.lr_scheduler.get_last_lr()[0]
+            if is_stepped
+            else self.optimizer.param_groups[0]["lr"]
+        )
+        self._last_update = (norm, float(rate))
         flos = sum(map(self.floating_point_ops, batches)) / len(step)
         self.current_flos += flos * min(step_batches, run.batches_left)
         self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss
         reference_steps = run.advance(step_batches)
         has_overflowed = run.fleet.loss_scale < loss_scale
-        if not (has_overflowed or isinstance(self.lr_scheduler, ReduceLROnPlateau | GreedyLR)):
+        if is_stepped and not has_overflowed:
             for _ in range(1 if args.max_steps > 0 else reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
@@ -322,7 +352,8 @@ class ShoalTrainer(Trainer):
     def _accumulate_gradients(self, step: TrainingStep) -> list[Any]:
         """Run Trainer's own loss formula with the numbers that it would have under DDP."""
         run, args = self._run, self.args
-        batches, items = self.get_batch_samples(step.micro_batches, len(step), args.device)
+        with overriding(args.distributed_state, num_processes=1):  # The items are summed below.
+            batches, items = self.get_batch_samples(step.micro_batches, len(step), args.device)
         count, processes = run.count_shares(step)
         counts_globally = args.average_tokens_across_devices or processes == 1
         if items is not None and count > len(step) and counts_globally:
@@ -361,11 +392,25 @@ class ShoalTrainer(Trainer):
 
     def _set_rank(self, rank: int) -> None:
         vars(self.args.distributed_state).update(process_index=rank, local_process_index=rank)
-        self.accelerator.rank = rank
+        self.accelerator.set_rank(rank)
         self.state.is_world_process_zero = self.state.is_local_process_zero = rank == 0
+
+    def _set_size(self, processes: int) -> None:
+        """Report the processes of an equal DDP run. That is 1 for a constant global batch."""
+        vars(self.args.distributed_state).update(num_processes=max(1, processes))
+
+    @contextmanager
+    def _as_primary(self) -> Iterator[None]:
+        rank = self.args.process_index
+        self._set_rank(0)
+        try:
+            yield
+        finally:
+            self._set_rank(rank)
 
     def _update_rank(self) -> None:
         was_primary = self.state.is_world_process_zero
+        self._set_size(self._run.step_batches // self._run.accumulation)
         self._set_rank(self._run.workers.rank)
         if self.state.is_world_process_zero and not was_primary:
             # Progress bars and trackers open in on_train_begin, and only on the primary.
@@ -382,7 +427,8 @@ class ShoalTrainer(Trainer):
             self._call_event("on_train_begin")
 
     def _call_event(self, event: str) -> None:
-        self.control = getattr(self.callback_handler, event)(self.args, self.state, self.control)
+        handler = self.callback_handler  # Its own on_train_begin is the fleet's loop.
+        self.control = getattr(type(handler), event)(handler, self.args, self.state, self.control)
 
     def _apply_trainer_control(self) -> None:
         """Log, evaluate, save and stop, as the callbacks have asked."""
@@ -422,12 +468,15 @@ class ShoalTrainer(Trainer):
             ignore_keys=ignore_keys,
             metric_key_prefix=metric_key_prefix,
         )
-        if not self._is_fleet_open:
-            return loop(dataloader)
-        workers = self._run.workers
-        with workers.sharing(False):
-            if self._evaluates_together and can_split(self, self._split_validation):
-                shared = SharedPass(workers, dataloader)
+        workers, self.accelerator.has_read_whole = self.accelerator.workers, False
+        with (
+            nullcontext() if workers is None else workers.sharing(False),
+            overriding(self.accelerator, is_local=True),
+            overriding(self.args.distributed_state, num_processes=1),
+        ):
+            is_together = self._is_fleet_open and self._evaluates_together
+            if is_together and can_split(self, self._split_validation):
+                shared = SharedPass(self._run.workers, dataloader)
                 if shared.is_split:
                     return evaluate_shares(self, shared, loop, metric_key_prefix)
             return loop(dataloader)
@@ -468,6 +517,8 @@ class ShoalTrainer(Trainer):
 
 
 def _check_trainer(trainer: Any) -> None:
+    check_names("transformers")
+    check_names("accelerate")
     version = Version(transformers.__version__).release[:2]
     if version > _NEWEST_TESTED_VERSION:
         _log.warning(
@@ -533,52 +584,18 @@ def _claim_arguments(args: TrainingArguments) -> bool:
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
         is_moved = args.device != device or args.n_gpu > 1
         torch.cuda.set_device(device)
-        vars(args.distributed_state).update(device=device)
-        vars(args).update(_setup_devices=device, _n_gpu=1)
+        _ARGUMENTS.set(args.distributed_state, "device", device)
+        _ARGUMENTS.set(args, "_setup_devices", device)
+        _ARGUMENTS.set(args, "_n_gpu", 1)
     # The copy leaves Accelerate's shared state, which keeps seeing a single process.
-    args.distributed_state = copy.copy(args.distributed_state)
-    rank = 0 if is_first_worker() else 1
-    vars(args.distributed_state).update(process_index=rank, local_process_index=rank)
+    state, rank, size = copy.copy(args.distributed_state), read_start_rank(), count_start_workers()
+    vars(state).update(process_index=rank, local_process_index=rank, num_processes=size)
+    _ARGUMENTS.set(args, "distributed_state", state)
+    if is_launched() and TrainingArguments.main_process_first is not _main_process_first:
+        _ARGUMENTS.set(TrainingArguments, "main_process_first", _main_process_first)
     return is_moved
 
 
-class _TransformersState:
-    """The part of a Trainer that joiners, idle workers and checkpoints receive."""
-
-    def __init__(self, trainer: ShoalTrainer) -> None:
-        self._trainer = trainer
-        callbacks = trainer.callback_handler.callbacks
-        self._boards: list[Any] = [c for c in callbacks if isinstance(c, TensorBoardCallback)]
-        for board in self._boards:  # The default has a time stamp, so the workers share one.
-            default = os.path.join(trainer.args.output_dir or "", default_logdir())
-            board.logging_dir = board.logging_dir or default
-
-    def _callbacks(self) -> dict[str, ExportableState]:
-        stateful = [
-            c for c in self._trainer.callback_handler.callbacks if isinstance(c, ExportableState)
-        ]
-        return {f"{index}.{type(c).__name__}": c for index, c in enumerate(stateful)}
-
-    def state_dict(self) -> dict[str, Any]:
-        trainer = self._trainer
-        return {
-            "state": {name: getattr(trainer.state, name) for name in _SHARED_FIELDS},
-            "totals": {name: vars(trainer).get(name) for name in _SHARED_TOTALS},
-            "loss": trainer._tr_loss,
-            "callbacks": {
-                key: c.state().get("attributes", {}) for key, c in self._callbacks().items()
-            },
-            "log_directories": [board.logging_dir for board in self._boards],
-        }
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        trainer = self._trainer
-        vars(trainer.state).update(state_dict["state"])
-        vars(trainer).update(state_dict["totals"])
-        trainer._tr_loss.copy_(state_dict["loss"])
-        for key, callback in self._callbacks().items():
-            vars(callback).update(state_dict["callbacks"].get(key, {}))
-        for board, directory in zip(
-            self._boards, state_dict.get("log_directories", ()), strict=False
-        ):
-            board.logging_dir = directory
+def _main_process_first(*_: Any, **__: Any) -> Any:
+    """Replace the method of ``TrainingArguments``, whose barrier needs a process group."""
+    return taking_turns()

@@ -20,8 +20,8 @@ from shoal.fleet.evaluation import run_rounds
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.progress import GatherMessage, MessageKind
 from shoal.fleet.step.schedulers import SchedulerState
-from shoal.fleet.training_step import StepState
 from shoal.fleet.weights import WeightOverlay
+from shoal.integrations.packing import pack, unpack
 from shoal.transfer.serialization import decode, encode
 
 
@@ -85,9 +85,25 @@ class Workers:
         finally:
             self.shares = before
 
+    @contextmanager
+    def isolating(self) -> Iterator[None]:
+        """Run code that the peers do not run, such as the save hooks for a joiner."""
+        was_isolated = self.is_isolated
+        self.is_isolated = True
+        try:
+            with self.sharing(False):
+                yield
+        finally:
+            self.is_isolated = was_isolated
+
     def gather_shares(self, value: Any) -> list[Any]:
         """Gather for the user's code: ``[value]`` unless the workers hold different shares."""
         return self.gather(value) if self.shares else [value]
+
+    def warn_if_epoch_is_partial(self, call: str) -> None:
+        """Call it for the script's own sum or gather, which may be of a lost worker's totals."""
+        if self.shares:
+            self._strategy.session.warn_if_epoch_is_partial(call)
 
     def gather(self, value: Any, *, call: str = "a trainer's gather") -> list[Any]:
         """Return the values of the workers that make this call, in rank order, inside a step too.
@@ -96,12 +112,12 @@ class Workers:
         """
         if not self.can_gather:
             return [value]
-        payload, step = b"".join(encode(value).chunks()), self._fleet._loop.step
-        if step is not None and step.state is not StepState.ENDED:
+        payload = to_bytes(value)
+        if self._peers.is_in_step:
             parts = self._peers.gather(call, payload)
         else:
             parts = self._gather_between_steps(payload) or [payload]
-        return [decode(io.BytesIO(part).readinto, len(part)) for part in parts]
+        return [from_bytes(part) for part in parts]
 
     def average(self, tensor: Tensor) -> Tensor:
         """Return the mean over the workers that make this call. It is any value if a step has failed."""
@@ -261,6 +277,14 @@ class SharedPass:
             parts = self._workers.gather((name, done, report()))
             members, covered, self.reports = map(list, zip(*parts, strict=True))
             missing = sorted(set(range(len(self._batches))).difference(*covered))
+
+
+def to_bytes(value: Any) -> bytes:
+    return b"".join(encode(pack(value)).chunks())
+
+
+def from_bytes(payload: bytes) -> Any:
+    return unpack(decode(io.BytesIO(payload).readinto, len(payload)))
 
 
 def has_indexed_batches(loader: Any) -> bool:

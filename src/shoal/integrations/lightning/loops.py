@@ -5,6 +5,7 @@ Lightning still runs every batch, hook and validation.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,11 +15,18 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse
 from shoal.integrations.lightning.metrics import merge_logged, report_logged, synchronizing
-from shoal.integrations.lightning.package import _FitLoop, _TrainingEpochLoop, is_overridden
+from shoal.integrations.lightning.package import (
+    Precision,
+    _FitLoop,
+    _TrainingEpochLoop,
+    is_overridden,
+)
+from shoal.integrations.packing import pack, unpack
 
 _MANUAL_ADVICE = (
     "shoal takes one backward pass and then one optimizer step for each batch. Any other order needs "
@@ -64,9 +72,15 @@ def _set_count(tracker: Any, count: int) -> None:
 
 
 class ElasticFitLoop(_FitLoop):
-    """Takes its epochs from the fleet. ``trainer_run`` is None if there is nothing to train on."""
+    """Takes its epochs from the fleet. ``trainer_run`` is None if there is nothing to train on.
 
+    Attributes:
+        loading: the epoch in which the training loader was made, and the data module's state then.
+    """
+
+    trainer: Any
     trainer_run: TrainerRun | None = None
+    loading: dict[str, Any] | None = None
     last_fetcher: Any
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -85,12 +99,19 @@ class ElasticFitLoop(_FitLoop):
         assert isinstance(loop, ElasticEpochLoop)
         self._end_fetcher()
         if is_launched():
-            self.trainer._signal_connector.teardown()  # SIGTERM is a request to leave the fleet.
+            self.trainer.strategy.restore_signal_handlers()
         elif run.is_at_start and self.skip:
             return
         self.reset()
+        if (epoch := loop.val_loop.load_epoch) is not None and self.trainer.val_dataloaders is None:
+            self.trainer.validating = True  # A joiner makes the loaders as the run has made them.
+            with overriding(self.epoch_progress.current, completed=epoch):
+                loop.val_loop.setup_data()
+            self.trainer.training = True
         with run.running_hooks(replay=not run.is_at_start):
             self.on_run_start()
+        if run.is_at_start:  # The script's objects hold all state, also that of ckpt_path.
+            run.start()
         if run.position.is_validation_pending and run.batches_left:
             with run.fleet.long_operation():  # The checkpoint is from the middle of a validation.
                 loop.validate()
@@ -104,6 +125,51 @@ class ElasticFitLoop(_FitLoop):
         with run.fleet.long_operation():
             self.on_run_end()
 
+    def setup_data(self) -> None:
+        trainer, fetcher = self.trainer, self._data_fetcher
+        every = trainer.reload_dataloaders_every_n_epochs
+        is_reload = (
+            self.loading and every and trainer.current_epoch - self.loading["epoch"] >= every
+        )
+        loading = self._describe_loading() if is_reload else None
+        with overriding(trainer.strategy, is_loading=True):
+            super().setup_data()
+        if self._data_fetcher is not fetcher:  # The first call may create the data module's state.
+            self.loading = loading or self._describe_loading()
+
+    def _describe_loading(self) -> dict[str, Any]:
+        data = self.trainer.datamodule
+        state = {} if data is None else copy.deepcopy(pack(data.state_dict()))
+        return {"epoch": self.trainer.current_epoch, "datamodule": state}
+
+    def repeat_loading(self, loading: dict[str, Any] | None, validation_epoch: int | None) -> None:
+        """Make the loaders that the run has now, from the epoch and the state in which it made them."""
+        trainer, run, loop = self.trainer, self.trainer_run, self.epoch_loop
+        assert run is not None and isinstance(loop, ElasticEpochLoop) and self.loading is not None
+        reloads, progress = trainer.reload_dataloaders_every_n_epochs, self.epoch_progress.current
+        if loading and (
+            reloads or not states_equal(loading["datamodule"], self.loading["datamodule"])
+        ):
+            with (
+                run.running_hooks(replay=True),
+                overriding(progress, completed=loading["epoch"]),
+                overriding(trainer, reload_dataloaders_every_n_epochs=-math.inf),
+            ):
+                if loading["datamodule"]:
+                    trainer.datamodule.load_state_dict(unpack(loading["datamodule"]))
+                self._reload_data(run, loop)
+            self.loading = loading
+        loop.val_loop.load_epoch = validation_epoch
+
+    def _reload_data(self, run: TrainerRun, loop: ElasticEpochLoop) -> None:
+        self._end_fetcher()
+        with run.workers.sharing(False):
+            self.setup_data()
+        if self._data_fetcher is not None:
+            run.use_loader(read_loader(self.trainer)[0])
+            self._end_fetcher()
+            loop.attach(run)
+
     def _end_fetcher(self) -> None:
         """End the loader processes that Lightning has started."""
         if self._data_fetcher is not None:
@@ -116,15 +182,11 @@ class ElasticFitLoop(_FitLoop):
         _set_count(self.epoch_progress.current, run.position.epoch)
         if not is_under_way:
             loop.reset()
-        with run.workers.sharing(False):
-            self.setup_data()
-        if self._data_fetcher is not None:  # Lightning has reloaded the data.
-            run.use_loader(read_loader(trainer)[0])
-            self._end_fetcher()
-            loop.attach(run)
+        self._reload_data(run, loop)
         loop.follow_fleet()
         with run.running_hooks(replay=is_under_way):
             self.on_advance_start()
+        run.start()
         if is_under_way:
             for tracker in (self.epoch_progress.total, self.epoch_progress.current):
                 vars(tracker).update(ready=run.position.epoch + 1, started=run.position.epoch + 1)
@@ -162,6 +224,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self._ends_with_validation = False
         self._scheduler_steps = 0
         self._kept_gradient: tuple[Tensor, Tensor] | None = None
+        self._keeps_zeros = False
         self._has_own_backward = is_overridden("backward", trainer.lightning_module)
         self._has_own_zero_grad = is_overridden("optimizer_zero_grad", trainer.lightning_module)
         trainer.accumulate_grad_batches = run.accumulation
@@ -188,7 +251,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self.batch_progress.is_last_batch = True
             self.update_lr_schedulers("epoch", update_plateau_schedulers=False)
             is_fraction = isinstance(self.trainer.val_check_interval, float)
-            is_due |= is_fraction and self._should_check_val_epoch()
+            is_due |= is_fraction and self._validates_in_epoch
         with fleet.long_operation():
             self._end_epoch(is_validation_due=is_due)
 
@@ -240,8 +303,19 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         if self.max_steps != -1:
             run.limit_steps(self.max_steps)
 
+    @property
+    def _is_stopping(self) -> bool:
+        trainer = self.trainer
+        has_trained = trainer.fit_loop.epoch_progress.current.processed >= (trainer.min_epochs or 0)
+        return trainer.should_stop and has_trained and self.global_step >= (self.min_steps or 0)
+
+    @property
+    def _validates_in_epoch(self) -> bool:
+        every = self.trainer.check_val_every_n_epoch or 1
+        return self.trainer.enable_validation and (self.trainer.current_epoch + 1) % every == 0
+
     def stop_if_asked(self) -> None:
-        if self.trainer.should_stop and self.trainer.fit_loop._can_stop_early:
+        if self._is_stopping:
             self.trainer_run.fleet.stop()
 
     def _run_step(self) -> None:
@@ -265,7 +339,6 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self.step.abort()  # Lightning makes no update from an incomplete accumulation either.
             return
         except _StepAborted:
-            self.trainer.lightning_module._current_fx_name = None
             self._set_batch_progress(0)
             progress.is_last_batch = had_ended
             return
@@ -339,7 +412,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         due = {
             min(window, math.ceil((batch - before) / processes))
             for batch in batches
-            if self._should_check_val_epoch()
+            if self._validates_in_epoch
         }
         self._ends_with_validation = window in due
         return sorted(n for n in due if run.position.validated_batches < n < window)
@@ -362,15 +435,15 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
         Every worker evaluates the whole set, since the others are at different places in their shares.
         """
-        run, connector = self.trainer_run, self.trainer._logger_connector
+        run = self.trainer_run
         with (
             run.fleet.long_operation(),
             overriding(run.workers, is_isolated=True),
-            overriding(connector, _first_loop_iter=connector._first_loop_iter),
+            overriding(self, is_accumulating=True, _is_validation_due=True),
         ):
-            self.validate()
+            self.on_advance_end(_OneBatchFetcher(None, done=False))  # pyright: ignore
         run.position.validated_batches = batches
-        if self.trainer.should_stop and self.trainer.fit_loop._can_stop_early:
+        if self._is_stopping:
             raise _StoppedInStep
 
     def _make_fetcher(self, batch: Any, *, is_last: bool) -> Any:
@@ -445,7 +518,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             raise UsageError(f"A batch had a second backward pass. {_MANUAL_ADVICE}")
         if self._kept_gradient is not None:
             (parameter, gradient), self._kept_gradient = self._kept_gradient, None
-            is_kept = parameter.grad is gradient and bool(gradient.any())
+            self._keeps_zeros = parameter.grad is gradient
+            is_kept = self._keeps_zeros and bool(gradient.any())
             parameter.grad = None
             name = "an optimizer_zero_grad() that keeps gradients between steps"
             refuse({name: (is_kept, "Set accumulate_grad_batches.")})
@@ -467,7 +541,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         if self.step.state is StepState.ENDED:
             raise UsageError(f"A batch had a second optimizer step. {_MANUAL_ADVICE}")
         self._end_backward()
-        self.trainer.precision_plugin._after_closure(self.trainer.lightning_module, optimizer)
+        if self._keeps_zeros:
+            self.trainer_run.fill_gradients()
+        # The base class runs the hooks and clips once the optimizer has called its closure.
+        with overriding(optimizer, step=lambda closure: closure()):
+            plugin, module = self.trainer.precision_plugin, self.trainer.lightning_module
+            Precision.optimizer_step(plugin, optimizer, module, lambda: None)
         self._count_step(is_committed=self.step.commit())
 
     def _count_step(self, *, is_committed: bool) -> None:
@@ -489,6 +568,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         for _ in range(self._scheduler_steps if follows_data else 1):
             super().update_lr_schedulers(interval, update_plateau_schedulers)
 
+    def _broadcast_sigterm_tensor(self) -> None:
+        """Do nothing: under the launcher a signal asks one worker to leave."""
+
     def _should_accumulate(self) -> bool:
         return self.is_accumulating
 
@@ -496,8 +578,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         return self.batch_progress.is_last_batch
 
     def _should_check_val_fx(self, data_fetcher: Any) -> bool:
-        is_stopping = self.trainer.should_stop and self.trainer.fit_loop._can_stop_early
-        return (self._is_validation_due or is_stopping) and self._should_check_val_epoch()
+        return (self._is_validation_due or self._is_stopping) and self._validates_in_epoch
 
 
 def _yield_once(item: Any) -> Iterator[Any]:

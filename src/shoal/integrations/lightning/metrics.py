@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torchmetrics import Metric
 
+from shoal.compat.torch_internals import tree_leaves
 from shoal.fleet.metrics import MetricMerger
 from shoal.integrations.base import overriding
 from shoal.integrations.workers import Workers
@@ -42,7 +43,7 @@ def merge_logged(results: Any, module: nn.Module, reports: Sequence[Any]) -> dic
         parts = [report[key] for report in reports if key in report]
         first, values = parts[0], [part["value"] for part in parts]
         if first["attribute"] is not None:
-            merger = MetricMerger(copy.deepcopy(module.get_submodule(first["attribute"])))
+            merger = MetricMerger(_copy_metric(module.get_submodule(first["attribute"])))
             (value,) = merger.merge(values).values()
         elif first["op"] == "mean":
             value = torch.stack(values).sum() / sum(part["count"] for part in parts)
@@ -55,13 +56,24 @@ def merge_logged(results: Any, module: nn.Module, reports: Sequence[Any]) -> dic
     return others
 
 
+def _copy_metric(metric: nn.Module) -> nn.Module:
+    """Copy a metric, whose states and cached values may still belong to an autograd graph."""
+    leaves = tree_leaves([vars(child) for child in metric.modules()])
+    attached = [one for one in leaves if isinstance(one, torch.Tensor) and not one.is_leaf]
+    return copy.deepcopy(metric, {id(one): one.detach().clone() for one in attached})
+
+
 @contextmanager
 def synchronizing(
-    module: nn.Module, workers: Workers | None, complete: Collection[str] = ()
+    module: nn.Module,
+    workers: Workers | None,
+    complete: Collection[str] = (),
+    is_whole: Callable[[], bool] = lambda: True,
 ) -> Iterator[None]:
     """Make ``compute()`` cover all workers, as under DDP, except for metrics that are ``complete``.
 
-    Without ``workers`` all are. A default process group would count their samples once per worker.
+    Without ``workers`` all are, where ``is_whole()``. A default process group would count their
+    samples once per worker.
     """
 
     def gather(tensor: torch.Tensor, group: Any = None) -> list[torch.Tensor]:
@@ -70,7 +82,10 @@ def synchronizing(
 
     with ExitStack() as stack:
         for name, metric in find_metrics(module).items():
-            hooks: dict[str, Any] = {"distributed_available_fn": lambda: False}
+            hooks: dict[str, Any] = {
+                "distributed_available_fn": lambda: False,
+                "has_all_samples": is_whole,
+            }
             if workers and workers.can_gather and name not in complete:
                 hooks["dist_sync_fn"] = metric.dist_sync_fn or gather
                 hooks["distributed_available_fn"] = lambda: workers.shares

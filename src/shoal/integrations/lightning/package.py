@@ -3,12 +3,19 @@
 import sys
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING or "lightning.pytorch" in sys.modules or "pytorch_lightning" not in sys.modules:
+from shoal.integrations.framework_names import check_names
+
+_is_standalone = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
+PACKAGE = "pytorch_lightning" if _is_standalone else "lightning.pytorch"
+check_names("lightning", PACKAGE)
+
+if TYPE_CHECKING or not _is_standalone:
     from lightning.fabric.utilities.warnings import PossibleUserWarning
     from lightning.pytorch import Trainer, callbacks, loggers
     from lightning.pytorch.loops.evaluation_loop import _EvaluationLoop
     from lightning.pytorch.loops.fit_loop import _FitLoop
     from lightning.pytorch.loops.training_epoch_loop import _TrainingEpochLoop
+    from lightning.pytorch.plugins import LayerSync, Precision
     from lightning.pytorch.strategies import SingleDeviceStrategy
     from lightning.pytorch.utilities.model_helpers import is_overridden
 else:
@@ -17,11 +24,15 @@ else:
     from pytorch_lightning.loops.evaluation_loop import _EvaluationLoop
     from pytorch_lightning.loops.fit_loop import _FitLoop
     from pytorch_lightning.loops.training_epoch_loop import _TrainingEpochLoop
+    from pytorch_lightning.plugins import LayerSync, Precision
     from pytorch_lightning.strategies import SingleDeviceStrategy
     from pytorch_lightning.utilities.model_helpers import is_overridden
 
 __all__ = [
+    "PACKAGE",
+    "LayerSync",
     "PossibleUserWarning",
+    "Precision",
     "SingleDeviceStrategy",
     "Trainer",
     "_EvaluationLoop",

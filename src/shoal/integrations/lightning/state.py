@@ -4,44 +4,65 @@ from __future__ import annotations
 
 import math
 import warnings
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from shoal.integrations.base import TrainerRun, refuse
-from shoal.integrations.lightning.package import PossibleUserWarning, callbacks, loggers
+from lightning_utilities.core.rank_zero import rank_zero_only
+
+from shoal.fleet.metrics import MetricMerger
+from shoal.integrations.base import TrainerRun, overriding, refuse
+from shoal.integrations.lightning.metrics import find_metrics
+from shoal.integrations.lightning.package import (
+    PossibleUserWarning,
+    callbacks,
+    is_overridden,
+    loggers,
+)
+from shoal.integrations.packing import pack, unpack
 
 
 class TrainerState:
-    """The part of a Trainer that joiners, idle workers and checkpoints receive.
+    """Lightning's checkpoint, and what else has to be equal on all workers, such as the names of files.
 
     Attributes:
         files: the files in the checkpoint directories, as the primary knows them.
+        loadings: how the run made its loaders. A joiner repeats that.
+        is_joining: whether ``on_fit_start`` is still to come.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         kinds = (loggers.CSVLogger, loggers.TensorBoardLogger)
         self._loggers = [logger for logger in trainer.loggers if isinstance(logger, kinds)]
+        self._savers = [c for c in trainer.callbacks if isinstance(c, callbacks.ModelCheckpoint)]
         self.files = {
             str(path)
-            for callback in trainer.callbacks
-            if isinstance(callback, callbacks.ModelCheckpoint) and callback.dirpath
-            for path in Path(callback.dirpath).glob(f"*{callback.FILE_EXTENSION}")
+            for saver in self._savers
+            if saver.dirpath
+            for path in Path(saver.dirpath).glob(f"*{saver.FILE_EXTENSION}")
         }
+        self.loadings: tuple[Any, Any] = trainer.fit_loop.loading, None
+        self.is_joining = True
 
     def state_dict(self) -> dict[str, Any]:
-        trainer, states = self._trainer, {}
-        for callback in trainer.callbacks:
-            state = states[callback.state_key] = {"own": callback.state_dict()}
-            if isinstance(callback, callbacks.ModelCheckpoint):
-                state["saved_step"] = callback._last_global_step_saved
-            elif isinstance(callback, callbacks.WeightAveraging) and callback._average_model:
-                state["average"] = callback._average_model.state_dict()
+        trainer, validation = self._trainer, self._trainer.fit_loop.epoch_loop.val_loop
+        metrics = find_metrics(trainer.lightning_module)
+        if not self.is_joining:
+            self.loadings = trainer.fit_loop.loading, validation.load_epoch
         return {
             "loop": trainer.fit_loop.state_dict(),
-            "callbacks": states,
-            "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
+            "callbacks": {
+                saver.state_key: {
+                    "own": callbacks.ModelCheckpoint.state_dict(saver),
+                    "saved_step": saver._last_global_step_saved,
+                }
+                for saver in self._savers
+            },
             "metrics": trainer._logger_connector._callback_metrics,
+            "summaries": {n: MetricMerger(metrics[n]).state() for n in validation.summary_names},
+            "loadings": self.loadings,
             "versions": [logger.version for logger in self._loggers],
             "files": sorted(self.files),
         }
@@ -50,22 +71,112 @@ class TrainerState:
         trainer = self._trainer
         trainer.fit_loop.load_state_dict(state_dict["loop"])
         _cancel_restart(trainer.fit_loop)
+        for saver in self._savers:
+            if state := state_dict["callbacks"].get(saver.state_key):
+                saver.dirpath = state["own"]["dirpath"]
+                saver._last_global_step_saved = state["saved_step"]
+                callbacks.ModelCheckpoint.load_state_dict(saver, state["own"])
+        trainer._logger_connector._callback_metrics.update(state_dict["metrics"])
+        for name, state in state_dict.get("summaries", {}).items():
+            MetricMerger(trainer.lightning_module.get_submodule(name)).load([state])
+            trainer.fit_loop.epoch_loop.val_loop.summary_names.add(name)
+        self.loadings = state_dict.get("loadings", self.loadings)
+        if not trainer.strategy.has_opened_logs:
+            for logger, version in zip(self._loggers, state_dict["versions"], strict=False):
+                logger._version = version
+        self.files = set(state_dict.get("files", self.files))
+
+    @contextmanager
+    def as_primary(self) -> Iterator[None]:
+        with overriding(self._trainer.strategy, global_rank=0), overriding(rank_zero_only, rank=0):
+            yield
+
+    def _list_fleet_entries(self) -> dict[str, Any]:
+        """Return the entries of a checkpoint that the fleet carries itself."""
+        trainer = self._trainer
+        stages = ("fit_loop", "validate_loop", "test_loop", "predict_loop")
+        return {
+            "optimizer_states": [optimizer.state_dict() for optimizer in trainer.optimizers],
+            "lr_schedulers": [one.scheduler.state_dict() for one in trainer.lr_scheduler_configs],
+            "loops": {stage: getattr(trainer, stage).state_dict() for stage in stages},
+        }
+
+    def _list_hyperparameters(self) -> dict[str, dict[str, Any]]:
+        owners = (self._trainer.lightning_module, self._trainer.datamodule)
+        return {o.CHECKPOINT_HYPER_PARAMS_KEY: dict(o.hparams) for o in owners if o and o.hparams}
+
+    def save_checkpoint(self) -> Any:
+        trainer, weights = self._trainer, self._trainer.lightning_module.state_dict
+        with overriding(trainer.strategy, lightning_module_state_dict=weights):
+            checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
+        for key in ("optimizer_states", "lr_schedulers", "loops"):
+            checkpoint.pop(key, None)
+        for key in self._list_hyperparameters():  # Others may be whole modules or data sets.
+            items = checkpoint.get(key, {}).items()
+            checkpoint[key] = {k: v for k, v in items if type(v) in (bool, int, float, str)}
+        return pack(checkpoint, weights())
+
+    def load_checkpoint(self, saved: Any) -> None:
+        trainer, connector = self._trainer, self._trainer._checkpoint_connector
+        checkpoint = unpack(saved, trainer.lightning_module.state_dict())
+        if "released" in checkpoint:
+            return self._load_released(checkpoint["released"])
+        checkpoint |= self._list_fleet_entries()
+        for key, values in self._list_hyperparameters().items():
+            checkpoint[key] = values | checkpoint.get(key, {})
+        with (
+            ExitStack() as stack,
+            overriding(connector, _loaded_checkpoint=checkpoint),
+            overriding(trainer.strategy, load_model_state_dict=lambda *_, **__: None),
+        ):
+            # A callback may load into something that its on_fit_start creates. Every hook runs again
+            # after on_train_start, where an error counts.
+            for callback in trainer.callbacks if self.is_joining else ():
+                hooks = ("on_load_checkpoint", "load_state_dict")
+                lenient = {name: _ignoring_missing(getattr(callback, name)) for name in hooks}
+                stack.enter_context(overriding(callback, **lenient))
+            connector.restore_model()
+            connector.restore_datamodule()
+            connector.restore_callbacks()
+        trainer.precision_plugin.on_load_checkpoint(checkpoint)
+        if state := checkpoint.get(type(trainer.precision_plugin).__qualname__):
+            trainer.precision_plugin.load_state_dict(state)
+
+    def _load_released(self, state_dict: dict[str, Any]) -> None:
+        """Load a state of shoal 0.3 or earlier, for which no ``on_save_checkpoint`` has run."""
+        trainer, module = self._trainer, self._trainer.lightning_module
         for callback in trainer.callbacks:
             state = state_dict["callbacks"].get(callback.state_key, {})
-            if "saved_step" in state:
-                callback.dirpath = state["own"]["dirpath"]
-                callback._last_global_step_saved = state["saved_step"]
-            if "average" in state:
-                callback._average_model.load_state_dict(state["average"])
+            if average := state.get("average"):  # It is a WeightAveraging.
+                entries = {"state_dict": {}, "averaging_state": average}
+                entries["current_model_state"] = module.state_dict()
+                callbacks.WeightAveraging.on_load_checkpoint(callback, trainer, module, entries)
             if state.get("own"):
                 callback.load_state_dict(state["own"])
         if state_dict["datamodule"]:
             trainer.datamodule.load_state_dict(state_dict["datamodule"])
-        trainer._logger_connector._callback_metrics.update(state_dict["metrics"])
-        for logger, version in zip(self._loggers, state_dict["versions"], strict=False):
-            if logger._experiment is None:
-                logger._version = version
-        self.files = set(state_dict.get("files", self.files))
+
+    def carried_objects(self) -> list[object]:
+        trainer, module = self._trainer, self._trainer.lightning_module
+        hooks = ("state_dict", "on_save_checkpoint")
+        carried = [
+            c
+            for c in trainer.callbacks
+            if any(is_overridden(h, c, callbacks.Callback) for h in hooks)
+        ]
+        if is_overridden("on_save_checkpoint", module):
+            carried.append(module)
+        if trainer.datamodule and is_overridden("state_dict", trainer.datamodule):
+            carried.append(trainer.datamodule)
+        return [*carried, *find_metrics(module).values()]
+
+
+def _ignoring_missing(hook: Callable[..., None]) -> Callable[..., None]:
+    def call(*args: Any) -> None:
+        with suppress(AttributeError):
+            hook(*args)
+
+    return call
 
 
 def _cancel_restart(loop: Any) -> None:

@@ -6,6 +6,7 @@ import copy
 import csv
 import math
 import os
+import signal
 import warnings
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -14,23 +15,51 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from filelock import FileLock
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils.data import DistributedSampler
 
+from shoal.compat.patches import Patch
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
-from shoal.integrations.base import TrainerRun, is_first_worker, is_launched, overriding, refuse
+from shoal.integrations.base import (
+    TrainerRun,
+    count_start_workers,
+    is_first_worker,
+    is_launched,
+    overriding,
+    read_start_rank,
+    refuse,
+    taking_turns,
+)
+from shoal.integrations.framework_names import check_names
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
-from shoal.integrations.lightning.package import SingleDeviceStrategy, Trainer, callbacks, loggers
+from shoal.integrations.lightning.package import (
+    PACKAGE,
+    LayerSync,
+    SingleDeviceStrategy,
+    Trainer,
+    callbacks,
+    loggers,
+)
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
 from shoal.integrations.workers import Workers
 
+_LOOPS = Patch(
+    "The classes of a Lightning trainer's fit, epoch and validation loops",
+    active="From `fit()` with a `ShoalStrategy` on",
+    purpose="The fleet decides the batches, the end of an epoch and who validates what.",
+)
+_SCALER = Patch(
+    "The `scaler` of a Lightning precision plugin",
+    active="From `fit()` with a `ShoalStrategy` and fp16 on",
+    purpose="The fleet scales the loss, so that all workers skip the same steps.",
+)
 _UNSUPPORTED_CALLBACKS = {
     callbacks.BatchSizeFinder: "Tune in a script of its own, without shoal.",
     callbacks.LearningRateFinder: "Tune in a script of its own, without shoal.",
@@ -61,6 +90,8 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     Attributes:
         fleet: this worker's fleet, from ``on_fit_start`` on.
+        is_loading: whether Lightning is asking for a loader.
+        has_opened_logs: whether this worker has been the one that writes the logs.
     """
 
     strategy_name = "shoal"
@@ -88,6 +119,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     ) -> None:
         others = ("self", "split_validation", "options", "__class__", "others")
         listed = {k: v for k, v in locals().items() if k not in others and v is not None}
+        check_names("lightning", PACKAGE)
         super().__init__()
         self.fleet: Fleet | None = None
         self.parallel_devices: list[torch.device] = []  # Lightning fills it in.
@@ -96,7 +128,14 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._workers: Workers | None = None
         self._until_teardown = ExitStack()
         self._scales_loss = False
-        self._set_rank(0 if is_first_worker() else 1)
+        self._turn = ExitStack()
+        self._is_size_hidden = False
+        self._is_evaluating = False
+        self.is_loading = False
+        self.global_rank = read_start_rank()
+        # Rank 0's replacement opens no logs before it knows those of the run.
+        self.has_opened_logs = self.is_global_zero and is_first_worker()
+        vars(rank_zero_only)["rank"] = self.global_rank or int(not self.has_opened_logs)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
         """Share a running fleet with the copy of a callback that refers to the Trainer."""
@@ -108,9 +147,8 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def __repr__(self) -> str:
         # Lightning shows this when it rejects a strategy of its other package.
-        package = SingleDeviceStrategy.__module__.partition(".strategies")[0]
         return (
-            f"ShoalStrategy(for {package}; import only one of lightning.pytorch and "
+            f"ShoalStrategy(for {PACKAGE}; import only one of lightning.pytorch and "
             "pytorch_lightning, before shoal.integrations.lightning)"
         )
 
@@ -127,16 +165,40 @@ class ShoalStrategy(SingleDeviceStrategy):
         return self.global_rank == 0
 
     @property
-    def is_distributed(self) -> bool:
-        """True in the hooks of ``fit()``, where it turns on ``sync_dist``.
+    def world_size(self) -> int:
+        """The number of workers. Loaders are made for those that the run started with.
 
-        Outside of them it would make Lightning shard the loaders, which the fleet does itself.
+        It is 1 in an evaluation whose batches all reach this worker, as ``all_gather`` is local there.
         """
-        module = self.lightning_module
-        return self._workers is not None and module is not None and bool(module._current_fx_name)
+        workers = self._workers
+        if self._is_size_hidden:
+            self._is_size_hidden = False
+            return 1
+        if self._is_evaluating and not (
+            workers and (workers.shares or self._loop.val_loop.is_in_share)
+        ):
+            return 1
+        if workers is None or self.fleet is None or self.is_loading:
+            return count_start_workers()
+        return self.fleet.workers
 
-    def _set_rank(self, rank: int) -> None:
-        self.global_rank = vars(rank_zero_only)["rank"] = rank
+    @world_size.setter
+    def world_size(self, _: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """Ignore the 1 that the base class assigns."""
+
+    def on_validation_start(self) -> None:
+        self._is_evaluating = True
+
+    def on_validation_end(self) -> None:
+        self._is_evaluating = False
+
+    on_test_start = on_predict_start = on_validation_start
+    on_test_end = on_predict_end = on_validation_end
+
+    @property
+    def is_distributed(self) -> bool:
+        """True in ``fit()``, where it turns on ``sync_dist``, but Lightning must not shard a loader."""
+        return self._workers is not None and not self.is_loading
 
     # Setup
 
@@ -148,14 +210,26 @@ class ShoalStrategy(SingleDeviceStrategy):
             return
         _check_options(trainer)
         # The existing loops hold the Trainer's settings and data sources.
-        trainer.fit_loop.__class__ = ElasticFitLoop
+        _extend(trainer.fit_loop, ElasticFitLoop)
         bar = trainer.progress_bar_callback
         self._progress_bar = bar if getattr(bar, "is_enabled", False) else None
-        if is_launched():
-            # Any worker may be the first on its machine, so they all prepare the data, in turn.
-            lock = FileLock(Path(os.environ["SHOAL_RUN_DIR"]) / "prepare_data.lock")
-            connector = trainer._data_connector
-            self._override(connector, prepare_data=lock(connector.prepare_data))
+        self._until_teardown.enter_context(self._turn)
+        self._turn.enter_context(taking_turns())  # Every worker prepares the data.
+        if not is_first_worker():
+            _skip_saving_config(trainer)
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        """Wait for nobody. Lightning's first barrier follows ``prepare_data``, which ends this turn."""
+        self._turn.close()
+
+    def process_dataloader(self, dataloader: object) -> object:
+        """Undo the split of a ``DistributedSampler``, since the workers divide the batches themselves."""
+        sampler: Any = getattr(getattr(dataloader, "batch_sampler", None), "sampler", None)
+        if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
+            is_plain = type(sampler) is DistributedSampler
+            size = len(sampler.dataset) if is_plain else sampler.total_size  # pyright: ignore
+            self._override(sampler, num_replicas=1, rank=0, num_samples=size, total_size=size)
+        return dataloader
 
     def _override(self, obj: object, **attributes: object) -> None:
         self._until_teardown.enter_context(overriding(obj, **attributes))
@@ -194,8 +268,8 @@ class ShoalStrategy(SingleDeviceStrategy):
             for callback in trainer.early_stopping_callbacks:
                 vars(trainer)["callbacks"].remove(callback)
         fit_loop.trainer_run = run
-        fit_loop.epoch_loop.__class__ = ElasticEpochLoop
-        fit_loop.epoch_loop.val_loop.__class__ = ElasticValidationLoop
+        _extend(fit_loop.epoch_loop, ElasticEpochLoop)
+        _extend(fit_loop.epoch_loop.val_loop, ElasticValidationLoop)
         fit_loop.epoch_loop.val_loop.attach(run, self._split_validation)
         self._loop: ElasticEpochLoop = fit_loop.epoch_loop
         self._loop.attach(run)
@@ -211,7 +285,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         )
         scaler = getattr(self.precision_plugin, "scaler", None)
         if scaler is not None and not is_manual:
-            vars(self.precision_plugin)["scaler"] = None
+            _SCALER.set(self.precision_plugin, "scaler", None)
             self._scales_loss = True
         # Lightning would restore the rest of ckpt_path later, over the state of a run in progress.
         connector = trainer._checkpoint_connector
@@ -226,7 +300,6 @@ class ShoalStrategy(SingleDeviceStrategy):
             is_manual=is_manual,
             scaler=scaler,
             device=self.root_device,
-            seed=int(os.environ.get("PL_GLOBAL_SEED", 0)),
             resume=True if checkpoint else None,
             precision="fp16" if self._scales_loss else "fp32",
         )
@@ -240,19 +313,27 @@ class ShoalStrategy(SingleDeviceStrategy):
         if run.planned_workers != planned:
             self._loop.attach(run)
             run.replan(self._configure_schedulers_again)
+        if not run.is_at_start:
+            trainer.fit_loop.repeat_loading(*self._state.loadings)
+        self._state.is_joining = False
         if checkpoint or not run.is_at_start:
             self._override(trainer, num_sanity_val_steps=0)
+        numbers = (signal.SIGTERM, signal.SIGUSR1)
+        self._signal_handlers = {number: signal.getsignal(number) for number in numbers}
+        _skip_saving_config(trainer)
         for callback in trainer.callbacks:
-            if hasattr(
-                callback, "already_saved"
-            ):  # LightningCLI's config, which the first worker wrote
-                callback.already_saved = True
-            if isinstance(callback, callbacks.ModelCheckpoint) and not self.is_global_zero:
+            if isinstance(callback, callbacks.ModelCheckpoint):
                 self._override(
                     callback, file_exists=partial(self._file_exists, callback.file_exists)
                 )
         self.update_rank(is_training=False)
         run.workers.on_rank_change = self.update_rank
+
+    def restore_signal_handlers(self) -> None:
+        """Undo Lightning's. Under the launcher a signal is a request to leave the fleet."""
+        for number, handler in self._signal_handlers.items():
+            if signal.getsignal(number) is not handler:
+                signal.signal(number, handler)
 
     def _configure_schedulers_again(self) -> list[Any]:
         module = self._loop.trainer.lightning_module
@@ -268,7 +349,12 @@ class ShoalStrategy(SingleDeviceStrategy):
         """Follow the fleet's ranks. A new primary takes over the logs and the progress bar."""
         assert self._workers is not None
         was_primary = self.is_global_zero
-        self._set_rank(self._workers.rank)
+        self.global_rank = vars(rank_zero_only)["rank"] = self._workers.rank
+        if self.is_global_zero and not (was_primary and self.has_opened_logs):
+            for logger in self._loop.trainer.loggers:
+                if isinstance(logger, loggers.CSVLogger):
+                    _continue_csv(logger, is_open=self.has_opened_logs)
+            self.has_opened_logs = True
         if self.is_global_zero == was_primary:
             return
         trainer, bar = self._loop.trainer, self._progress_bar
@@ -279,18 +365,23 @@ class ShoalStrategy(SingleDeviceStrategy):
                 bar.on_train_epoch_start(trainer, trainer.lightning_module)
                 if trainer.validating:
                     bar.on_validation_start(trainer, trainer.lightning_module)
-        for logger in trainer.loggers:
-            if isinstance(logger, loggers.CSVLogger) and self.is_global_zero:
-                _continue_csv(logger)
 
     def teardown(self) -> None:
         self._workers = None
+        self._is_evaluating = False
         self._until_teardown.close()
         if self.fleet is not None:
             self.fleet.close()
         super().teardown()
 
     # Steps
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        output = super().training_step(*args, **kwargs)
+        # Lightning reads world_size next, to refuse a skipped batch that DDP could not handle.
+        assert self.lightning_module is not None
+        self._is_size_hidden = output is None and self.lightning_module.automatic_optimization
+        return output
 
     def pre_backward(self, closure_loss: Tensor) -> None:
         if self._workers is not None and (updates := self._loop.trainer_run.updates) is not None:
@@ -388,7 +479,8 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def _file_exists(self, check: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
         """Answer as the primary does, which may be writing the file now, so that names agree."""
-        return check(filepath, trainer) or str(filepath) in self._state.files
+        is_known = not self.is_global_zero and str(filepath) in self._state.files
+        return check(filepath, trainer) or is_known
 
 
 class _AllGather(torch.autograd.Function):
@@ -410,11 +502,26 @@ class _AllGather(torch.autograd.Function):
         return own.view(ctx.shape).to(gradients[0].device), None
 
 
+def _extend(loop: object, kind: type) -> None:
+    """Give a loop shoal's subclass. It keeps the Trainer's settings, counters and data sources."""
+    if not isinstance(loop, kind):
+        _LOOPS.set(loop, "__class__", kind)
+
+
+def _skip_saving_config(trainer: Any) -> None:
+    """LightningCLI refuses to overwrite the configuration that the first worker has written."""
+    for callback in trainer.callbacks:
+        if hasattr(callback, "already_saved"):
+            callback.already_saved = True
+
+
 def _check_options(trainer: Any) -> None:
     refuse(
         {
             "sync_batchnorm": (
-                trainer._accelerator_connector._layer_sync,
+                any(
+                    isinstance(v, LayerSync) for v in vars(trainer._accelerator_connector).values()
+                ),
                 'Use ShoalStrategy(batch_norm="sync").',
             ),
             "several devices in one process": (
@@ -433,12 +540,14 @@ def _check_options(trainer: Any) -> None:
     )
 
 
-def _continue_csv(logger: loggers.CSVLogger) -> None:
-    """Keep the last primary's rows, which opening the logger would delete."""
+def _continue_csv(logger: loggers.CSVLogger, *, is_open: bool) -> None:
+    """Keep the last primary's rows, which opening the logger would delete, and its columns."""
     path, rows = Path(logger.log_dir) / "metrics.csv", []
     with suppress(FileNotFoundError), path.open(newline="") as file:
         rows: list[Any] = list(csv.DictReader(file))
-    logger._experiment = None
+    if is_open:
+        logger.experiment.metrics_keys = list(rows[0] if rows else ())
+        return
     with warnings.catch_warnings(action="ignore"):
         logger.experiment.metrics.extend(rows)
     logger.save()

@@ -7,14 +7,14 @@ from typing import Any
 
 from shoal.control.metric_names import name_metric
 from shoal.fleet.metrics import MetricMerger
-from shoal.integrations.base import TrainerRun
+from shoal.integrations.base import TrainerRun, overriding
 from shoal.integrations.lightning.metrics import (
     find_metrics,
     merge_logged,
     report_logged,
     synchronizing,
 )
-from shoal.integrations.lightning.package import Trainer, _EvaluationLoop
+from shoal.integrations.lightning.package import PACKAGE, _EvaluationLoop
 from shoal.integrations.workers import SharedPass
 
 # Hooks in which scripts read what they have kept from the validation batches.
@@ -28,6 +28,8 @@ class ElasticValidationLoop(_EvaluationLoop):
     Attributes:
         is_in_share: whether the running batch is evaluated by this worker only.
         metric_names: the module's torchmetrics that validation has updated.
+        summary_names: those that the hooks at its end have updated, such as a best score.
+        load_epoch: the epoch in which the loaders were made.
     """
 
     def attach(self, run: TrainerRun, split_validation: bool | None) -> None:
@@ -35,15 +37,24 @@ class ElasticValidationLoop(_EvaluationLoop):
         self._split_validation = split_validation
         self.is_in_share = False
         self.metric_names: set[str] = set()
+        self.summary_names: set[str] = set()
+        self.load_epoch: int | None = None
 
     def setup_data(self) -> None:
-        with self._trainer_run.workers.sharing(False):  # Lightning adds up the loaders' lengths.
+        before, strategy = self.trainer.val_dataloaders, self.trainer.strategy
+        # Lightning adds up the loaders' lengths.
+        with self._trainer_run.workers.sharing(False), overriding(strategy, is_loading=True):
             super().setup_data()
+        if self.trainer.val_dataloaders is not before:
+            self.load_epoch = self.trainer.current_epoch
 
     def run(self) -> Any:
         workers, module = self._trainer_run.workers, self.trainer.lightning_module
         self._updates = {name: m.update_count for name, m in find_metrics(module).items()}
-        with workers.sharing(False):
+        if not self.trainer.fit_loop.epoch_loop.is_accumulating:  # pyright: ignore
+            self._trainer_run.zeroed.clear()  # Lightning has set the gradients to None.
+        metrics = synchronizing(module, None, is_whole=lambda: not self.is_in_share)
+        with workers.sharing(False), metrics:
             if self.trainer.sanity_checking:
                 return super().run()
             with workers.showing(workers.exchange_output_model()):
@@ -67,7 +78,7 @@ class ElasticValidationLoop(_EvaluationLoop):
             return bool(self._split_validation) and not trainer.sanity_checking
         if not trainer._accelerator_connector.use_distributed_sampler:
             return False
-        package = Trainer.__module__.partition(".")[0]
+        package = PACKAGE.partition(".")[0]
         hooks = [getattr(trainer.lightning_module, name) for name in _MODULE_HOOKS]
         hooks += [getattr(c, name) for c in trainer.callbacks for name in _CALLBACK_HOOKS]
         return all(getattr(hook, "__module__", "").partition(".")[0] == package for hook in hooks)
@@ -120,8 +131,11 @@ class ElasticValidationLoop(_EvaluationLoop):
 
     def on_run_end(self) -> Any:
         self._note_updates()
-        with synchronizing(self.trainer.lightning_module, None):
-            return super().on_run_end()
+        metrics = find_metrics(self.trainer.lightning_module)
+        before = {name: metric.update_count for name, metric in metrics.items()}
+        results = super().on_run_end()
+        self.summary_names |= {n for n, count in before.items() if metrics[n].update_count > count}
+        return results
 
 
 ElasticValidationLoop.__name__ = _EvaluationLoop.__name__  # Profilers' rows have this name.

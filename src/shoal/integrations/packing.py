@@ -1,0 +1,136 @@
+"""Turn what a framework's checkpoint holds into the tensors and plain values of a fleet's state.
+
+The frameworks pickle their checkpoints, so a script may put any object into one. Only such objects are
+pickled here, without their tensors.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import pickle
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+_TAG = "shoal.packed"
+
+
+def pack(value: Any, weights: Mapping[str, Any] | None = None) -> Any:
+    """Return ``value`` as a state, without copying its tensors. Those in ``weights`` become their names."""
+    names = {_locate(one): name for name, one in (weights or {}).items() if _is_dense(one)}
+
+    def visit(value: Any) -> Any:
+        kind = type(value)
+        if _is_dense(value):
+            name = names.get(_locate(value))
+            return value.detach() if name is None else {_TAG: "weight", "name": name}
+        if value is None or kind in (bool, int, float, str, bytes):
+            return value
+        if kind in (list, tuple):
+            return kind(map(visit, value))
+        if kind is dict and _TAG in value:
+            return {_TAG: "packed", "state": value}
+        if kind in (dict, OrderedDict) and all(type(key) in (str, int) for key in value):
+            items = {key: visit(item) for key, item in value.items()}
+            if kind is dict:
+                return items
+            return {_TAG: "ordered", "items": items, "attributes": visit(vars(value))}
+        tensors: list[Any] = []
+
+        class Pickler(pickle.Pickler):
+            def persistent_id(self, obj: Any) -> int | None:
+                if type(obj) is not Tensor or not _is_dense(obj):
+                    return None
+                tensors.append(visit(obj))
+                return len(tensors) - 1
+
+        Pickler(file := io.BytesIO()).dump(value)
+        return {_TAG: "pickle", "data": _to_tensor(file.getvalue()), "tensors": tensors}
+
+    return visit(value)
+
+
+def unpack(state: Any, weights: Mapping[str, Any] | None = None) -> Any:
+    """Invert :func:`pack`. The result shares no tensor with the arguments."""
+    if isinstance(state, Tensor):
+        return state.clone()
+    if isinstance(state, list | tuple):
+        return type(state)(unpack(item, weights) for item in state)
+    if not isinstance(state, dict):
+        return state
+    if state.get(_TAG) == "packed":
+        return copy.deepcopy(state["state"])
+    parts = {key: unpack(item, weights) for key, item in state.items()}
+    match parts.get(_TAG):
+        case "weight":
+            return (weights or {})[parts["name"]].to("cpu", copy=True)
+        case "ordered":
+            vars(ordered := OrderedDict(parts["items"])).update(parts["attributes"])
+            return ordered
+        case "pickle":
+
+            class Unpickler(pickle.Unpickler):
+                def persistent_load(self, pid: int) -> Tensor:
+                    return parts["tensors"][pid]
+
+            return Unpickler(io.BytesIO(parts["data"].numpy())).load()
+        case _:
+            return parts
+
+
+class PackedState:
+    """Lets a fleet register an object whose state holds more than tensors and plain values."""
+
+    differs_by_worker = True  # Equal objects can have different pickles.
+
+    def __init__(self, obj: Any) -> None:
+        self._obj = obj
+
+    def state_dict(self) -> Any:
+        return pack(self._obj.state_dict())
+
+    def load_state_dict(self, state_dict: Any) -> None:
+        self._obj.load_state_dict(unpack(state_dict))
+
+    def carried_objects(self) -> list[object]:
+        return [self._obj]
+
+
+def capture_files(write: Callable[[str], object]) -> dict[str, Tensor]:
+    """Return the files that ``write(directory)`` creates, by their relative paths."""
+    with TemporaryDirectory(prefix="shoal-") as directory:
+        write(directory)
+        paths = sorted(path for path in Path(directory).rglob("*") if path.is_file())
+        return {str(path.relative_to(directory)): _to_tensor(path.read_bytes()) for path in paths}
+
+
+@contextmanager
+def extracted(files: Mapping[str, Tensor]) -> Iterator[str]:
+    """Put the result of :func:`capture_files` into a directory for the duration of the block."""
+    with TemporaryDirectory(prefix="shoal-") as directory:
+        for name, data in files.items():
+            path = Path(directory, name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(data.numpy().data)
+        yield directory
+
+
+def _to_tensor(data: bytes) -> Tensor:
+    return torch.from_numpy(np.frombuffer(data, np.uint8).copy())
+
+
+def _is_dense(value: object) -> bool:
+    is_tensor = type(value) in (Tensor, torch.nn.Parameter)
+    return is_tensor and getattr(value, "layout", None) == torch.strided
+
+
+def _locate(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()

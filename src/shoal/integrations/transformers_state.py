@@ -1,0 +1,133 @@
+"""A Hugging Face ``Trainer``'s state in a fleet."""
+
+from __future__ import annotations
+
+import copy
+import os
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
+from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+
+from shoal.integrations.base import keeping_weights, overriding
+from shoal.integrations.packing import capture_files, extracted
+
+# The fields of TrainerState that follow from this worker's rank and arguments.
+_OWN_FIELDS = (
+    "is_local_process_zero",
+    "is_world_process_zero",
+    "max_steps",
+    "num_train_epochs",
+    "stateful_callbacks",
+)
+# Trainer's resume starts these again. They are kept, so that the logs continue as without a failure.
+_TOTALS = (
+    "_total_loss_scalar",
+    "_globalstep_last_logged",
+    "_initial_global_step",
+    "current_flos",
+    "_last_update",
+    "_planned_steps",
+    "_total_train_tokens",  # TRL's
+)
+# These packages load only the model and the optimizer, which the fleet carries.
+_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.")
+
+
+class TransformersState:
+    """``TrainerState``, the ``ExportableState`` callbacks, and the files that a subclass resumes from."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self.as_primary = trainer._as_primary
+        callbacks = trainer.callback_handler.callbacks
+        self._boards: list[Any] = [c for c in callbacks if isinstance(c, TensorBoardCallback)]
+        for board in self._boards:  # The default has a time stamp, so the workers share one.
+            default = os.path.join(trainer.args.output_dir or "", default_logdir())
+            board.logging_dir = board.logging_dir or default
+        self._first_arguments = {
+            key: copy.deepcopy(callback.state().get("args", {}))
+            for key, callback in self._callbacks().items()
+        }
+
+    def _callbacks(self) -> dict[str, ExportableState]:
+        stateful = [
+            c for c in self._trainer.callback_handler.callbacks if isinstance(c, ExportableState)
+        ]
+        return {f"{index}.{type(c).__name__}": c for index, c in enumerate(stateful)}
+
+    def state_dict(self) -> dict[str, Any]:
+        trainer = self._trainer
+        names = [field.name for field in fields(trainer.state) if field.name not in _OWN_FIELDS]
+        states = {key: callback.state() for key, callback in self._callbacks().items()}
+        return {
+            "state": {name: getattr(trainer.state, name) for name in names},
+            "totals": {name: vars(trainer).get(name) for name in _TOTALS},
+            "loss": trainer._tr_loss,
+            "callbacks": {key: state.get("attributes", {}) for key, state in states.items()},
+            # Arguments that training has not changed stay those of the script, which may be edited.
+            "arguments": {
+                key: state["args"]
+                for key, state in states.items()
+                if state.get("args", {}) != self._first_arguments.get(key, {})
+            },
+            "log_directories": [board.logging_dir for board in self._boards],
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        trainer = self._trainer
+        vars(trainer.state).update(state_dict["state"])
+        vars(trainer).update(state_dict["totals"])
+        trainer._tr_loss.copy_(state_dict["loss"])
+        for key, callback in self._callbacks().items():
+            if (arguments := state_dict.get("arguments", {}).get(key)) is not None:
+                # Trainer makes a new callback. Here the script may hold the old one, and has set it up.
+                kind: Any = type(callback)
+                first, new = vars(kind(**self._first_arguments[key])), vars(kind(**arguments))
+                changed = [
+                    name for name in new if name in arguments or new[name] != first.get(name)
+                ]
+                vars(callback).update({name: new[name] for name in changed})
+            for name, value in state_dict["callbacks"].get(key, {}).items():
+                setattr(callback, name, value)
+        for board, directory in zip(
+            self._boards, state_dict.get("log_directories", ()), strict=False
+        ):
+            board.logging_dir = directory
+
+    def _list_load_methods(self) -> list[Any]:
+        """Return the methods through which a subclass reads files of its own from a checkpoint."""
+        methods = (self._trainer._load_from_checkpoint, self._trainer._load_optimizer_and_scheduler)
+        return [method for method in methods if not method.__module__.startswith(_KNOWN_PACKAGES)]
+
+    def save_checkpoint(self) -> Any:
+        trainer = self._trainer
+        if not self._list_load_methods():
+            return None
+
+        def write(directory: str) -> None:
+            state = copy.deepcopy(trainer.state)
+            with (
+                overriding(trainer.args, output_dir=directory, push_to_hub=False),
+                overriding(trainer, state=state, current_flos=0, _is_fleet_open=False),
+            ):
+                trainer._save_checkpoint(trainer.model_wrapped, None)
+            for name in (OPTIMIZER_NAME, SCHEDULER_NAME):
+                Path(directory, folder, name).unlink(missing_ok=True)
+
+        folder = f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}"
+        return {"files": capture_files(write), "folder": folder}
+
+    def load_checkpoint(self, saved: Any) -> None:
+        if "files" in saved:
+            with extracted(saved["files"]) as directory, keeping_weights(self._trainer.model):
+                for load in self._list_load_methods():
+                    load(os.path.join(directory, saved["folder"]))
+
+    def carried_objects(self) -> list[object]:
+        trainers = [self._trainer] if self._list_load_methods() else []
+        return [*trainers, *self._callbacks().values()]
