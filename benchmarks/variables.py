@@ -17,7 +17,7 @@ from torch.nn import functional
 
 import shoal
 from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
-from benchmarks.pairing import Row, paired
+from benchmarks.pairing import paired
 
 GROUPS = ("watch",)
 EPOCH_STEPS = 64
@@ -51,7 +51,7 @@ def time_steps(run_dir: Path, steps: int, *, watches: bool) -> Iterator[float]:
     teacher.load_state_dict(average)
 
 
-def run(groups: Sequence[str], *, quick: bool = False) -> list[Row]:
+def run(groups: Sequence[str], *, quick: bool = False) -> list[dict[str, object]]:
     steps = 128 if quick else 1024
     means: dict[bool, list[float]] = {True: [], False: []}
     for pair in range(1 if quick else 5):
@@ -62,6 +62,7 @@ def run(groups: Sequence[str], *, quick: bool = False) -> list[Row]:
             for on, column in zip(order, columns, strict=True):
                 means[on].append(sum(column) / steps)
     note = f"mean of the first {steps} steps; later steps cost less"
-    return [
-        paired("watch_3m", "CPU ms per step", means[True], means[False], peer="no watch", note=note)
-    ]
+    row = paired(
+        "watch_3m", "CPU ms per step", means[True], means[False], peer="no watch", note=note
+    )
+    return [row.as_dict()]

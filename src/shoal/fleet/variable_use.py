@@ -10,6 +10,7 @@ import ast
 import enum
 import functools
 import linecache
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -17,7 +18,7 @@ from shoal.fleet.script_stack import Scope
 
 _FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
-_CLOCKS = {"time", "time_ns", "perf_counter", "perf_counter_ns", "monotonic", "now", "process_time"}
+_CLOCK = re.compile(r"(\b|_)(time|timer|perf_counter|monotonic|now)(_ns)?$")
 _DISPLAYS = {
     *("print", "pprint", "print0", "debug", "info", "warning", "display", "plot", "log_dict"),
     *("log", "log_metric", "log_metrics", "add_scalar", "add_scalars"),
@@ -146,7 +147,7 @@ class _Source:
             if isinstance(node, ast.BinOp):
                 return is_time(node.left) or is_time(node.right)
             if isinstance(node, ast.Call):
-                return _spell(node.func).rpartition(".")[2] in _CLOCKS
+                return bool(_CLOCK.search(_spell(node.func)))
             return self.is_timer(_spell(node), visited | {name})
 
         flows = (_find_flow(self._find_statement(node)) for node in self.list_mentions(name))
