@@ -11,7 +11,7 @@ export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-gpu nightly bench docs lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-gpu nightly bench docs lint clean
 
 install: $(STAMP)
 
@@ -40,7 +40,14 @@ test-all: install
 	$(PYTEST) -m "$(REGULAR)"
 
 test-install: install test-oldest
-	$(BIN)/python -m pytest tests/install
+	$(BIN)/python -m pytest tests/install -m "not versions"
+
+# The other torch comes first on the path, and the test dependencies stay those of .venv.
+test-versions: install
+	$(BIN)/python -m pytest tests/install -m versions
+	set -e; for version in $$(sed -n 's/^torch==//p' tests/install/requirements-*.txt); do \
+		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/only-torch \
+		$(PYTEST) -m "$(REGULAR) and not $(SLOW)"; done
 
 # Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
 test-oldest: install

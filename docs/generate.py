@@ -1,5 +1,6 @@
-"""Generate cli.md, api.md and combinations.md from the source. ``make docs`` runs this."""
+"""Generate cli.md, api.md, combinations.md and patches.md from the source. ``make docs`` runs this."""
 
+import importlib
 import inspect
 import pkgutil
 import re
@@ -11,6 +12,7 @@ from typing import Any
 import typer
 
 import shoal.cli
+from shoal.compat.patches import list_declared
 from shoal.sync.conflicts import CONFLICTS
 
 NOTICE = "Generated from the source by `make docs`. Do not edit."
@@ -149,6 +151,22 @@ def describe_conflicts() -> Iterator[str]:
         yield "\n".join(rows)
 
 
+def describe_patches() -> Iterator[str]:
+    yield "shoal makes these changes to torch, Python and the frameworks, each through `shoal.compat.patches`."
+    root = Path(shoal.__file__).parent
+    rows = ["| What | When | Why |", "|---|---|---|"]
+    for path in sorted(root.rglob("*.py")):
+        if re.search(r"= Patch\(", path.read_text()):
+            name = ".".join(path.relative_to(root.parent).with_suffix("").parts)
+            values = vars(importlib.import_module(name)).values()
+            rows += [
+                f"| {patch.target} | {patch.active} | {patch.purpose} |"
+                for patch in list_declared()
+                if any(value is patch for value in values)
+            ]
+    yield "\n".join(dict.fromkeys(rows))
+
+
 def render_pages() -> dict[str, str]:
     command = typer.main.get_command(shoal.cli.application())
     _, *exit_codes = format_docstring(shoal.cli.__doc__)
@@ -156,6 +174,7 @@ def render_pages() -> dict[str, str]:
         "cli.md": ["# CLI reference", NOTICE, *exit_codes, *describe_command("shoal", command)],
         "api.md": ["# API reference", NOTICE, *describe_api()],
         "combinations.md": ["# What combines", NOTICE, *describe_conflicts()],
+        "patches.md": ["# What shoal patches", NOTICE, *describe_patches()],
     }
     return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}
 

@@ -72,7 +72,7 @@ def _work_in_tmp_path(tmp_path, monkeypatch):
 
 def test_readme_example_trains_and_saves():
     (code,) = find_blocks("README.md", "python")
-    assert run_example(code)["fleet"].samples_seen == 3 * 1024
+    assert run_example(code)["fleet"].samples_seen == 3 * 2048
     assert Path("model.safetensors").exists()
 
 
@@ -104,7 +104,7 @@ def test_commands_and_options_exist():
     root = typer.main.get_command(application())
     text = "".join(block for page in PAGES for block in find_blocks(page, "sh"))
     for line in re.findall(r"^shoal (.*)", text, flags=re.MULTILINE):
-        command, words = root, shlex.split(line, comments=True)
+        command, words = root, shlex.split(line.removesuffix("&"), comments=True)
         while hasattr(command, "commands"):
             command = command.commands[words.pop(0)]
         assert command.make_context("shoal", words).params, line

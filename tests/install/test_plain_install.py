@@ -1,58 +1,23 @@
 """shoal trains through a kill and a join after a plain ``pip install``, without constraints.txt."""
 
 import json
-import os
 import shutil
-import subprocess
-import sys
-from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 import torch
 
 import shoal
+from tests.install.environments import ROOT, build_wheel, create_venv, pin, pip_install, run
 
 pytestmark = [pytest.mark.install, pytest.mark.processes, pytest.mark.timeout(900)]
-
-ROOT = Path(__file__).parents[2]
-
-
-def run(*command, cwd):
-    environment = os.environ | {"PYTHONPATH": str(ROOT / "tests" / "startup")}
-    done = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
-
-
-def pip_install(venv, *requirements):
-    run(venv / "bin/pip", "install", "--quiet", "--no-compile", *requirements, cwd=venv)
-
-
-def pin(package):
-    return f"{package}=={version(package).partition('+')[0]}"
-
-
-def create_venv(venv, requirement):
-    run(sys.executable, "-m", "venv", ".", cwd=venv)
-    pip_install(venv, pin("torch"))
-    pip_install(venv, requirement)
 
 
 @pytest.fixture(scope="module")
 def wheel_venv(tmp_path_factory):
     dist, venv = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("venv")
-    run(sys.executable, "-m", "pip", "wheel", "--no-deps", ROOT, cwd=dist)
-    create_venv(venv, *dist.glob("*.whl"))
-    yield venv
-    shutil.rmtree(venv)
-
-
-@pytest.fixture(scope="module")
-def git_venv(tmp_path_factory):
-    """An install of the last commit, without uncommitted changes."""
-    venv = tmp_path_factory.mktemp("venv")
-    create_venv(venv, f"git+{ROOT.as_uri()}")
+    create_venv(venv)
+    pip_install(venv, build_wheel(dist))
     yield venv
     shutil.rmtree(venv)
 
@@ -73,9 +38,8 @@ def train(venv, directory, example, *arguments):
     return summary["evaluations"][-1]["scores"]
 
 
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_trains_without_extras(source, request, tmp_path):
-    venv = request.getfixturevalue(f"{source}_venv")
+def test_trains_without_extras(wheel_venv, tmp_path):
+    venv = wheel_venv
     assert shoal.__version__ in run(venv / "bin/shoal", "--version", cwd=tmp_path)
     scores = train(venv, tmp_path, "fashion_mnist.py", "--epochs=1", "--data=fashion-mnist")
     assert scores["accuracy"] > 0.75

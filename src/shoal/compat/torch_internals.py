@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from shoal.errors import UsageError
 
-OLDEST_TESTED = (2, 11)
+OLDEST_TESTED = (2, 9)
 NEWEST_TESTED = (2, 16)
 
 missing: list[str] = []

@@ -2,7 +2,7 @@
 
 Runs the script as ``python train.py`` would, except that the global generators start from the
 run's seed, the process dies with its parent, and shoal's expected errors become one line and an exit
-code. It is run by path and loads only the standard library, to keep startup fast.
+code. It is run by path and imports no other library, so that the script can set their variables first.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
+from shoal.compat.patches import Patch
+
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as Buffer
 
@@ -39,6 +41,27 @@ USAGE = 2
 RESUMABLE = 75
 # Lets the supervisor tell divergence from a crash. The run itself exits with 1.
 DIVERGED = 65
+
+_IMPORT_WATCH = Patch(
+    "`sys.meta_path`",
+    active="Under `shoal run`",
+    purpose="Seeds NumPy and torch when the script imports them, and pauses garbage collection meanwhile.",
+)
+_ACCELERATE_STATE = Patch(
+    "`accelerate.PartialState.__init__`",
+    active="Under `shoal run`",
+    purpose="Accelerate would take `LOCAL_RANK` for a sign of torchrun, and open its own process group.",
+)
+_OUTPUT = Patch(
+    "`sys.stdout` and `sys.stderr`",
+    active="Under `shoal run`",
+    purpose="A full disk drops output instead of stopping training.",
+)
+_FINAL_COLLECTION = Patch(
+    "`gc.freeze()`, after flushing all open files",
+    active="Under `shoal run`, once the script has ended",
+    purpose="Skips the interpreter's last garbage collections, which take about a second.",
+)
 
 
 def die_with_parent() -> None:
@@ -104,7 +127,9 @@ def after_import(name: str, callback: Callable[[Any], object]) -> None:
     if name in sys.modules:
         callback(sys.modules[name])
     else:
-        sys.meta_path.insert(0, ImportWatcher(name, callback))
+        watcher = ImportWatcher(name, callback)
+        sys.meta_path.insert(0, watcher)
+        _IMPORT_WATCH.track(lambda: sys.meta_path.remove(watcher))
 
 
 def seed_generators(seed: int) -> None:
@@ -140,7 +165,7 @@ def hide_ranks_from_accelerate(module: Any) -> None:
             state.device = torch.device("cuda", int(hidden.get("LOCAL_RANK", 0)))
             torch.cuda.set_device(state.device)
 
-    module.PartialState.__init__ = initialize_alone
+    _ACCELERATE_STATE.set(module.PartialState, "__init__", initialize_alone)
 
 
 def expected_exit_code(error: BaseException) -> int | None:
@@ -201,7 +226,7 @@ def ignore_output_errors() -> None:
     for name in ("stdout", "stderr"):
         old = getattr(sys, name)
         raw = BestEffortOutput(old.fileno(), "w", closefd=False)
-        setattr(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
+        _OUTPUT.set(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
 
 
 def run_as_main(script: str) -> None:
@@ -259,10 +284,9 @@ def main(script: str, arguments: list[str]) -> int:
         sys.stderr.write(f"shoal: {error}\n")
         return status
     finally:
-        # Skip the final garbage collections, which spend about a second on torch's objects while
-        # other workers train. Flush the files that they would have closed.
-        flush_open_files()
+        flush_open_files()  # The skipped collections would have closed them.
         gc.freeze()
+        _FINAL_COLLECTION.track(gc.unfreeze)
     return 0
 
 
