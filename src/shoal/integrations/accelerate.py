@@ -698,7 +698,7 @@ class _Optimizer(AcceleratedOptimizer):
         """The fleet's steps start without gradients anyway."""
         self.keeps_zeros = set_to_none is False
         if self.commit is None:
-            super().zero_grad(set_to_none)
+            super().zero_grad(set_to_none)  # pyright: ignore[reportArgumentType]
 
 
 class _Scheduler(AcceleratedScheduler):

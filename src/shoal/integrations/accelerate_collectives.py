@@ -132,7 +132,7 @@ class Collectives:
         return recursively_apply(pad, tensor, error_on_other_type=True)
 
 
-class FleetAccelerator(Collectives, accelerate.Accelerator):
+class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[reportIncompatibleMethodOverride]
     """Accelerate's shared state keeps seeing one process, so it wraps and shards nothing.
 
     Attributes:
