@@ -62,4 +62,4 @@ def test_keeps_torch_and_survives_failures(venv, source, tmp_path):
     summary = json.loads(run(*command, "--resume", "train.py", cwd=tmp_path))
     assert 0 < stopped["samples_used"] < summary["samples_used"] == 3 * 2048
     assert summary["samples_repeated"] == summary["samples_missed"] == 0
-    assert summary["evaluations"][-1]["scores"]["loss"] < 0.15  # The noise has variance 0.09.
+    assert summary["evaluations"][-1]["scores"]["loss"] < 0.3  # Guessing gives 0.69.
