@@ -10,8 +10,9 @@ from shoal._support.cpu import available_cpus
 from shoal.cli import application, main, run
 from shoal.cli.help import EXAMPLES
 from shoal.cli.torchrun import UNSUPPORTED
+from shoal.launcher.rundir import new_token
 from shoal.testing.processes import reserve_port
-from tests.launcher.supervised import TRAIN, Run, until
+from tests.launcher.supervised import TRAIN, WORKER, Run, until
 
 TOKEN = "0123456789abcdef0123"
 
@@ -39,7 +40,10 @@ def launch(tmp_path, monkeypatch):
         ("--nproc-per-node 4", (4, 4, 4)),
         ("--standalone --nnodes=1 --nproc_per_node=2 --max_restarts 3", (2, 2, 2)),
         ("--nproc_per_node 2 --master_port 1234 --master_addr 127.0.0.1 --node_rank 0", (2, 2, 2)),
-        ("--rdzv-backend=c10d --rdzv-endpoint=localhost:0 --rdzv_id 7 --nnodes 1", (1, 1, 1)),
+        (
+            "--rdzv-backend=c10d --rdzv-endpoint=localhost:0 --rdzv_id 7 --nproc-per-node 1",
+            (1, 1, 1),
+        ),
         ("--nproc-per-node cpu", (available_cpus(),) * 3),
         pytest.param(
             "--workers 1:auto", (available_cpus(), 1, available_cpus()), marks=pytest.mark.slow
@@ -82,6 +86,14 @@ def test_machine_with_the_endpoint_supervises(launch):
 def test_refusal_says_what_to_do(launch, capsys, options, advice):
     assert launch(options) == 2
     assert advice in capsys.readouterr().err
+
+
+def test_kubeflows_variables_and_the_job_id_count(launch, monkeypatch):
+    for name, value in {"NNODES": 2, "NPROC_PER_NODE": 3, "RDZV_ENDPOINT": "127.0.0.1:7"}.items():
+        monkeypatch.setenv(f"PET_{name}", str(value))
+    config, _ = launch("--rdzv-id a")
+    assert (config.start, config.minimum, config.port) == (3, 6, 7)
+    assert new_token() == f"{TOKEN}-61"
 
 
 def test_several_machines_need_a_token(launch, capsys, monkeypatch):
@@ -136,6 +148,30 @@ def test_same_command_starts_a_run_on_two_machines(tmp_path):
         supervisor.until_at_work("w0", "w1", "x2", "x3")
         (tmp_path / "finish").touch()
         assert [one.wait() for one in runs] == [0, 0]
+    finally:
+        for one in runs:
+            one.close()
+
+
+@pytest.mark.processes
+def test_error_that_repeats_on_the_second_machine_ends_the_run(tmp_path):
+    script = WORKER + (
+        "def work(step):\n"
+        "    report(1)\n"
+        "    if step == 40 and os.environ['SHOAL_WORKER'].startswith('x'):\n"
+        "        raise MemoryError\n"
+        "train()\n"
+    )
+    options = ["--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={reserve_port()}"]
+    runs = []
+    try:
+        for rank in "01":
+            (tmp_path / rank).mkdir()
+            given = [*options, f"--node-rank={rank}"]
+            runs.append(Run(tmp_path / rank, script, *given, environment={"SHOAL_TOKEN": TOKEN}))
+        assert [one.wait() for one in runs] == [1, 1]
+        assert all("MemoryError" in o.out + o.err and "micro_batch" in o.out + o.err for o in runs)
+        assert len(runs[0].events("worker_joined")) == 2
     finally:
         for one in runs:
             one.close()

@@ -44,21 +44,22 @@ def test_first_workers_output_is_copied_unchanged_and_at_once(tmp_path):
 def test_other_workers_are_shown_by_line_after_their_rank(tmp_path):
     screen = Screen(tmp_path, shows_all=True)
     screen.emit(w0="first\n", w1="sec")
-    screen.emit(w1="ond\n\r 1%\r\x1b[32m100%\nlast")
-    screen.console.finish("w1", has_succeeded=True)
+    screen.emit(w1="ond\r")
+    screen.emit(w1="\n\r 1%\r\x1b[32m100%\nlast")
+    screen.console.finish("w1", is_ending=True)
     assert screen.getvalue() == "first\n[rank 1] second\n[rank 1] 100%\n[rank 1] last\n"
 
 
-@pytest.mark.parametrize(("has_succeeded", "replayed"), [(False, "recent\n"), (True, "")])
-def test_successor_starts_with_its_recent_output(tmp_path, monkeypatch, has_succeeded, replayed):
+@pytest.mark.parametrize(("is_ending", "replayed"), [(False, "recent\n"), (True, "")])
+def test_successor_starts_with_its_recent_output(tmp_path, monkeypatch, is_ending, replayed):
     monkeypatch.setattr(console, "REPLAY_SECONDS", -1)
     screen = Screen(tmp_path)
     screen.emit(w1="old\n")
-    screen.emit(w0="bar", w1="recent\n")
-    screen.console.finish("w0", has_succeeded=has_succeeded)
+    screen.emit(w0="both\nbar", w1="both\nrecent\n")
+    screen.console.finish("w0", is_ending=is_ending)
     monkeypatch.setattr(console, "REPLAY_SECONDS", 1000)
     screen.emit({"w1": "rank 0"}, w1="new\n")
-    assert screen.getvalue() == f"bar\n{replayed}new\n"
+    assert screen.getvalue() == f"both\nbar\n{replayed}new\n"
 
 
 def test_any_workers_traceback_is_shown_once(tmp_path):
@@ -84,6 +85,8 @@ def test_message_is_not_erased_by_a_display_of_two_lines(tmp_path):
     screen.emit(w0="a\nb\r\x1b[2K\x1b[1A\x1b[2Ka\nb")
     screen.console.print("w1 of \x1b]0;title\x07 failed.")
     assert screen.getvalue().endswith("b\n\x1b[Jshoal: w1 of \\u001b]0;title\\u0007 failed.\n\n")
+    screen.console.print("Second.")
+    assert screen.getvalue().endswith("failed.\n\n\x1b[1Ashoal: Second.\n\n")
 
 
 @contextlib.contextmanager
@@ -127,7 +130,8 @@ def test_script_has_a_terminal_and_a_debugger(tmp_path, name):
         "    report(step)\n"
         f"    if step == 2 and os.environ['SHOAL_WORKER'] == {name!r}:\n"
         "        breakpoint()\n"
-        "        (here / 'finish').touch()\n"
+        "    if (here / 'continued').exists() and os.environ['SHOAL_WORKER'] == 'w0':\n"
+        "        print('primary again')\n"
         "train()\n"
     )
     with run_in_terminal(tmp_path, script, "--workers=2") as (launcher, wait_for, keyboard):
@@ -135,6 +139,9 @@ def test_script_has_a_terminal_and_a_debugger(tmp_path, name):
         os.write(keyboard, b"p step * 21\n")
         wait_for("42\r\n")
         os.write(keyboard, b"c\n")
+        (tmp_path / "continued").touch()
+        wait_for("primary again")
+        (tmp_path / "finish").touch()
         assert "logs: runs/train-1/logs" in wait_for("logs: ")
         assert launcher.wait(60) == 0
 

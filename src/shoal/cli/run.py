@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from shoal.launcher.config import LaunchConfig
 
 
+_TORCHRUN_TOPIC = "torchrun's options, also with underscores"
 _HELP_TOPICS = {
     "Run directory": "run_dir resume auto_resume checkpoint_every report",
     "Several machines": "join token_file bind advertise port coordinator_port ray ray_resource",
@@ -30,8 +31,8 @@ _HELP_TOPICS = {
     "Preemption": "notice_file notice_command sigterm_is_notice drain_seconds lease_seconds",
     "Failures": "max_restarts hang_seconds gather_seconds patience join_timeout timeout script",
     "Training settings": "global_batch lr_factor seed max_steps advice data smoke",
-    "torchrun's options, also with underscores": "nproc_per_node nnodes standalone rdzv_endpoint "
-    "rdzv_backend rdzv_id master_addr master_port node_rank",
+    _TORCHRUN_TOPIC: "nproc_per_node nnodes standalone rdzv_endpoint "
+    "rdzv_backend rdzv_id master_addr master_port node_rank local_addr",
 }
 # Scripts and their libraries often have options of these names.
 _COMMON_OPTIONS = (
@@ -105,15 +106,7 @@ TokenFile = Annotated[
     ),
 ]
 Bind = Annotated[str, _option("Address to listen on.", "ADDRESS")]
-Advertise = Annotated[
-    str,
-    typer.Option(
-        "--advertise",
-        "--local-addr",
-        metavar="ADDRESS",
-        help="Address that other machines use to reach this one.",
-    ),
-]
+Advertise = Annotated[str, _option("Address that other machines use to reach this one.", "ADDRESS")]
 Port = Annotated[int, _option("Port of the control endpoint. 0 picks a free port.")]
 CoordinatorPort = Annotated[
     int, _option("Port of the coordinator. Groups use the following ports. 0 picks free ports.")
@@ -226,15 +219,14 @@ RdzvEndpoint = Annotated[
     ),
 ]
 RdzvBackend = Annotated[str | None, _option("Accepted, and not needed.", "c10d|static")]
-RdzvId = Annotated[
-    str | None, _option("Accepted, and not needed: the token identifies the run.", "ID")
-]
+RdzvId = Annotated[str | None, _option("Only machines with the same id can join.", "ID")]
 MasterAddr = Annotated[str | None, _option("The host of --rdzv-endpoint.", "HOST")]
 MasterPort = Annotated[int | None, _option("The port of --master-addr, 29500 by default.", "PORT")]
 NodeRank = Annotated[
     int | None,
     _option("Node 0 supervises. The others get their ranks in the order in which they join.", "N"),
 ]
+LocalAddr = Annotated[str | None, _option("With several machines: --advertise.", "ADDRESS")]
 
 
 def check_ray_options(address: str | None, resources: list[str] | None) -> None:
@@ -293,6 +285,7 @@ def run(
     master_addr: MasterAddr = None,
     master_port: MasterPort = None,
     node_rank: NodeRank = None,
+    local_addr: LocalAddr = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -326,6 +319,7 @@ def run(
         master_addr=master_addr,
         master_port=master_port,
         node_rank=node_rank,
+        local_addr=local_addr,
     )
     endpoint = torchrun.find_endpoint()
     if workers != "1" and (nproc_per_node or (nnodes and ":" in workers)):
@@ -375,7 +369,7 @@ def run(
         )
     launch = partial(
         _launch,
-        token_file=token_file,
+        token_file=None if endpoint else token_file,
         as_json=as_json,
         report=report,
         ray=ray,
@@ -383,12 +377,14 @@ def run(
     )
     if endpoint is None:
         raise typer.Exit(launch(config, join))
-    share_token(token_file)
+    share_token(token_file, rdzv_id)
     supervisor = torchrun.place_supervisor(config, *endpoint)
     if supervisor is not None and resume and run_dir is None:
         # Only the supervisor's machine has a run to resume.
         found = latest_dir(Path(f"{config.module}.py") if config.module else config.train_script)
         supervisor = replace(supervisor, resume=True, run_dir=found)
+    if supervisor is not None and node_rank == 0:
+        raise typer.Exit(launch(supervisor, None))
     if supervisor is not None and not is_listening(*endpoint):
         try:
             raise typer.Exit(launch(supervisor, None))
@@ -548,6 +544,9 @@ class _RunCommand(TyperCommand):
     """Lists the options by topic in ``--help``, and understands torchrun's spellings."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        for parameter in self.params:
+            if parameter.name in _HELP_TOPICS[_TORCHRUN_TOPIC].split():
+                parameter.envvar = f"PET_{parameter.name}".upper()  # as Kubeflow sets them
         takes_value = {
             name: not vars(parameter).get("is_flag")
             for parameter in self.params

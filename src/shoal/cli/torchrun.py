@@ -50,6 +50,7 @@ class TorchrunOptions:
     master_addr: str | None
     master_port: int | None
     node_rank: int | None
+    local_addr: str | None
 
     def apply(self, config: LaunchConfig) -> LaunchConfig:
         """Set the fleet's size. As under torchrun, it does not train below the smallest number of nodes."""
@@ -61,17 +62,24 @@ class TorchrunOptions:
                 "rendezvous. Omit it, and pass that machine as --rdzv-endpoint HOST:PORT."
             )
         fewest, most = self._parse_nodes()
-        if self.nproc_per_node is None and self.nnodes is None:
+        if self.nproc_per_node is None and most == 1:
             return config
         text = self.nproc_per_node or str(config.start)
         if not re.fullmatch(r"auto|cpu|gpu|[1-9]\d*", text):
             raise UsageError(f"--nproc-per-node {text} is invalid. Use a number, gpu, cpu or auto.")
         local = int(text) if text.isdecimal() else count_devices(text)
-        return replace(config, start=local, minimum=fewest * local, maximum=most * local)
+        return replace(
+            config,
+            start=local,
+            minimum=fewest * local,
+            maximum=config.maximum if config.group_by == "machine" else most * local,
+            advertise=(most > 1 and self.local_addr) or config.advertise,
+        )
 
     def find_endpoint(self) -> tuple[str, int] | None:
         """Return the host and port of the first machine, or None if the run has only one."""
         from shoal.control.client import MAX_PORT
+        from shoal.control.http import join_address
 
         if self._parse_nodes()[1] == 1:
             return None
@@ -80,12 +88,14 @@ class TorchrunOptions:
                 f"--nnodes {self.nnodes} needs the first machine's address. Pass --rdzv-endpoint "
                 "HOST:PORT on every machine, or use --workers here and --join on the others."
             )
-        text = self.rdzv_endpoint or f"{self.master_addr}:{self.master_port or MASTER_PORT}"
-        found = re.fullmatch(r"\[?(.+?)\]?(?::(\d+))?", text)
+        text = self.rdzv_endpoint or join_address(
+            str(self.master_addr), self.master_port or MASTER_PORT
+        )
+        found = re.fullmatch(r"(\[.+\]|[^:]+)(?::(\d+))?", text)
         port = int(found[2] or RENDEZVOUS_PORT) if found else 0
         if found is None or not 0 < port <= MAX_PORT:
             raise UsageError(f"The endpoint {text} is invalid. Use HOST:PORT with a fixed port.")
-        return found[1], port
+        return found[1].strip("[]"), port
 
     def _parse_nodes(self) -> tuple[int, int]:
         found = re.fullmatch(r"([1-9]\d*)(?::(\d+))?", self.nnodes or "1")
@@ -137,8 +147,8 @@ class TorchrunOptions:
         return replace(config, bind=address, port=port)
 
 
-def share_token(token_file: Path | None) -> None:
-    """Make the token that all machines were given the token of a run that starts here."""
+def share_token(token_file: Path | None, rdzv_id: str | None) -> None:
+    """Set the run's token from the one that all machines were given. Jobs with other ids cannot join."""
     from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
 
     if token_file is None and not os.environ.get(TOKEN_VARIABLE):
@@ -146,7 +156,9 @@ def share_token(token_file: Path | None) -> None:
             f"A run on several machines needs a shared secret. Give all of them the same {TOKEN_VARIABLE} "
             "or --token-file, for example the output of `openssl rand -hex 16`."
         )
-    os.environ[TOKEN_VARIABLE] = read_token(token_file)
+    os.environ[TOKEN_VARIABLE] = read_token(token_file) + (
+        f"-{rdzv_id.encode().hex()}" if rdzv_id else ""
+    )
 
 
 def is_listening(host: str, port: int) -> bool:

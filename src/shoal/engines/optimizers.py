@@ -143,7 +143,7 @@ class StackedOptimizer:
 
     def apply_row(self, step: int, row: int) -> None:
         """Update one large row."""
-        update = self.fused_adamw if self._kind == "adamw" else self.fused_sgd
+        update = self._fused_adamw if self._kind == "adamw" else self._fused_sgd
         update(row, self._rates[step][row])
 
     def _sgd(self, coefficients: Sequence[Tensor], rows: int) -> None:
@@ -168,7 +168,7 @@ class StackedOptimizer:
         scale = torch.sqrt(v, out=g).div_(root).add_(eps)
         p.addcmul_(torch.div(m, scale, out=g), size)
 
-    def fused_sgd(self, row: int, lr: float) -> None:
+    def _fused_sgd(self, row: int, lr: float) -> None:
         p, g, slots = self._rows[row]
         momentum, decay, *_ = self._hyperparameters[row]
         keeps = self._kind != "sgd" and momentum > 0  # the kernel rejects an unused momentum buffer
@@ -185,7 +185,7 @@ class StackedOptimizer:
             is_first_step=False,
         )
 
-    def fused_adamw(self, row: int, lr: float) -> None:
+    def _fused_adamw(self, row: int, lr: float) -> None:
         p, g, (m, v) = self._rows[row]
         _, decay, beta1, beta2, eps = self._hyperparameters[row]
         self._counts[row][0] += 1

@@ -22,11 +22,21 @@ from shoal.errors import UsageError
 from shoal.launcher import grouping, rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.console import RunConsole
+from shoal.launcher.exit_handler import advise_on
 from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.lease import FileHeartbeat, LeaseObserver
 from shoal.launcher.notices import PreemptionNotices
 from shoal.launcher.processes import ProcessManager, SignalQueue, last_traceback
-from shoal.launcher.restart_policy import FAILURE, INTERRUPTED, RESUMABLE, SUCCESS, USER_ERROR
+from shoal.launcher.registry import get_number
+from shoal.launcher.restart_policy import (
+    FAILURE,
+    INTERRUPTED,
+    MIN_PROGRESS_STEPS,
+    RESUMABLE,
+    SUCCESS,
+    USER_ERROR,
+    RepeatedErrorDetector,
+)
 from shoal.launcher.worker_group import LocalWorkerGroup
 from shoal.launcher.worker_main import DIVERGED
 
@@ -90,8 +100,9 @@ class NodeAgent:
     """Registers with the supervisor at ``address`` and keeps ``config.start`` workers running.
 
     Machines start in any order, so the agent waits ``gather_seconds`` for the supervisor. It
-    replaces failed workers up to ``max_restarts`` times. Workers advertise ``advertise``, ``bind``,
-    or the address from which this machine reaches the supervisor, in that order of preference.
+    replaces failed workers up to ``max_restarts`` times without progress. Workers advertise
+    ``advertise``, ``bind``, or the address from which this machine reaches the supervisor, in that
+    order of preference.
 
     Logs stay on this machine. If the first machine has no workers, checkpoints are written here too
     and must be copied back before a resume, unless the run directory is shared.
@@ -120,6 +131,9 @@ class NodeAgent:
     ) -> None:
         self._address, self._group = address, config.machine_group
         self.is_handed_over = False
+        self._final_errors: dict[
+            str, str
+        ] = {}  # by worker, those that make a replacement pointless
         self._console = RunConsole(stream, config.run_dir, shows_all=config.shows_all_output)
         self._print = self._console.print
         self._client = ControlClient(address, token)
@@ -172,6 +186,9 @@ class NodeAgent:
         self._notices = notices
         self._script = ScriptChangeWatcher(config.train_script)
         self._restarts_left = config.max_restarts
+        self._samples_at_failure = 0.0
+        self._repeated_errors = RepeatedErrorDetector()
+        self._started_at: dict[str, float] = {}
         self._kill_at: float | None = None
         self._stopping = False  # this machine or the whole run
         self._is_leaving = False  # this machine
@@ -234,6 +251,8 @@ class NodeAgent:
             self._message = self._prepare_resume()
         if self._message and not self._console.has_shown(self._message):
             self._print(self._message)
+        if advice := advise_on(self._message):
+            self._print(advice)
         return self._code
 
     def _needs_supervisor(self) -> bool:
@@ -328,6 +347,8 @@ class NodeAgent:
 
     def _start(self, name: str, group: int | None) -> None:
         self._group = group
+        self._started_at[name] = time.monotonic()
+        self._console.expect(name)
         try:
             self._workers.start(name, group)
         except OSError as error:
@@ -431,11 +452,13 @@ class NodeAgent:
         for name, code in self._workers.reap():
             self._exit_codes[name] = self._unreported[name] = code
             has_succeeded = code in (SUCCESS, RESUMABLE)
-            self._console.finish(name, has_succeeded=has_succeeded)
+            self._console.finish(name, is_ending=self._stopping or code == SUCCESS)
             if code > 0 and not has_succeeded:
                 self._console.print_traceback(name)
             if not has_succeeded:
                 self._print(f"Worker {name} exited with code {code}.")
+            if code not in (SUCCESS, RESUMABLE, USER_ERROR, DIVERGED) and not self._stopping:
+                self._count_failure(name, code)
         if self._answered_at < self._polled_at:
             return
         for name, code in list(self._unreported.items()):
@@ -449,10 +472,29 @@ class NodeAgent:
             if rejoin and code != DIVERGED and not self._stopping:
                 self._rejoin()
 
+    def _count_failure(self, name: str, code: int) -> None:
+        """Allow restarts again after progress, and none after an error that repeats without it."""
+        try:
+            rows = cast("list[dict[str, object]]", self._poll_client.call("status")["members"])
+        except (OSError, RequestRejected):
+            return
+        samples = max(get_number(row, "samples", 0) for row in rows)
+        step = max(get_number(row, "global_batch", 1) for row in rows)
+        if samples > self._samples_at_failure + MIN_PROGRESS_STEPS * step:
+            self._restarts_left = self._config.max_restarts
+        self._samples_at_failure = samples
+        traceback = last_traceback(rundir.log_file(self._config.run_dir, name))
+        times = {"started_at": self._started_at[name], "now": time.monotonic()}
+        if code > 0 and self._repeated_errors.is_repeated(
+            traceback, samples=samples, step=step, **times
+        ):
+            self._final_errors[name] = traceback
+
     def _report_exit(self, name: str, code: int) -> bool | None:
         """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
+        error = self._final_errors.get(name, "")
         try:
-            reply = self._client.call("exited", {"name": name, "code": code})
+            reply = self._client.call("exited", {"name": name, "code": code, "error": error})
         except (OSError, RequestRejected):
             return None
         self.is_handed_over = "hand_over" in reply
@@ -465,7 +507,9 @@ class NodeAgent:
 
     def _handle_exit(self, name: str, code: int, *, rejoin: bool) -> None:
         log = rundir.log_file(self._config.run_dir, name)
-        if code in (SUCCESS, RESUMABLE) or self._stopping:
+        if name in self._final_errors:
+            self._code, self._message = FAILURE, self._final_errors[name]
+        elif code in (SUCCESS, RESUMABLE) or self._stopping:
             self._code = max(self._code, RESUMABLE if code == RESUMABLE else SUCCESS)
         elif code == USER_ERROR or (code == DIVERGED and not rejoin):
             self._code = USER_ERROR if code == USER_ERROR else FAILURE

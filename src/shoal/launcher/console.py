@@ -42,8 +42,10 @@ class _Log:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.partial_line = ""
+        self.is_replaying = False
         self._offset = 0
         self._mark = 0
+        self._prompt_end = 0
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def read(self) -> str:
@@ -57,6 +59,13 @@ class _Log:
             return ""
         self._offset += len(new)
         return self._decoder.decode(new)
+
+    def has_new_prompt(self) -> bool:
+        """Return whether the log has come to end in a debugger's prompt."""
+        if not _DEBUGGER_PROMPT.search(read_tail(self.path, 16)):
+            return False
+        before, self._prompt_end = self._prompt_end, self.path.stat().st_size
+        return self._prompt_end != before
 
     def skip_old_output(self) -> None:
         """Skip what was written before the previous call."""
@@ -76,12 +85,13 @@ class RunConsole:
         shows_all: Also show the other workers' lines, each after its worker's label.
 
     Attributes:
-        debugged: The workers that have shown a debugger's prompt. They wait for the user.
+        debugged: When each worker that waits for the user showed a debugger's prompt. The caller removes
+            a worker that trains again.
     """
 
     def __init__(self, stream: TextIO, run_dir: Path, *, shows_all: bool = False) -> None:
         self.is_terminal = stream.isatty()
-        self.debugged: list[str] = []
+        self.debugged: dict[str, float] = {}
         self._stream = stream
         self._run_dir = run_dir
         self._shows_all = shows_all
@@ -90,8 +100,14 @@ class RunConsole:
         self._shown: str | None = None
         self._skipped_at = time.monotonic()
         self._recent = "\n"  # the end of what was written, without the status
+        self._padding = ""
         self._status = ""
         self._status_at = -STATUS_SECONDS
+
+    def expect(self, name: str) -> None:
+        """Skip what an earlier launch left in the log of a worker that is about to start."""
+        self._logs[name] = _Log(log_file(self._run_dir, name))
+        self._logs[name].skip_all()
 
     def follow(self, labels: Mapping[str, str]) -> None:
         """Show new output. ``labels`` has the local workers, starting with the one to show."""
@@ -101,21 +117,24 @@ class RunConsole:
         if time.monotonic() - self._skipped_at > REPLAY_SECONDS:
             self._skipped_at = time.monotonic()
             self._scan_logs()
-        shown = next((name for name in (*reversed(self.debugged), *labels) if name in labels), None)
+        shown = next((name for name in (*self.debugged, *labels) if name in labels), None)
         if shown != self._shown:
             self._end_display()
+            if shown is not None:
+                self._logs[shown].is_replaying = self._shown is not None
             self._shown = shown
         for name in labels:
             self._copy(name)
 
-    def finish(self, name: str, *, has_succeeded: bool) -> None:
-        """Show the rest of an exited worker's output."""
+    def finish(self, name: str, *, is_ending: bool) -> None:
+        """Show the rest of an exited worker's output. If the run ``is_ending``, no other takes its place."""
         while name in self._logs and self._copy(name, is_last=True):
             pass
         self._logs.pop(name, None)
+        self.debugged.pop(name, None)
         if name == self._shown:
             self._end_display()
-            for log in self._logs.values() if has_succeeded and not self._shows_all else ():
+            for log in self._logs.values() if is_ending and not self._shows_all else ():
                 log.skip_all()  # The others have printed the same.
 
     def print(self, text: str) -> None:
@@ -129,7 +148,7 @@ class RunConsole:
         traceback = last_traceback(log_file(self._run_dir, name))
         if not self.has_shown(traceback):
             self.print(f"The last output of {name} was:")
-            self._write_lines(traceback)
+            self._write_lines(escape_controls(traceback))
 
     def print_failure(self, error: str, advice: str) -> None:
         """End a failed run's output with its error on standard error, without repeating it on one screen."""
@@ -172,8 +191,13 @@ class RunConsole:
 
     def _scan_logs(self) -> None:
         for name, log in self._logs.items():
-            if name not in self.debugged and _DEBUGGER_PROMPT.search(read_tail(log.path, 16)):
-                self.debugged.append(name)
+            if log.has_new_prompt():
+                if self.debugged and name not in self.debugged:
+                    self.print(
+                        f"{name} is in the debugger too, and may get what you type. Call breakpoint() on "
+                        "one rank only, or use --workers 1."
+                    )
+                self.debugged[name] = time.monotonic()
             elif name != self._shown and not self._shows_all:
                 log.skip_old_output()
 
@@ -185,13 +209,20 @@ class RunConsole:
         new = log.read()
         text, log.partial_line = log.partial_line + new, ""
         if name == self._shown:
+            # Where all ranks print the same, the previous worker has shown these lines.
+            while (
+                log.is_replaying and "\n" in text and text[: text.index("\n") + 1] in self._recent
+            ):
+                text = text.partition("\n")[2]
+            log.is_replaying = False
+            self._padding = "" if text else self._padding
             self._write(text)
             return bool(new)
         *lines, rest = text.split("\n")
         if is_last and rest and not new:
             lines.append(rest)
         else:
-            log.partial_line = rest.rpartition("\r")[2]
+            log.partial_line = rest[rest.rfind("\r", 0, -1) + 1 :]
         for line in lines:
             # Only the last state of a progress bar is shown.
             plain = strip_styles(line).rstrip("\r").rpartition("\r")[2]
@@ -199,17 +230,20 @@ class RunConsole:
         return bool(new)
 
     def _write_lines(self, text: str) -> None:
-        if self._recent.endswith("\n"):
-            self._write(f"{text}\n")
-            return
-        # The bar stays above as it was. Its next redraw erases lines upwards, which must be blank ones.
-        redraws = _RICH_REDRAW.findall(self._recent[-4096:]) if self.is_terminal else []
-        blank = "\n" * redraws[-1].count("A") if redraws else ""
-        self._write("\n" + "\x1b[J" * self.is_terminal + f"{text}\n{blank}")
+        start = ""
+        if not self._recent.endswith("\n"):
+            # The bar stays above as it was. Its next redraw erases lines upwards, which must be blank.
+            redraws = _RICH_REDRAW.findall(self._recent[-4096:]) if self.is_terminal else []
+            self._padding = "\n" * redraws[-1].count("A") if redraws else ""
+            start = "\n" + "\x1b[J" * self.is_terminal
+        elif self._padding:
+            start = f"\x1b[{len(self._padding)}A"
+        self._write(f"{start}{text}\n{self._padding}")
 
     def _end_display(self) -> None:
         """Undo what a worker that ends in the middle of a progress bar leaves behind."""
         self._write("" if self._recent.endswith("\n") else "\n")
+        self._padding = ""
         if self.is_terminal:
             self._send(_ERASE_LINE + _RESET_STYLE_AND_CURSOR)
 

@@ -126,10 +126,12 @@ def label_workers(members: Sequence[WorkerRecord]) -> dict[str, str]:
     def rank_order(member: WorkerRecord) -> tuple[float, int]:
         return math.inf if member.start_rank is None else member.start_rank, member.index
 
-    ranks = {m.name: f"rank {i}" for i, m in enumerate(sorted(members, key=rank_order))}
     # A worker that started with the trained ones is no joiner, even if it has not reported yet.
     trained_at = min((m.connected_at or 0.0 for m in members if m.commits > 0), default=math.inf)
     order = sorted(
         members, key=lambda m: (m.commits <= 0 and m.started_at > trained_at, rank_order(m))
     )
-    return {member.name: ranks[member.name] for member in order}
+    ranks = {m.name: index for index, m in enumerate(sorted(members, key=rank_order))}
+    return {
+        m.name: f"rank {ranks[m.name] if m.start_rank is None else m.start_rank}" for m in order
+    }

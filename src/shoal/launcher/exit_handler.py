@@ -43,6 +43,11 @@ _MISSING_RESULTS = (
 )
 
 
+def advise_on(error: str) -> str:
+    """Return what to do about a run's final error, if shoal can tell."""
+    return f"shoal: {_MEMORY_ADVICE}" if _OUT_OF_MEMORY.search(error) else ""
+
+
 class RunShutdown:
     """The exit code, final message and kill deadline of a run.
 
@@ -57,11 +62,6 @@ class RunShutdown:
         self._kill_at: float | None = None
         self._started_at: float | None = None
         self._forced_exit_code: int | None = None
-
-    @property
-    def advice(self) -> str:
-        """What to do about the final error, if shoal can tell."""
-        return f"shoal: {_MEMORY_ADVICE}" if _OUT_OF_MEMORY.search(self.message) else ""
 
     def begin(self, code: int, seconds: float) -> None:
         """Give workers ``seconds`` to leave. An earlier exit code or deadline takes precedence."""
@@ -168,7 +168,16 @@ class ExitHandler:
         """Forget that training had ended, because the script trains another model."""
         self._writers.clear()
         self._past_loop.clear()
+        # The counts of steps and samples start again.
         self._max_commits = -1.0
+        self._policy = RestartPolicy(self._config.max_restarts, self._config.restart_window_seconds)
+        self._repeated_errors = RepeatedErrorDetector()
+
+    def on_remote_error(self, name: str, traceback: str) -> None:
+        """Fail a run that cannot train without a worker whose machine has stopped replacing it."""
+        others = [m for m in self._registry.active() if m.name != name]
+        if len(others) < self._config.minimum:
+            self.fail(FAILURE, traceback)
 
     def expect_model(self) -> None:
         """Record that the run trains, and so has to end with a final model."""
@@ -219,7 +228,9 @@ class ExitHandler:
             spans_nodes=self._workers.spans_nodes,
         )
         self._outputs.finish_log(
-            member.name, has_succeeded=code in (SUCCESS, RESUMABLE), has_crashed=decision.is_crash
+            member.name,
+            is_ending=stopping or decision.reason == "finished",
+            has_crashed=decision.is_crash,
         )
         # A worker killed by a signal left no error message.
         error = last_line(log) if decision.is_crash and code > 0 else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -104,13 +105,16 @@ class RunOutputs:
 
     def show(self, status: RunStatus, local: Sequence[WorkerRecord]) -> None:
         """Show the ``local`` workers' new output, and the status."""
+        for member in local:
+            if member.advanced_at > self.console.debugged.get(member.name, math.inf):
+                del self.console.debugged[member.name]
         self.console.follow(label_workers(local))
         if status.step > 0:
             self.console.show_status(progress_line(status))
 
-    def finish_log(self, name: str, *, has_succeeded: bool, has_crashed: bool) -> None:
+    def finish_log(self, name: str, *, is_ending: bool, has_crashed: bool) -> None:
         """Show the rest of an exited worker's output, and any worker's traceback."""
-        self.console.finish(name, has_succeeded=has_succeeded)
+        self.console.finish(name, is_ending=is_ending)
         if has_crashed:
             self.console.print_traceback(name)
 

@@ -39,7 +39,8 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
     """Return ``runs/NAME-N`` with the largest N, or raise ``UsageError`` if there is none."""
     prefix = f"{train_script.stem}-"
     found = [
-        (int(path.name[len(prefix) :]), path)
+        # A machine that joined a run may have left a directory with only its logs.
+        (contains_run(path), int(path.name[len(prefix) :]), path)
         for path in runs.glob(f"{prefix}*")
         if path.name[len(prefix) :].isdigit()
     ]
@@ -47,7 +48,7 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
         raise UsageError(
             f"Cannot resume: found no run of {train_script.name} in {runs}/. Pass its --run-dir."
         )
-    return max(found)[1]
+    return max(found)[2]
 
 
 def contains_run(run_dir: Path) -> bool:

@@ -227,6 +227,8 @@ class ControlHandlers:
         if member is None or not member.host:
             raise HttpError(400, "Only exits of remote workers can be reported.")
         code = body.require("code", int)
+        if error := body.get("error", str, ""):
+            self._registry.events.put(member.name, {"kind": "repeated_error", "error": error})
         self._registry.record_exit(member.name, code)
         rejoin = member.rebalancing or (
             code == DIVERGED and self._registry.another_group_trains(member)

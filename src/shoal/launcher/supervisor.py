@@ -20,7 +20,7 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.coordinator import LighthouseSet, check_port
 from shoal.launcher.display import RunStatusTracker
 from shoal.launcher.event_player import EventScriptPlayer
-from shoal.launcher.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.exit_handler import ExitHandler, RunShutdown, advise_on
 from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.lease import RunLease, find_lease, has_standbys
 from shoal.launcher.notices import PreemptionNotices
@@ -352,7 +352,9 @@ class Supervisor:
             if not is_handing_over and self._on_finish is not None:
                 self._on_finish(self.config.run_dir)
         if self._shutdown.message:
-            self._outputs.console.print_failure(self._shutdown.message, self._shutdown.advice)
+            self._outputs.console.print_failure(
+                self._shutdown.message, advise_on(self._shutdown.message)
+            )
         return code
 
     def _handle_signals(self) -> None:
@@ -412,6 +414,8 @@ class Supervisor:
             self._outputs.record(kind, **fields)
             if kind == "collective_mismatch":
                 self._exits.on_script_error(name)
+            if kind == "repeated_error":
+                self._exits.on_remote_error(name, str(row["error"]))
             if kind == "finish":
                 self._exits.on_finish(name)
                 self._finish_logged = True
