@@ -27,7 +27,7 @@ def venv(tmp_path_factory):
 
 @pytest.mark.parametrize(
     ("page", "expected"),
-    [("README.md", "Goal val/loss<0.3 met"), ("docs/quickstart.md", "shoal: Resumed from step")],
+    [("README.md", "The advice predicted"), ("docs/quickstart.md", "shoal: Resumed from step")],
 )
 def test_commands_run_as_printed(page, expected, venv, tmp_path):
     run("git", "clone", "--quiet", ROOT, ".", cwd=tmp_path)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -98,6 +99,12 @@ def test_interpolation_is_log_log_and_never_falls():
     assert all(a <= b + 1e-12 for a, b in itertools.pairwise(values))
     with pytest.raises(UsageError):
         fit_effective_lr([])
+
+
+@pytest.mark.parametrize("factors", [(16, 8, 2), (2, 8, 16)])
+def test_a_scripts_factor_may_fall_under_its_own_scaling_rule(factors):
+    points = [replace(point(4**i, factor), curve="script") for i, factor in enumerate(factors)]
+    assert fit_effective_lr(points).values == pytest.approx(factors)
 
 
 @given(st.lists(st.floats(-5, 5), min_size=1, max_size=12))

@@ -20,6 +20,7 @@ import numpy as np
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, cells
+from shoal.trials.curve_spec import SCRIPT
 
 BEST = 5
 
@@ -203,11 +204,20 @@ class EffectiveLr:
 
 
 def fit_effective_lr(points: Sequence[BatchOptimum]) -> EffectiveLr:
-    """Fit an isotonic regression to the log optima of exactly one curve, weighted by trials."""
+    """Fit an isotonic regression to the log optima of exactly one curve, weighted by trials.
+
+    The fit rises with the batch size. A script's may fall instead, if that fits better: its values are
+    factors on the script's own rates, which a scaling rule may already raise too steeply.
+    """
     if len({p.curve for p in points}) != 1:
         raise UsageError("Expected the optima of exactly one curve.")
     ordered = sorted(points, key=lambda p: p.global_batch)
-    logs = isotonic([math.log(p.effective_lr) for p in ordered], [float(p.trials) for p in ordered])
+    optima = [math.log(p.effective_lr) for p in ordered]
+    weights = [float(p.trials) for p in ordered]
+    fits = [isotonic(optima, weights)]
+    if ordered[0].curve == SCRIPT:
+        fits.append(isotonic(optima[::-1], weights[::-1])[::-1])
+    logs = min(fits, key=lambda fit: math.dist(fit, optima))
     return EffectiveLr(
         global_batches=tuple(p.global_batch for p in ordered),
         values=tuple(math.exp(v) for v in logs),
