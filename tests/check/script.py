@@ -46,6 +46,21 @@ if "split_per_process" in faults:
     generator = torch.Generator().manual_seed(os.getpid())
 loader = DataLoader(random_split(Noisy(count), [0.75, 0.25], generator)[0], 4, shuffle=True)
 model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))
+
+
+class Counted(nn.Identity):
+    """Its counter is carried, and is restored before the loop starts."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return x
+
+
+model.append(Counted())
 if "spectral_norm" in faults:
     nn.utils.parametrizations.spectral_norm(model[0])
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01 * world_size)

@@ -148,20 +148,10 @@ def _compare_state(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
 
 
 def _compare_variables(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
-    if "variables" not in row or "variables" not in expected:
-        return
-    for name in {**expected["variables"], **row["variables"]}:
-        found, wanted = (r["variables"].get(name) for r in (row, expected))
+    wanted, found = (each.get("variables", {}) for each in (expected, row))
+    for name in sorted(wanted.keys() & found.keys()):
         start = f"before the step, {row['worker']}'s variable {name}"
-        if found is None or wanted is None:
-            text = (
-                "still has its first value"
-                if found is None
-                else "has changed, unlike the reference's"
-            )
-            yield f"{VARIABLE} {name}", f"{start} {text}"
-            continue
-        for entry, text in itertools.islice(_compare_sketches(wanted, found), 1):
+        for entry, text in itertools.islice(_compare_sketches(wanted[name], found[name]), 1):
             yield f"{VARIABLE} {name}", f"{start}{entry and '.'}{entry} {text}"
 
 

@@ -8,7 +8,7 @@ import functools
 import hashlib
 import random
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from numbers import Real
 from pathlib import PurePath
 from typing import Any
@@ -142,10 +142,10 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
     }
 
 
-def sketch_variables(variables: ScriptVariables | None) -> dict[str, Any]:
+def sketch_variables(variables: ScriptVariables | None, also: Container[str]) -> dict[str, Any]:
     """Sketch the variables and the modules' attributes that training has changed, by name and entry."""
     sketches: dict[str, Any] = {}
-    for name, value in (variables.list_state() if variables else {}).items():
+    for name, value in (variables.list_state(also) if variables else {}).items():
         with contextlib.suppress(TypeError):  # an array that torch has no dtype for
             state = ValueState.encode(value)
             is_text = isinstance(state, str)  # such as a generator's state

@@ -171,6 +171,8 @@ class _ScriptCheck:
             return
         self._reference = [row for row in reference.steps if row["step"] <= plan.steps]
         self._files = reference.files
+        changed = {name for row in self._reference for name in row.get("variables", ())}
+        self._instructions = replace(self._instructions, variables=sorted(changed))
         report.steps = max(row["step"] for row in self._reference)
         report.epochs = len({row["epoch"] for row in _first_worker(self._reference)})
         report.global_batch = plan.global_batch

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NoReturn
@@ -32,6 +32,7 @@ class Instructions:
         join_step: before this step, the survivor waits for the replacement.
         finish_step: call ``fleet.stop()`` after this step, so that the rest of the script runs.
         total_samples: the real run's length, which schedules keep although epochs are cut short.
+        variables: those that the reference changed. One that is restored before the loop shows no change.
     """
 
     is_survey: bool = False
@@ -39,6 +40,7 @@ class Instructions:
     join_step: int | None = None
     finish_step: int | None = None
     total_samples: int | None = None
+    variables: Sequence[str] = ()
 
     def write(self, directory: Path) -> None:
         (directory / "trace").mkdir(parents=True, exist_ok=True)

@@ -171,11 +171,14 @@ class FleetTracer:
             os.kill(os.getpid(), signal.SIGKILL)
         with fleet.long_operation():
             is_all_reduce = fleet._rounds is None
+            names = self._instructions.variables
             self._attempt = {
                 "epoch": fleet.epoch,
                 "samples": {},
                 "state": digests.sketch_state(session) if is_all_reduce else {},
-                "variables": digests.sketch_variables(fleet._variables) if is_all_reduce else {},
+                "variables": digests.sketch_variables(fleet._variables, names)
+                if is_all_reduce
+                else {},
                 "schedulers": self._read_schedulers(session),
             }
 

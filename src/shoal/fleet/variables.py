@@ -15,7 +15,7 @@ import threading
 import zlib
 from argparse import Namespace
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import cached_property
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -286,9 +286,17 @@ class ScriptVariables:
         is_large = any(isinstance(v, Tensor) and v.numel() > 1 for v in tree_leaves(value))
         return Use.STATE if use is Use.DISPLAY and (is_large or _is_stateful(type(value))) else use
 
-    def list_state(self) -> dict[str, Any]:
-        """Return the values of the variables that have changed and hold state, by name."""
-        return {v.name: value for v, _, value in self._list_changed() if v.use is not Use.DISPLAY}
+    def list_state(self, also: Container[str] = ()) -> dict[str, Any]:
+        """Return the values of the variables that have changed and hold state, and of those in ``also``."""
+        scopes: dict[Scope, dict[str, Any]] = {}
+        named = (v for v in (self._variables or {}).values() if v.name in also)
+        values = {
+            v.name: value for v in named if (value := self._read(v, scopes)[1]) is not _MISSING
+        }
+        changed = {
+            v.name: value for v, _, value in self._list_changed() if v.use is not Use.DISPLAY
+        }
+        return values | changed
 
     # Reporting
 
