@@ -57,11 +57,12 @@ def test_membership_event_line():
         "seconds_without_progress": 0.123,
     }
     assert describe_event(row) == (
-        "w1, w2 joined at step 40. Training continues after 0.12 s on 3 workers, with global batch 60 "
+        "w1, w2 joined at step 40, which makes 3 workers. Training continues after 0.12 s with "
+        "global batch 60 "
         "and learning rate 0.1, rising to 0.3 by step 64."
     )
     down = {**row, "kind": "kill", "lr_target": 0.1, "ramp_end_step": None, "group": 1}
-    assert describe_event(down).startswith("w1, w2 failed at step 40 in group 1.")
+    assert describe_event(down).startswith("w1, w2 failed at step 40 in group 1,")
     assert describe_event(down).endswith("and learning rate 0.1.")
 
 

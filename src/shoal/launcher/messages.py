@@ -66,11 +66,12 @@ def _describe_exit(row: Row) -> str:
 def _describe_change(row: Row, names: str) -> str:
     group = "" if row.get("group") is None else f" in group {row['group']}"
     change = f"{names} {_CHANGES[row['kind']]}" if names else "The workers changed"
-    text = f"{change} at step {row.get('step')}{group}. Training continues"
+    text = f"{change} at step {row.get('step')}{group}"
+    text += f", which makes {count_workers(row.get('workers_after'))}. Training continues"
     # A resumed worker did not see the whole pause.
     if names and row.get("seconds_without_progress") is not None:
         text += f" after {row['seconds_without_progress']:.2f} s"
-    text += f" on {count_workers(row.get('workers_after'))}, with global batch {row.get('global_batch')}"
+    text += f" with global batch {row.get('global_batch')}"
     if row.get("lr") is not None:
         text += f" and learning rate {row['lr']:.4g}"
     if row.get("ramp_end_step") is not None and row.get("lr_target") is not None:
