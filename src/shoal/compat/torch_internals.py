@@ -7,7 +7,6 @@ lists the missing names.
 
 from __future__ import annotations
 
-import operator
 import pkgutil
 from collections.abc import Callable, Sequence
 from datetime import timedelta
@@ -43,12 +42,23 @@ def _find(name: str, fallback: Any = None) -> Any:
         return type("Missing", (), {"__new__": lambda *_, **__: _refuse(name)})
 
 
-def _attribute(example: object, name: str) -> Callable[[Any], Any]:
-    """Return the function that reads a private attribute of objects like ``example``."""
-    if hasattr(example, name):
-        return operator.attrgetter(name)
-    missing.append(f"{type(example).__name__}.{name}")
-    return lambda _: _refuse(f"{type(example).__name__}.{name}")
+def _attribute(name: str, example: object = None) -> Callable[[Any], Any]:
+    """Return the function that reads a private attribute. ``example`` is an object that should have it."""
+    if example is not None and not hasattr(example, name):
+        missing.append(f"{type(example).__name__}.{name}")
+
+    def read(owner: Any) -> Any:
+        try:
+            return getattr(owner, name)
+        except AttributeError:
+            _refuse(f"{type(owner).__name__}.{name}")
+
+    return read
+
+
+def _optional(name: str, default: object) -> Callable[[Any], Any]:
+    """Return the function that reads a private attribute which only some objects have."""
+    return lambda owner: getattr(owner, name, default)
 
 
 def _copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
@@ -86,6 +96,41 @@ create_work_from_future = _find("torch._C._distributed_c10d._create_work_from_fu
 count_storage_users = _find("torch._C._storage_Use_Count")
 native = _find("torch._C")
 """The extension module, whose ``PyTorchFileWriter`` is what ``torch.save`` opens."""
+
+_tensor = torch.empty(0, device="cpu")
+version_of = _attribute("_version", _tensor)
+backward_hooks_of = _attribute("_backward_hooks", _tensor)
+storage_handle_of = _attribute("_cdata", _tensor.untyped_storage())
+own_buffers = _attribute("_buffers", nn.Module())
+own_parameters = _attribute("_parameters", nn.Module())
+own_modules = _attribute("_modules", nn.Module())
+non_persistent_names = _attribute("_non_persistent_buffers_set", nn.Module())
+forward_pre_hooks_of = _attribute("_forward_pre_hooks", nn.Module())
+input_metadata_of = _attribute("_input_metadata")
+pruned_name_of = _attribute("_tensor_name")
+inner_schedulers_of = _optional("_schedulers", ())
+milestones_of = _optional("_milestones", ())
+compiled_module_of = _optional("_orig_mod", None)
+ignored_by_ddp = _optional("_ddp_params_and_buffers_to_ignore", ())
+iterator_of = _optional("_iterator", None)
+MODULE_TABLES = ("_parameters", "_buffers", "_modules")
+STATE_METADATA = "_metadata"
+"""The attribute of a module's state dict that holds the layers' versions."""
+SCHEDULER_MARK = "_wrapped_by_lr_sched"
+"""The attribute of an optimizer's ``step`` that says that a scheduler has wrapped it."""
+STEPPED_MARK = "_opt_called"
+"""The attribute of an optimizer that keeps a scheduler from warning that it has not stepped."""
+
+
+def stop_loader_processes(iterator: object) -> None:
+    """End the processes of a DataLoader's iterator, if it has any."""
+    getattr(iterator, "_shutdown_workers", lambda: None)()
+
+
+def name_of_group(group: object) -> str:
+    """Return the name under which ``torch.distributed`` has registered a process group."""
+    return _attribute("_world")(torch.distributed.distributed_c10d).pg_names[group]
+
 
 _GlooOptions = _find("torch.distributed.ProcessGroupGloo._Options")
 

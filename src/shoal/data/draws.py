@@ -22,7 +22,7 @@ from typing import Any, cast
 import torch
 from torch.utils.data import DataLoader
 
-from shoal.compat.torch_internals import pin_batch
+from shoal.compat.torch_internals import pin_batch, stop_loader_processes
 from shoal.data.order import Order
 from shoal.data.randomness import LOADER_STREAM, sample_seed
 from shoal.data.reading import (
@@ -321,7 +321,7 @@ class _Prefetcher:
         if answers is None:
             return
         # Dropping the iterator would do, but only once the last traceback that holds it is gone.
-        getattr(answers, "_shutdown_workers", lambda: None)()
+        stop_loader_processes(answers)
         del answers
         for child in self._children:
             child.join(timeout=1.0)

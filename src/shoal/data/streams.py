@@ -31,7 +31,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from shoal.compat.torch_internals import tree_map_only
+from shoal.compat.torch_internals import iterator_of, stop_loader_processes, tree_map_only
 from shoal.data.draws import loader_process_options, start_loader
 from shoal.data.loaders import LoaderSettings, set_epoch
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed
@@ -86,11 +86,7 @@ class Stream:
 
     def close(self) -> None:
         loader, self._persistent_loader = self._persistent_loader, None
-        _stop_processes(getattr(loader, "_iterator", None))
-
-
-def _stop_processes(iterator: Any) -> None:
-    getattr(iterator, "_shutdown_workers", lambda: None)()
+        stop_loader_processes(iterator_of(loader))
 
 
 class StreamPass:
@@ -133,7 +129,7 @@ class StreamPass:
 
     def close(self) -> None:
         if self._is_remote and not self._stream.persistent_workers:
-            _stop_processes(self._iterator)
+            stop_loader_processes(self._iterator)
 
 
 def _is_stateful(value: Any) -> bool:

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from shoal.compat.torch_internals import tree_leaves
+from shoal.compat.torch_internals import non_persistent_names, own_buffers, tree_leaves
 from shoal.fleet.script_stack import MODULE_INTERNALS
 
 Values = dict[str, Any]
@@ -185,7 +185,7 @@ def list_unsaved_tensors(module: nn.Module) -> list[Tensor]:
     """Return a module's own tensors that ``state_dict`` leaves out, other than activations."""
     attributes = (value for key, value in vars(module).items() if key not in MODULE_INTERNALS)
     plain = [value for value in attributes if isinstance(value, Tensor | list | tuple | dict)]
-    buffers = [module._buffers[name] for name in sorted(module._non_persistent_buffers_set)]
+    buffers = [own_buffers(module)[name] for name in sorted(non_persistent_names(module))]
     leaves = tree_leaves([plain, buffers]) if plain or buffers else ()
     return [t for t in leaves if isinstance(t, Tensor) and not t.requires_grad and _is_dense(t)]
 

@@ -345,6 +345,9 @@ def _call_dcp(operation: Callable[..., object], tensors: dict[str, Tensor], path
 
     # catch_warnings() would hide the training thread's warnings too.
     warnings.filterwarnings("ignore", message="torch.distributed is .* in a single process")
+    warnings.filterwarnings(
+        "ignore", message="TypedStorage is deprecated"
+    )  # DCP's own, in torch 2.9
     try:
         operation(tensors, checkpoint_id=str(path), no_dist=True)
     except CheckpointException as error:  # It derives from BaseException.

@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from shoal.compat.torch_internals import SCHEDULER_MARK
 from shoal.errors import UsageError
 
 
@@ -35,7 +36,7 @@ class OptimizerProxy:
         return self._step()
 
     # Tells torch's schedulers not to wrap this method. shoal marks the optimizer as stepped itself.
-    vars(step)["_wrapped_by_lr_sched"] = True
+    vars(step)[SCHEDULER_MARK] = True
 
     @property
     def __class__(self) -> type:  # pyright: ignore[reportIncompatibleMethodOverride]

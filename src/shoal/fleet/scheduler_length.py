@@ -12,6 +12,7 @@ from fractions import Fraction
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from shoal.compat.torch_internals import inner_schedulers_of, milestones_of
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
@@ -87,10 +88,10 @@ class StretchedClock(SchedulerClock):
 
 def find_decay_steps(scheduler: Any) -> int | None:
     """Return the step at which a decay ends. Warm-ups, cycles and unknown schedules have none."""
-    if milestones := getattr(scheduler, "_milestones", None):  # SequentialLR
-        last = find_decay_steps(scheduler._schedulers[-1])
+    if milestones := milestones_of(scheduler):  # SequentialLR
+        last = find_decay_steps(inner_schedulers_of(scheduler)[-1])
         return last and milestones[-1] + last
-    if chained := getattr(scheduler, "_schedulers", None):
+    if chained := inner_schedulers_of(scheduler):
         return max(filter(None, map(find_decay_steps, chained)), default=None)
     settings = dict(vars(scheduler))
     for function in settings.get("lr_lambdas", ()):  # transformers binds its arguments with partial

@@ -17,6 +17,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from shoal.compat.torch_internals import MODULE_TABLES
+
 _LIBRARY_DIRECTORIES = tuple(
     f"{directory}{os.sep}" for directory in (Path(os.__file__).parent, Path(__file__).parents[1])
 )
@@ -154,7 +156,7 @@ class ScriptStack:
         attributes = list_attributes(value)
         if issubclass(kind, nn.Module):
             own = (v for name, v in attributes.items() if name not in MODULE_INTERNALS)
-            tables = (attributes.get(name, {}) for name in ("_parameters", "_buffers", "_modules"))
+            tables = (attributes.get(name, {}) for name in MODULE_TABLES)
             return [*own, *(v for table in tables for v in table.values())]
         is_closed = issubclass(kind, Tensor) or kind.__module__.startswith("shoal.")
         if is_closed or (issubclass(kind, ModuleType) and not self._owns(attributes)):

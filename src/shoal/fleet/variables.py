@@ -27,7 +27,14 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from shoal._support.tensors import byte_view, is_dense
-from shoal.compat.torch_internals import tree_leaves
+from shoal.compat.torch_internals import (
+    non_persistent_names,
+    own_buffers,
+    own_modules,
+    own_parameters,
+    tree_leaves,
+    version_of,
+)
 from shoal.data.loaders import LoaderSettings
 from shoal.errors import UsageError
 from shoal.fleet.attributes import (
@@ -139,9 +146,7 @@ class ScriptVariables:
             return {}  # Each worker has its own sums.
         own = {name: v for name, v in vars(module).items() if name not in MODULE_INTERNALS}
         if any(map(self._stack.defines, classes)):
-            return own | {
-                name: module._buffers[name] for name in module._non_persistent_buffers_set
-            }
+            return own | {name: own_buffers(module)[name] for name in non_persistent_names(module)}
         numbers = {name: v for name, v in own.items() if isinstance(v, int | float)}
         return numbers if list_unsaved_tensors(module) else {}
 
@@ -219,9 +224,9 @@ class ScriptVariables:
     def _list_state_attributes(self, value: Any) -> dict[str, Any]:
         attributes = list_attributes(value)
         if isinstance(value, nn.Module):
-            buffers = value._buffers.items()
-            saved = {k: v for k, v in buffers if k not in value._non_persistent_buffers_set}
-            return {**value._parameters, **saved, **value._modules}
+            buffers = own_buffers(value).items()
+            saved = {k: v for k, v in buffers if k not in non_persistent_names(value)}
+            return {**own_parameters(value), **saved, **own_modules(value)}
         if isinstance(value, Optimizer):  # A wrapper keeps its state in the inner optimizer.
             names = ("state", "param_groups")
             return {k: v for k, v in attributes.items() if k in names or isinstance(v, Optimizer)}
@@ -482,7 +487,7 @@ def _summarize_array(array: Any) -> tuple[Any, ...]:
     shape = tuple(array.shape)
     version = 0
     if np.prod(shape) > _WHOLE_ELEMENTS:
-        version = array._version if is_tensor and not array.is_inference() else 0
+        version = version_of(array) if is_tensor and not array.is_inference() else 0
         count = max(2, int(_SAMPLED_ELEMENTS ** (1 / len(shape))))
         array = array[tuple(slice(None, None, max(1, size // count)) for size in shape)]
     with torch.no_grad():

@@ -17,6 +17,15 @@ from torch.nn.utils import prune
 
 from shoal._support.fs import atomic_path
 from shoal._support.tensors import byte_view, is_dense
+from shoal.compat.torch_internals import (
+    STATE_METADATA,
+    compiled_module_of,
+    forward_pre_hooks_of,
+    non_persistent_names,
+    own_buffers,
+    pruned_name_of,
+    version_of,
+)
 from shoal.control.failover import check_lease
 
 logger = logging.getLogger(__name__)
@@ -26,7 +35,7 @@ _FINAL_METADATA = {"written_by": "the end of a shoal run"}
 
 def unwrap_compiled(model: nn.Module) -> nn.Module:
     """Return the module inside a ``torch.compile`` wrapper, whose state keys have no prefix."""
-    inner = getattr(model, "_orig_mod", model)
+    inner = compiled_module_of(model)
     return inner if isinstance(inner, nn.Module) else model
 
 
@@ -49,8 +58,10 @@ def load_model_state(
 ) -> None:
     """Load a state dict that lost its ``_metadata`` in transit. The default is the model's own."""
     restored: Any = OrderedDict(state)
-    own = getattr(model.state_dict(), "_metadata", {})
-    restored._metadata = {name: {**own[name], **(metadata or {}).get(name, {})} for name in own}
+    own = getattr(model.state_dict(), STATE_METADATA, {})
+    vars(restored)[STATE_METADATA] = {
+        name: {**own[name], **(metadata or {}).get(name, {})} for name in own
+    }
     model.load_state_dict(restored)
 
 
@@ -67,7 +78,7 @@ def list_pruned(model: nn.Module) -> list[str]:
 
 def list_masked(model: nn.Module) -> dict[str, Tensor]:
     """Return the pruned tensors of the last forward pass, which the next pruning ranks."""
-    return {key: getattr(module, hook._tensor_name) for key, module, hook in _find_pruned(model)}
+    return {key: getattr(module, pruned_name_of(hook)) for key, module, hook in _find_pruned(model)}
 
 
 def load_masked(model: nn.Module, masked: Mapping[str, Tensor]) -> None:
@@ -75,14 +86,14 @@ def load_masked(model: nn.Module, masked: Mapping[str, Tensor]) -> None:
     for key, module, hook in _find_pruned(model):
         hook(module, ())
         if key in masked:
-            getattr(module, hook._tensor_name).data.copy_(masked[key])
+            getattr(module, pruned_name_of(hook)).data.copy_(masked[key])
 
 
 def _find_pruned(model: nn.Module) -> list[tuple[str, nn.Module, prune.BasePruningMethod]]:
     return [
-        (f"{prefix}.{hook._tensor_name}".lstrip("."), module, hook)
+        (f"{prefix}.{pruned_name_of(hook)}".lstrip("."), module, hook)
         for prefix, module in model.named_modules()
-        for hook in getattr(module, "_forward_pre_hooks", {}).values()
+        for hook in forward_pre_hooks_of(module).values()
         if isinstance(hook, prune.BasePruningMethod)
     ]
 
@@ -95,7 +106,7 @@ def match_pruning(model: nn.Module, keys: Container[str], *, keep: Container[str
     """
     for key, module, method in _find_pruned(model):
         if key in keys and key not in keep:
-            prune.remove(module, method._tensor_name)
+            prune.remove(module, pruned_name_of(method))
     for prefix, module in model.named_modules():
         for name, _ in list(module.named_parameters(recurse=False, remove_duplicate=False)):
             key = f"{prefix}.{name}".lstrip(".")
@@ -108,8 +119,8 @@ def list_nonpersistent(model: nn.Module) -> dict[str, Tensor]:
     return {
         f"{prefix}.{name}".lstrip("."): buffer
         for prefix, module in model.named_modules()
-        for name, buffer in module._buffers.items()
-        if name in module._non_persistent_buffers_set and is_dense(buffer)
+        for name, buffer in own_buffers(module).items()
+        if name in non_persistent_names(module) and is_dense(buffer)
     }
 
 
@@ -170,7 +181,7 @@ class WeightOverlay:
         self.is_applied = True
         for live, value in values.items():
             if live.data_ptr() != value.data_ptr() and not torch.equal(live, value):
-                self._entries[live] = live.detach().clone(), value, live._version
+                self._entries[live] = live.detach().clone(), value, version_of(live)
                 _assign(live, value)
 
     def remove(self) -> dict[Tensor, Tensor]:
@@ -178,7 +189,7 @@ class WeightOverlay:
         entries, self._entries, self.is_applied = self._entries, {}, False
         removed: dict[Tensor, Tensor] = {}
         for live, (original, value, version) in entries.items():
-            if live._version == version and torch.equal(live, value.to(live)):
+            if version_of(live) == version and torch.equal(live, value.to(live)):
                 _assign(live, original)
                 removed[live] = value.to(live)
         return removed

@@ -27,6 +27,7 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from shoal._support.tensors import states_equal
 from shoal.compat.patches import Patch
+from shoal.compat.torch_internals import inner_schedulers_of
 from shoal.control.overrides import RunOverrides, is_under_torchrun
 from shoal.control.setup_client import read_start_position
 from shoal.errors import UsageError
@@ -413,7 +414,7 @@ class TrainerRun:
         for own, planned in pairs:
             if hasattr(own, "lr_lambdas"):
                 own.lr_lambdas = planned.lr_lambdas
-            pairs += zip(*(getattr(s, "_schedulers", ()) for s in (own, planned)), strict=True)
+            pairs += zip(*(inner_schedulers_of(s) for s in (own, planned)), strict=True)
 
     @contextmanager
     def _closing_on_error(self) -> Iterator[None]:

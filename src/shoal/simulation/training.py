@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import Size, Tensor, nn
 
+from shoal.compat.torch_internals import own_buffers
 from shoal.data.order import Indices
 from shoal.engines.eager import (
     TORCH_SLOTS,
@@ -426,7 +427,7 @@ class EagerTrainer:
             parameter.data = views[name]
         for name, rows in stack.buffers.items():
             owner, _, leaf = name.rpartition(".")
-            model.get_submodule(owner)._buffers[leaf] = rows[row]
+            own_buffers(model.get_submodule(owner))[leaf] = rows[row]
         if (kind := self._optimizer.stacked_kind) is None:
             return model, self._optimizer.spec.build(get_trained(model).items())
         settings = to_hyperparameters(self._optimizer, np.zeros(1))

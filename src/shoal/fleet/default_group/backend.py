@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from shoal._support.tensors import byte_view
-from shoal.compat.torch_internals import create_work_from_future
+from shoal.compat.torch_internals import create_work_from_future, name_of_group
 from shoal.errors import UsageError
 from shoal.fleet.caller import find_caller
 from shoal.fleet.default_group.peers import Peers, warn_about_missing
@@ -72,7 +72,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> str:
-        return dist.distributed_c10d._world.pg_names[self]
+        return name_of_group(self)
 
     def barrier(self, opts: Any = None) -> Any:
         self._gather_bytes("barrier()", b"")

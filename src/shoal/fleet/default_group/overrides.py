@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.tensors import byte_view, is_dense
 from shoal.compat.patches import Patch, Undo
+from shoal.compat.torch_internals import ignored_by_ddp, version_of
 from shoal.errors import UsageError
 from shoal.fleet.caller import find_caller
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
@@ -89,7 +90,7 @@ def _wrap_module(
 
 def _broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers: bool) -> None:
     """Give all workers rank 0's tensors. Only those that differ travel, since the supervisor keeps them."""
-    ignored = getattr(module, "_ddp_params_and_buffers_to_ignore", ())
+    ignored = ignored_by_ddp(module)
     named = [*module.named_parameters(), *(module.named_buffers() if buffers else ())]
     tensors = [tensor for name, tensor in named if is_dense(tensor) and name not in ignored]
     own = [zlib.crc32(byte_view(tensor).cpu().numpy().data) for tensor in tensors]
@@ -111,7 +112,7 @@ class UnaveragedModuleCheck:
         if self._watched is None:
             known = set(self._model.parameters())
             self._watched = [
-                (place, parameter, parameter._version)
+                (place, parameter, version_of(parameter))
                 for wrapper, place in list(_wrapped_at.items())
                 for parameter in wrapper.parameters()
                 if parameter.requires_grad and parameter not in known
@@ -119,7 +120,7 @@ class UnaveragedModuleCheck:
         if step.plan.membership.workers == 1:
             return
         for place, parameter, version in self._watched:
-            if parameter._version != version:
+            if version_of(parameter) != version:
                 _log.warning(
                     "The script trains the DistributedDataParallel module from %s, but shoal averages "
                     "only the gradients of the model that shoal.init got. Pass both in one "

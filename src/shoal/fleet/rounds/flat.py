@@ -8,6 +8,7 @@ from typing import Any, TypeGuard
 import torch
 from torch import Size, Tensor, nn
 
+from shoal.compat.torch_internals import own_buffers, version_of
 from shoal.errors import UsageError
 from shoal.fleet.step.buffers import (
     BYTES,
@@ -95,7 +96,7 @@ class FlatWeights:
         if self._copied:
             for parameter, view in self._copied:
                 view.copy_(parameter.detach())
-            self._copied_at = self._flat._version
+            self._copied_at = version_of(self._flat)
         return self._flat
 
     @flat.setter
@@ -113,7 +114,7 @@ class FlatWeights:
         """Set the weights to ``x``, ``[1, d]``."""
         if x.data_ptr() != self._flat.data_ptr():
             self._flat.copy_(x[0])
-        if self._copied and self._copied_at != self._flat._version:
+        if self._copied and self._copied_at != version_of(self._flat):
             for parameter, view in self._copied:
                 parameter.data.copy_(view)
 
@@ -169,7 +170,7 @@ class FlatWeights:
             else:
                 copied.append((parameter, view))
         self._copied = copied
-        self._copied_at = self._flat._version
+        self._copied_at = version_of(self._flat)
         self.allows_in_place = not copied
 
 
@@ -374,7 +375,7 @@ def _named_statistics(layers: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
         (f"{number}.{name}", value)
         for number, layer in enumerate(layers)
         for name in STATISTICS
-        if isinstance(value := layer._buffers.get(name), Tensor)
+        if isinstance(value := own_buffers(layer).get(name), Tensor)
     ]
 
 

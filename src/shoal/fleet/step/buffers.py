@@ -29,7 +29,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from shoal._support.tensors import byte_view
-from shoal.compat.torch_internals import NormBase, copy_all
+from shoal.compat.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
 from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.reducer import AllReduceCall
 
@@ -56,10 +56,10 @@ class _PackedBuffers:
 
     def __init__(self, layers: Sequence[nn.Module], names: Sequence[str], join: Any) -> None:
         self._slots: list[tuple[Any, str]] = [
-            (layer._buffers, name)
+            (own_buffers(layer), name)
             for layer in layers
             for name in names
-            if layer._buffers.get(name) is not None
+            if own_buffers(layer).get(name) is not None
         ]
         self._join = join
         buffers = [owner[name] for owner, name in self._slots]
@@ -193,12 +193,12 @@ class ModelBuffers:
         self._base: list[Tensor] = []
         seen: set[Tensor] = set()
         for prefix, module in model.named_modules():
-            for name, buffer in module._buffers.items():
+            for name, buffer in own_buffers(module).items():
                 if (
                     buffer is None
                     or buffer in seen
                     or buffer.layout is not torch.strided
-                    or name in module._non_persistent_buffers_set
+                    or name in non_persistent_names(module)
                     or (name in STATISTICS and module in norm.layers)
                 ):
                     continue
@@ -297,7 +297,7 @@ class ModelBuffers:
         """Return the live buffers, with the saved value for any that changed shape or dtype."""
         buffers = []
         for i, ((module, name), base) in enumerate(zip(self._locations, self._base, strict=True)):
-            buffer = module._buffers.get(name)
+            buffer = own_buffers(module).get(name)
             if buffer is None or buffer.shape != base.shape or buffer.dtype != base.dtype:
                 buffer = base
                 if i not in self._reshaped:
@@ -329,17 +329,17 @@ class RegisteredBuffers:
             (module, name, buffer.detach().clone())
             for root in self.modules
             for module in root.modules()
-            for name, buffer in module._buffers.items()
+            for name, buffer in own_buffers(module).items()
             if buffer is not None
             and buffer.layout is torch.strided
             and not (is_lazy(buffer) or buffer.is_meta)
-            and name not in module._non_persistent_buffers_set
+            and name not in non_persistent_names(module)
         ]
 
     def abort(self) -> None:
         """Restore the values that the step started with, unless a buffer has been reshaped."""
         for module, name, saved in self._saved:
-            buffer = module._buffers.get(name)
+            buffer = own_buffers(module).get(name)
             if buffer is not None and (buffer.shape, buffer.dtype) == (saved.shape, saved.dtype):
                 # A buffer that was assigned under inference_mode can be written only there.
                 with torch.inference_mode(buffer.is_inference()):

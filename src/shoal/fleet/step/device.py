@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.compat.torch_internals import input_metadata_of
 from shoal.errors import UsageError
 from shoal.fleet.step.overrides import MethodOverrides
 
@@ -133,7 +134,7 @@ def warn_if_autocast_was_bypassed(loss: Tensor, precision: str) -> None:
     """Warn if the graph of ``loss`` has matrix products and nothing in ``precision``."""
     nodes, dtype = list(walk_graph(loss)), AUTOCAST_DTYPES[precision]
     if any(node.name().startswith(_MATMUL_NODES) for node in nodes) and not any(
-        "Compiled" in node.name() or any(m.dtype == dtype for m in node._input_metadata)
+        "Compiled" in node.name() or any(m.dtype == dtype for m in input_metadata_of(node))
         for node in nodes
     ):
         logger.warning(

@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
+from shoal.compat.torch_internals import SCHEDULER_MARK, STEPPED_MARK
 from shoal.fleet.script_stack import ScriptStack
 from shoal.fleet.step.combined import list_wrapped
 from shoal.fleet.step.packing import is_plain
@@ -208,7 +209,7 @@ class LearningRates:
         self._has_searched = True
         self._has_seen_scheduler |= bool(candidates or self._named)
         # torch's schedulers leave this mark on their optimizer.
-        is_marked = any(hasattr(handle.step, "_wrapped_by_lr_sched") for handle in self._handles)
+        is_marked = any(hasattr(handle.step, SCHEDULER_MARK) for handle in self._handles)
         if depth and is_marked and not self._has_seen_scheduler:
             self._has_seen_scheduler = True
             logger.warning(
@@ -230,7 +231,7 @@ class LearningRates:
     def mark_stepped(self) -> None:
         """Avoid torch's warning about the order of calls, after an update that it did not see."""
         for handle in self._handles:
-            vars(handle)["_opt_called"] = True
+            vars(handle)[STEPPED_MARK] = True
 
     # Rewinding
 

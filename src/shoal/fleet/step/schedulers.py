@@ -11,6 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from shoal._support.tensors import states_equal
+from shoal.compat.torch_internals import inner_schedulers_of
 from shoal.errors import UsageError
 from shoal.fleet.step.plan import StepPlan
 
@@ -41,7 +42,7 @@ def select_schedulers(objects: Iterable[Any], optimizers: Sequence[object]) -> l
         for each in objects
         if _looks_like_scheduler(type(each)) and getattr(each, "optimizer", None) in optimizers
     }
-    nested = {id(inner) for outer in found.values() for inner in getattr(outer, "_schedulers", ())}
+    nested = {id(inner) for outer in found.values() for inner in inner_schedulers_of(outer)}
     return [scheduler for key, scheduler in found.items() if key not in nested]
 
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from shoal.compat.torch_internals import own_buffers, own_parameters
 from shoal.errors import UsageError
 from shoal.trials.records import Measured
 from shoal.workloads.study_workload import PerSample, Workload, classification_error, cross_entropy
@@ -46,7 +47,7 @@ class EvaluationModel:
         self._places: list[tuple[dict[str, Tensor | None], str, str]] = []
         for module in self._model.modules():
             for kind in cast(
-                "list[dict[str, Tensor | None]]", [module._parameters, module._buffers]
+                "list[dict[str, Tensor | None]]", [own_parameters(module), own_buffers(module)]
             ):
                 for key, tensor in kind.items():
                     if tensor is not None:
