@@ -11,7 +11,8 @@ from torch.utils.data import DataLoader
 
 import shoal
 from shoal.sync import Leader
-from shoal.testing.threads import Ended, ThreadScript, run_workers
+from shoal.testing.threads import ThreadScript, run_workers
+from tests.survivors import survivors
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 SCRIPTS = {
@@ -63,8 +64,7 @@ def test_code_after_an_unchecked_step_takes_effect_once(script):
             model(x).square().mean().backward()
             optimizer.step()
             after_step(model, scheduler, average, index)
-    results = [r for r in run_workers(3, worker, SCRIPTS[script]) if not isinstance(r, Ended)]
-    assert results
+    results = survivors(run_workers(3, worker, SCRIPTS[script]), SCRIPTS[script])
     for result in results:
         torch.testing.assert_close(result, (model.state_dict(), average.state_dict()))
 
@@ -105,8 +105,7 @@ def test_an_aborted_forward_pass_leaves_a_registered_module_unchanged(script):
         optimizer.zero_grad()
         criterion(model(x)).backward()
         optimizer.step()
-    results = [r for r in run_workers(3, worker, script) if not isinstance(r, Ended)]
-    assert results
+    results = survivors(run_workers(3, worker, script), script)
     for result in results:
         torch.testing.assert_close(result, (model.state_dict(), criterion.state_dict()))
 

@@ -197,6 +197,29 @@ def test_the_attributes_of_a_trainer_class_are_variables(tmp_path, caplog):
     assert reported(caplog) == ["self.steps"]
 
 
+def test_a_schedules_function_does_not_hide_its_trainer(tmp_path, caplog):
+    trainer = Trainer(tmp_path)
+    trainer.scheduler = LambdaLR(trainer.fleet.optimizer, lambda step: 1 + 0 * trainer.started)
+    trainer.fit()
+    assert "self.steps" in reported(caplog)
+
+
+def test_a_flag_and_a_trackers_step_are_reported_and_locals_stay(tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
+    writer = types.SimpleNamespace(add_scalar=lambda *_: None, lookup=locals().get)
+    phase = logged = 0
+    with fleet:
+        for x in fleet.steps(X, local_batch=2, max_steps=4):
+            fleet.backward(model(x).mean() * (1 + phase))
+            fleet.step()
+            writer.add_scalar("loss", 0.0, logged)
+            logged += 1
+            if fleet.step_count % 2 == 0:
+                phase = 1
+    assert reported(caplog) == ["logged", "phase"]
+    assert writer.lookup("model") is model
+
+
 def test_ordinary_variables_are_not_reported(tmp_path, caplog):
     tqdm = pytest.importorskip("tqdm").tqdm
     model, optimizer, fleet = start(run_dir=tmp_path)

@@ -130,14 +130,14 @@ class ValueState:
         return own
 
 
-def _list_mutable(value: Any, path: str = "") -> dict[str, int]:
+def _list_mutable(value: Any, path: str = "", parents: tuple[int, ...] = ()) -> dict[str, int]:
     """Return the ids of a value and of the containers and tensors in it, by path."""
     if isinstance(value, int | float | str | np.generic | None):
         return {}
     found = {path: id(value)}
-    if isinstance(value, dict | list | tuple | deque):
+    if isinstance(value, dict | list | tuple | deque) and id(value) not in parents:
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            found |= _list_mutable(item, f"{path}/{key}")
+            found |= _list_mutable(item, f"{path}/{key}", (*parents, id(value)))
     return found
 
 

@@ -107,8 +107,9 @@ class ScriptStack:
             return {}
         view = frame.f_locals
         variables = {name: value for name, value in view.items() if value is not view}
-        # The copy would keep a step's tensors alive. The script may hold it too, from `locals()`.
-        if _COPIES_LOCALS and len(variables) == len(view):
+        # The copy would keep a step's tensors alive. It is also what `locals()` returns, so it is
+        # cleared only if nothing but the frame, this variable and the argument refers to it.
+        if _COPIES_LOCALS and sys.getrefcount(view) <= 3:
             view.clear()
         return variables
 
@@ -124,11 +125,19 @@ class ScriptStack:
         """Return the values of all the script's variables."""
         return [value for scope in self.list_scopes() for value in self.read(scope).values()]
 
-    def reach(self, roots: Iterable[Any], depth: int, skipped: Iterable[int] = ()) -> list[Any]:
+    def reach(
+        self,
+        roots: Iterable[Any],
+        depth: int,
+        skipped: Iterable[int] = (),
+        *,
+        enters_code: bool = True,
+    ) -> list[Any]:
         """Return ``roots`` and the objects that are at most ``depth`` items or attributes away.
 
         Args:
             skipped: the ids of objects that are neither returned nor entered.
+            enters_code: whether to follow functions' closures and methods' objects.
         """
         seen = set(skipped)
         found: list[Any] = []
@@ -137,7 +146,8 @@ class ScriptStack:
             new = {id(v): v for v in level if id(v) not in seen and type(v) not in _ATOMS}
             seen.update(new)
             found += new.values()
-            level = itertools.chain.from_iterable(map(self._list_parts, new.values()))
+            entered = (v for v in new.values() if enters_code or type(v) not in _CODE)
+            level = itertools.chain.from_iterable(map(self._list_parts, entered))
         return found
 
     def _list_parts(self, value: Any) -> Iterable[Any]:
@@ -164,6 +174,7 @@ class ScriptStack:
         return [v for name, v in attributes.items() if name[:2] != "__"]
 
 
+_CODE = (FunctionType, MethodType, functools.partial)
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes, type})
 
 

@@ -1,7 +1,7 @@
 """Tell from the script's source whether a variable that training changes holds state.
 
-This only decides which variables are reported. Names are written as in the source, such as ``best``
-or ``self.best``.
+This decides which variables are reported, and which are temporary and so not worth carrying.
+Names are written as in the source, such as ``best`` or ``self.best``.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ class Use(enum.Enum):
     """What a variable is for."""
 
     TEMPORARY = enum.auto()
-    """It is set before it is read, is reset regularly, measures time or caches a result."""
+    """It is set before it is read, is reset in every iteration, measures time or caches a result."""
     RESTORED = enum.auto()
     """One of the script's own load methods sets it."""
     DISPLAY = enum.auto()
-    """It only feeds progress messages."""
+    """It only feeds progress messages, or is reset now and then. It can be carried, but is not reported."""
     STATE = enum.auto()
 
 
@@ -65,9 +65,11 @@ def classify_variable(
     loops = [n for n in ast.walk(tree) if isinstance(n, ast.For | ast.While)]
     around = [n for n in loops if _contains(n, scope.line)]
     body = around[loop] if around and loop is not None else None
-    is_reset = body and any(_resets(line, each) for line in _list_regular(body) for each in names)
+    is_reset = body and any(_resets(line, each) for line in body.body for each in names)
     if is_reset or any(map(source.is_timer, names)) or (body and source.is_temporary(name, body)):
         return Use.TEMPORARY
+    if body and any(_resets(line, each) for line in _list_periodic(body) for each in names):
+        return Use.DISPLAY
     displays = source.list_displays(name)
     if displays is None:
         return Use.STATE
@@ -167,7 +169,7 @@ class _Source:
             if not isinstance(node.ctx, ast.Load) or _resets(statement, name):
                 continue
             if calls := [
-                n for n in self._list_around(node) if isinstance(n, ast.Call) and _shows(n)
+                n for n in self._list_around(node) if isinstance(n, ast.Call) and _shows(n, node)
             ]:
                 displays += calls
                 continue
@@ -214,8 +216,11 @@ def _binds(node: ast.AST, name: str) -> bool:
     return name in {*stored, *(n.arg for n in inner if isinstance(n, ast.arg))}
 
 
-def _shows(call: ast.Call) -> bool:
+def _shows(call: ast.Call, argument: ast.AST) -> bool:
     owner, _, function = _spell(call.func).rpartition(".")
+    steps = [k.value for k in call.keywords if k.arg in ("step", "global_step")]
+    if argument in (*steps, *call.args[2:3] * function.startswith("add_scalar")):
+        return False  # A tracker's steps must not start again.
     is_bar = function == "write" and any(word in owner for word in ("tqdm", "bar", "stdout"))
     return is_bar or (function in _DISPLAYS and owner not in _MATH_MODULES)
 
@@ -226,18 +231,21 @@ def _calls(node: ast.AST, name: str, methods: set[str]) -> bool:
 
 def _resets(statement: ast.stmt, name: str) -> bool:
     if isinstance(statement, ast.Assign) and name in _find_flow(statement)[0]:
-        return not any(isinstance(node, ast.Name) for node in ast.walk(statement.value))
+        parts = list(ast.walk(statement.value))
+        return not any(
+            isinstance(n, ast.Name) or getattr(n, "value", 0) not in (0, None, "") for n in parts
+        )
     return isinstance(statement, ast.Expr) and _calls(statement.value, name, _RESETS)
 
 
-def _list_regular(loop: ast.For | ast.While) -> list[ast.stmt]:
-    """Return the statements that run in every iteration, or under a test such as ``step % 100 == 0``."""
+def _list_periodic(loop: ast.For | ast.While) -> list[ast.stmt]:
+    """Return the statements that run under a test such as ``step % 100 == 0``."""
     periodic = (
         node.body
         for node in ast.walk(loop)
         if isinstance(node, ast.If) and any(isinstance(n, ast.Mod) for n in ast.walk(node.test))
     )
-    return [statement for body in (loop.body, *periodic) for statement in body]
+    return [statement for body in periodic for statement in body]
 
 
 def _find_flow(statement: ast.stmt) -> tuple[list[str], ast.expr | None]:

@@ -184,7 +184,8 @@ class ScriptVariables:
         objects = [each for each in objects if id(each) not in unsaved]
         known = {*map(id, objects)}
         roots = [*executor.rates.list_objects(), *self._session.replica.list_carried()]
-        objects += self._stack.reach(roots, 5, known)
+        # A state dict does not hold what a schedule's function refers to, such as the script's trainer.
+        objects += self._stack.reach(roots, 5, known, enters_code=False)
         objects += self._stack.reach([*self._data, *GLOBAL_GENERATORS], 1, known)
         addresses = {_find_address(each) for each in objects if issubclass(type(each), Tensor)}
         return {*map(id, objects), *addresses} - {0, id(())}
@@ -368,7 +369,7 @@ class ScriptVariables:
     def _describe_loss(self, variable: _Variable, value: Any) -> str:
         name, kind = variable.name, type(value)
         label = variable.path[-1]
-        option = "pass carry_variables=True to shoal.init"
+        option = "pass carry_variables=True to shoal.init or the adapter"
         if not _can_store(variable, value):
             advice = (
                 "Keep it in an object with state_dict() and load_state_dict(), and register that"
@@ -395,7 +396,7 @@ class ScriptVariables:
         variable = (self._variables or {}).get(key)
         if variable is not None and key not in self._unequal:
             self._unequal.add(key)
-            if self._session.is_writer:
+            if self._session.is_writer and variable.use is not Use.DISPLAY:
                 _log.warning(
                     "The script's variable %r differs between workers, so it is not carried: a joining "
                     "or resumed worker starts with its first value. To carry it, update it in the same "
