@@ -117,6 +117,16 @@ def test_option_after_the_script_gets_a_hint_unless_the_script_has_it(launch, ca
     assert hint.startswith("shoal: --workers follows the script's name")
 
 
+def test_scripts_help_leaves_no_run_that_a_resume_would_pick(launch, capfd):
+    Path("train.py").write_text("import argparse\nargparse.ArgumentParser().parse_args()")
+    assert main(["run", "train.py", "-h"]) == 0
+    assert capfd.readouterr().out.startswith("usage: train.py") and not Path("runs").exists()
+    for name in ("train-1", "train-2"):
+        Path("runs", name).mkdir(parents=True)
+    Path("runs/train-1/run.json").touch()
+    assert launch("--resume")[0].run_dir == Path("runs/train-1")
+
+
 @pytest.mark.parametrize("path", EXAMPLES)
 def test_help_has_an_example_that_parses(path, capsys):
     assert main([*path.split()[1:], "-h"]) == 0

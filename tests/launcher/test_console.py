@@ -70,6 +70,14 @@ def test_any_workers_traceback_is_shown_once(tmp_path):
     assert screen.getvalue() == f"shoal: The last output of w1 was:\n{TRACEBACK}"
 
 
+def test_any_workers_warning_is_shown_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(console, "REPLAY_SECONDS", -1)
+    screen = Screen(tmp_path)
+    screen.emit()
+    screen.emit(w0="shoal warning: all\n", w1="shoal warning: all\nhidden\nshoal warning: one\n")
+    assert screen.getvalue() == "shoal warning: all\nshoal warning: one\n"
+
+
 def test_status_gives_way_to_the_script(tmp_path, monkeypatch):
     monkeypatch.setattr(console, "TERMINAL_STATUS_SECONDS", 0)
     screen = Screen(tmp_path, is_terminal=True)

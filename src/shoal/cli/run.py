@@ -6,6 +6,7 @@ import contextlib
 import inspect
 import math
 import re
+import subprocess
 import sys
 from dataclasses import replace
 from functools import partial
@@ -92,7 +93,11 @@ RunDir = Annotated[
     _option("Run directory, or an s3://, gs:// or az:// URL. Defaults to runs/TRAIN-N.", "DIR"),
 ]
 Resume = Annotated[
-    bool, typer.Option("--resume", help="Resume from the run directory's latest checkpoint.")
+    bool,
+    typer.Option(
+        "--resume",
+        help="Resume from the latest checkpoint in --run-dir, or in the script's newest run.",
+    ),
 ]
 Script = Annotated[Path | None, _option("TOML script of joins, leaves and kills.", "FILE")]
 CheckpointEvery = Annotated[float, _option("Time between checkpoints.", "SECONDS")]
@@ -360,6 +365,8 @@ def run(
         shows_all_output=all_output,
     )
     config = torchrun.apply(config)
+    if config.runner is None and ("--help" in config.arguments or config.arguments == ("-h",)):
+        raise typer.Exit(subprocess.call([config.python, *config.command]))
     _warn_of_misplaced_options(config)
     if advice is not None:
         config = _follow_advice(config, advice, is_joining=join is not None)

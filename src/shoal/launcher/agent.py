@@ -251,6 +251,9 @@ class NodeAgent:
             self._message = self._prepare_resume()
         if self._message and not self._console.has_shown(self._message):
             self._print(self._message)
+        if not self._message and self._code in (SUCCESS, RESUMABLE):
+            how = "have left the run" if self._is_leaving or self._code else "have finished"
+            self._print(f"This machine's workers {how}. The supervisor's machine has the results.")
         if advice := advise_on(self._message):
             self._print(advice)
         return self._code

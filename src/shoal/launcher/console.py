@@ -21,6 +21,7 @@ from shoal._support.console import escape_controls, strip_styles
 from shoal._support.fs import read_tail
 from shoal.launcher.processes import last_traceback
 from shoal.launcher.rundir import log_file
+from shoal.launcher.worker_main import WARNING_PREFIX
 
 # A worker learns that it is the primary before the launcher does. So when it becomes the one that is
 # shown, its output starts one to two of these intervals back.
@@ -30,6 +31,7 @@ TERMINAL_STATUS_SECONDS = 0.25
 _MAX_READ_BYTES = 1 << 20
 _RECENT_CHARACTERS = 1 << 16
 _DEBUGGER_PROMPT = re.compile(r"(\(Pdb\+*\)|ipdb>) $")
+_WARNING = re.compile(f"{WARNING_PREFIX}.*")
 _ERASE_LINE = "\r\x1b[K"
 _RESET_STYLE_AND_CURSOR = "\x1b[0m\x1b[?25h"
 # How Rich returns to the top of a display of several lines.
@@ -46,6 +48,7 @@ class _Log:
         self._offset = 0
         self._mark = 0
         self._prompt_end = 0
+        self._scanned = 0
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def read(self) -> str:
@@ -59,6 +62,17 @@ class _Log:
             return ""
         self._offset += len(new)
         return self._decoder.decode(new)
+
+    def read_warnings(self) -> list[str]:
+        """Return shoal's warnings among the lines that were completed since the previous call."""
+        try:
+            with self.path.open("rb") as file:
+                file.seek(self._scanned)
+                complete = file.read().rpartition(b"\n")[0]
+        except OSError:
+            return []
+        self._scanned += len(complete)
+        return _WARNING.findall(complete.decode(errors="replace"))
 
     def has_new_prompt(self) -> bool:
         """Return whether the log has come to end in a debugger's prompt."""
@@ -108,6 +122,7 @@ class RunConsole:
         """Skip what an earlier launch left in the log of a worker that is about to start."""
         self._logs[name] = _Log(log_file(self._run_dir, name))
         self._logs[name].skip_all()
+        self._logs[name].read_warnings()
 
     def follow(self, labels: Mapping[str, str]) -> None:
         """Show new output. ``labels`` has the local workers, starting with the one to show."""
@@ -130,7 +145,9 @@ class RunConsole:
         """Show the rest of an exited worker's output. If the run ``is_ending``, no other takes its place."""
         while name in self._logs and self._copy(name, is_last=True):
             pass
-        self._logs.pop(name, None)
+        if name in self._logs:
+            self._show_warnings(name)
+            del self._logs[name]
         self.debugged.pop(name, None)
         if name == self._shown:
             self._end_display()
@@ -191,6 +208,7 @@ class RunConsole:
 
     def _scan_logs(self) -> None:
         for name, log in self._logs.items():
+            self._show_warnings(name)
             if log.has_new_prompt():
                 if self.debugged and name not in self.debugged:
                     self.print(
@@ -200,6 +218,15 @@ class RunConsole:
                 self.debugged[name] = time.monotonic()
             elif name != self._shown and not self._shows_all:
                 log.skip_old_output()
+
+    def _show_warnings(self, name: str) -> None:
+        """Show the warnings that only a hidden worker has."""
+        warnings = self._logs[name].read_warnings()
+        if warnings and not self._shows_all and self._shown in self._logs:
+            self._copy(self._shown)
+            for text in warnings:
+                if not self.has_shown(text):
+                    self._write_lines(escape_controls(text))
 
     def _copy(self, name: str, *, is_last: bool = False) -> bool:
         """Show a part of a worker's new output, and return whether there was any."""

@@ -123,8 +123,13 @@ def _optional_number(row: Row, key: str) -> float | None:
 def label_workers(members: Sequence[WorkerRecord]) -> dict[str, str]:
     """Map names to ranks, starting with the worker that is or will be the primary among ``members``."""
 
+    is_training = any(member.commits > 0 for member in members)
+
     def rank_order(member: WorkerRecord) -> tuple[float, int]:
-        return math.inf if member.start_rank is None else member.start_rank, member.index
+        # At the start, ranks follow the indices, but any worker may be the first to read its own.
+        if member.start_rank is None or not is_training:
+            return math.inf, member.index
+        return member.start_rank, member.index
 
     # A worker that started with the trained ones is no joiner, even if it has not reported yet.
     trained_at = min((m.connected_at or 0.0 for m in members if m.commits > 0), default=math.inf)

@@ -6,11 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from shoal._support.format import format_duration
+from shoal.launcher.restart_policy import RESUMABLE, SUCCESS
 
 Row = Mapping[str, Any]
 
 # An event that is in neither this table nor describe_event is not printed.
 _SENTENCES = {
+    "respawn": "Starting a replacement for {worker}.",
     "note": "{text}",
     "script_changed": "{text}",
     "advice": "{reason}",
@@ -20,7 +22,7 @@ _SENTENCES = {
     "hand_over": "Handing the run over to another machine.",
     "drain": "Stopping after {signal}. The workers write a checkpoint first, unless you press Ctrl-C again.",
     "release": "Releasing {names}, which would not speed up the run.",
-    "fleet_lost": "All workers were lost. The run continues from its last checkpoint, if it has one.",
+    "fleet_lost": "All workers were lost. The run continues from its last checkpoint, or else from step 0.",
     "group_empty": "Group {group} has no workers left.",
     "rebalance": "Moving {worker} from group {group} to group {to_group}.",
     "coordinator_restarted": "Restarted the coordinator at {address}.",
@@ -40,11 +42,16 @@ class _Fields(dict[str, Any]):
         return "?"
 
 
-def describe_event(row: Row) -> str:
-    """Return an event as a sentence, or an empty string if the user need not see it."""
+def describe_event(row: Row, minimum: int = 1) -> str:
+    """Return an event as a sentence, or an empty string if the user need not see it.
+
+    Args:
+        minimum: The fewest workers that train.
+    """
     kind, names = row.get("kind"), ", ".join(map(str, row.get("names") or ()))
     if kind in _CHANGES:
-        return _describe_change(row, names)
+        # Nothing was trained below the minimum. The join that follows says how training continues.
+        return "" if row.get("workers_after", minimum) < minimum else _describe_change(row, names)
     if kind == "notice":
         return f"Received a preemption notice for {names or 'this machine'}."
     if kind == "worker_exited":
@@ -53,7 +60,8 @@ def describe_event(row: Row) -> str:
 
 
 def _describe_exit(row: Row) -> str:
-    if not row.get("code") or row.get("reason") not in ("crash", "killed", "lost", "elsewhere"):
+    is_unexpected = row.get("reason") in ("crash", "killed", "lost", "elsewhere")
+    if row.get("code") in (None, SUCCESS, RESUMABLE) or not is_unexpected:
         return ""
     who = f"Worker {row['worker']}" + (f" on {row['host']}" if "host" in row else "")
     if row["reason"] == "lost":

@@ -89,12 +89,22 @@ class RunOutputs:
         row = {"kind": kind, "time": time.time(), **fields}
         self._journal.append(row)
         if kind == "start":
-            where = self._config.bucket_url or self._run_dir
-            self.print(
-                f"Starting {count_workers(self._config.start)}. The run directory is {where}."
-            )
-        elif text := describe_event(row):
+            self._announce()
+        elif text := describe_event(row, self._config.minimum):
             self.print(text)
+
+    def _announce(self) -> None:
+        config = self._config
+        where = config.bucket_url or self._run_dir
+        self.print(f"Starting {count_workers(config.start)}. The run directory is {where}.")
+        if config.takeover:
+            return
+        if config.minimum > config.start:
+            self.print(
+                f"Training starts once other machines bring the run to {config.minimum} workers."
+            )
+        if config.resume and not any(self._run_dir.glob("checkpoints/**/step-*")):
+            self.print(f"{where} has no checkpoint, so training starts at step 0.")
 
     def write_metrics(self, rows: Iterable[tuple[str, Mapping[str, object]]]) -> None:
         for name, row in rows:
@@ -140,7 +150,9 @@ class RunOutputs:
             self.print("Another machine takes over and continues the run.")
         elif exit_code == RESUMABLE:
             where = self._config.bucket_url or self._run_dir
-            self.print(f"The run stopped early. Continue it with --resume --run-dir {where}")
+            self.print(
+                f"The run stopped early. To continue, put --resume --run-dir {where} before the script."
+            )
         for journal in (self._journal, *self._metrics.values()):
             journal.close()
         self._write_summary(exit_code)

@@ -39,8 +39,8 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
     """Return ``runs/NAME-N`` with the largest N, or raise ``UsageError`` if there is none."""
     prefix = f"{train_script.stem}-"
     found = [
-        # A machine that joined a run may have left a directory with only its logs.
-        (contains_run(path), int(path.name[len(prefix) :]), path)
+        # Prefer a run that has trained. A machine that joined one leaves a directory with only logs.
+        ((path / "run.json").exists(), int(path.name[len(prefix) :]), path)
         for path in runs.glob(f"{prefix}*")
         if path.name[len(prefix) :].isdigit()
     ]

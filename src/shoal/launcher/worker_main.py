@@ -12,6 +12,7 @@ import contextlib
 import ctypes
 import gc
 import io
+import logging
 import os
 import random
 import signal
@@ -41,6 +42,8 @@ USAGE = 2
 RESUMABLE = 75
 # Lets the supervisor tell divergence from a crash. The run itself exits with 1.
 DIVERGED = 65
+# The launcher shows lines that start with this from every worker.
+WARNING_PREFIX = "shoal warning: "
 
 _IMPORT_WATCH = Patch(
     "`sys.meta_path`",
@@ -56,6 +59,11 @@ _OUTPUT = Patch(
     "`sys.stdout` and `sys.stderr`",
     active="Under `shoal run`",
     purpose="A full disk drops output instead of stopping training.",
+)
+_WARNINGS = Patch(
+    "The formatter of `logging.lastResort`",
+    active="Under `shoal run`",
+    purpose="Marks shoal's warnings, unless the script configures logging.",
 )
 _FINAL_COLLECTION = Patch(
     "`gc.freeze()`, after flushing all open files",
@@ -229,6 +237,11 @@ def ignore_output_errors() -> None:
         _OUTPUT.set(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
 
 
+class WarningFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return WARNING_PREFIX * record.name.startswith("shoal.") + super().format(record)
+
+
 def run_as_main(script: str) -> None:
     """Run a script as ``__main__``, so the interpreter finalizes its globals at exit."""
     module = ModuleType("__main__")
@@ -252,6 +265,7 @@ def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
     die_with_parent()
     ignore_output_errors()
+    _WARNINGS.set(logging.lastResort, "formatter", WarningFormatter())
     after_import("accelerate.state", hide_ranks_from_accelerate)
     # These imports are most of a replacement's start-up, and a sixth of them is garbage collection.
     for name in ("torch", "torch._dynamo", "shoal.fleet.init"):
