@@ -168,6 +168,7 @@ def value(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> Tensor:
 
 
 def own_backward(fleet: shoal.Fleet, x: Tensor, y: Tensor) -> None:
+    fleet.backward(value(fleet, x, y))
     value(fleet, x, y).backward()
 
 

@@ -22,12 +22,14 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.arguments import check_count, reject_unknown
+from shoal.fleet.batch_counter import BatchCounter
 from shoal.fleet.batch_policy import BatchPolicy
 from shoal.fleet.evaluation import Evaluator, gather_in_step, gather_values, reduce_values
 from shoal.fleet.fingerprint import DataCheck
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.metrics import warn_about_local_metrics
 from shoal.fleet.optimizer_proxy import OptimizerProxy
+from shoal.fleet.plain_loop import PlainLoop
 from shoal.fleet.plain_values import make_stateful
 from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
 from shoal.fleet.rounds.output_model import Which, check_which
@@ -60,8 +62,9 @@ class Fleet:
     """One worker's view of a training run. :func:`shoal.init` returns it.
 
     A script iterates over :meth:`epochs` and :meth:`batches`, or over :meth:`steps`, and calls
-    :meth:`backward` and :meth:`step` for each batch. A framework that owns its loop uses
-    :meth:`source` and :meth:`begin_step` instead.
+    :meth:`backward` and :meth:`step` for each batch. A *plain loop* calls ``loss.backward()`` and
+    ``optimizer.step()`` instead; each of its batches counts as a step, also while it accumulates.
+    A framework that owns its loop uses :meth:`source` and :meth:`begin_step`.
     """
 
     def __init__(
@@ -74,6 +77,7 @@ class Fleet:
     ) -> None:
         self._strategy, self._session, self._policy = strategy, strategy.session, policy
         self._loop, self._trackers = TrainingLoop(strategy), trackers
+        self._plain = PlainLoop(self._loop)
         self._replica, self._progress = self._session.replica, self._session.progress
         self._model, self._rounds = self._session.executor.model, strategy.session.rounds
         self._world = self._session.world
@@ -253,7 +257,8 @@ class Fleet:
         """Yield this worker's micro-batches of the current epoch, on the fleet's device.
 
         Together the workers train each sample once per epoch, in an order that depends only on the seed
-        and the epoch. Call :meth:`backward` and :meth:`step` for every batch. ``break`` makes this worker
+        and the epoch. Call :meth:`backward` and :meth:`step` for every batch, or keep a plain loop, whose
+        ``enumerate`` then follows ``index``. ``break`` makes this worker
         leave the run; :meth:`stop` ends the run. The arguments are those of :meth:`source`.
 
         ``len()`` of the result is what ``len(loader)`` is under DDP: the batches per worker in a whole
@@ -276,26 +281,36 @@ class Fleet:
         )
         source.require_whole_steps()
         return EpochBatches(
-            self._batches(source),
+            self._batches(source, BatchCounter()),
             dataset,
             count=lambda: source.count_batches(self._count_expected_workers(source)),
             index=lambda: self._index_in_epoch,
         )
 
-    def _batches(self, source: BatchSource) -> Generator[Any]:
+    def _batches(
+        self, source: BatchSource, counter: BatchCounter, *, spans_epochs: bool = False
+    ) -> Generator[Any]:
         if self._batch_index is not None:
             raise UsageError(
                 "fleet.batches() was called twice in one epoch. Finish the first loop."
             )
         restarts = self._loop.restarts
+        plain = self._plain
         self._index_in_epoch = -1
         try:
             while (step := self.begin_step(source)) is not None:
                 first = self._count_earlier_batches(source, step.plan.membership.workers)
+                steps = self._progress.step - self._progress.epoch_start_step
+                number = self._progress.step if spans_epochs else steps
                 for index, batch in enumerate(step.micro_batches):
                     self._batch_index = index
-                    self._index_in_epoch = first + index
+                    self._index_in_epoch = steps if plain.is_active else first + index
+                    counter.count(number if plain.is_active else None)
+                    plain.begin_batch()
                     yield batch
+                    if plain.is_active:
+                        self._batch_index = None
+                        plain.end_batch()
                     if self._batch_index is not None:
                         self._batch_index = None
                         missing, advice = "backward", "fleet.skip()"
@@ -303,7 +318,8 @@ class Fleet:
                             missing, advice = "step", "optimizer.zero_grad() and fleet.step()"
                         raise UsageError(
                             f"fleet.{missing}() was not called for the last batch. To skip a batch, call "
-                            f"{advice} before `continue`."
+                            f"{advice} before `continue`. A plain loop must call loss.backward() on the model in its "
+                            "first batch."
                         )
         except GeneratorExit:
             if restarts == self._loop.restarts:
@@ -356,9 +372,10 @@ class Fleet:
         return self._steps(source)
 
     def _steps(self, source: BatchSource) -> Iterator[Any]:
+        counter = BatchCounter()
         with closing(self._epochs(math.inf, has_body=False)) as epochs:
             for _ in epochs:
-                yield from self._batches(source)
+                yield from self._batches(source, counter, spans_epochs=True)
 
     def backward(
         self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"
@@ -370,6 +387,7 @@ class Fleet:
             weight: the number of items in that mean or sum, such as tokens; by default the samples. The
                 global gradient is that of the mean over all items of the global batch.
         """
+        self._plain.rule_out("backward")
         self._current_step("backward").backward(loss, weight=weight, reduction=reduction)
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> Tensor | None:
@@ -390,6 +408,8 @@ class Fleet:
         Raises:
             DivergedError: the loss is not finite on some worker. All workers raise it.
         """
+        if self._plain.is_active:
+            self._plain.rule_out("step")
         step = self._current_step("step", after_backward=True)
         self._batch_index = None
         return step.state is StepState.REDUCED and step.commit()
@@ -405,7 +425,10 @@ class Fleet:
         Returns:
             As :meth:`step`: the step's other micro-batches still update the model.
         """
-        self._current_step("skip").skip()
+        step = self._current_step("skip")
+        if self._plain.is_active:
+            return False  # Asking for the next batch skips this one.
+        step.skip()
         return self.step()
 
     def _current_step(self, call: str, *, after_backward: bool = False) -> TrainingStep:
@@ -662,11 +685,13 @@ class Fleet:
             self._check_between_steps(call, "" if self._rounds else advice)
 
     def _check_between_steps(self, call: str, advice: str = "") -> None:
+        self._plain.end_step()
         step = self._loop.step
         if step is not None and step.state is not StepState.ENDED:
+            guard = "fleet.sync_gradients" if self._plain.is_active else "fleet.step()"
             raise UsageError(
                 f"Cannot call fleet.{call}() in the middle of an optimizer step. Call it after the update: "
-                f"`if fleet.step() and fleet.step_count % 100 == 0: fleet.{call}(...)`.{advice}"
+                f"`if {guard} and fleet.step_count % 100 == 0: fleet.{call}(...)`.{advice}"
             )
 
     def _evaluator(
@@ -773,6 +798,7 @@ class Fleet:
         try:
             self._loop.close(failed=not is_clean)
         finally:
+            self._plain.close()
             default_group.detach(self._loop)
             if self._reader is not None:
                 self._reader.close()

@@ -120,8 +120,7 @@ class TrainingLoop:
         replica = session.replica
         has_trained = progress.offset or progress.epoch > epoch
         if has_trained or replica.begun_epoch == epoch or replica.expected_kind == "train":
-            with session.recorder.busy():
-                self._before_repeat = progress.step, replica.save_script_state()
+            self.copy_for_undo()
             # A joiner's or a resumed run's rates have arranged that already.
             if session.last_step is not None or session.epochs.is_behind:
                 self._rates.hold(epoch)
@@ -136,10 +135,14 @@ class TrainingLoop:
 
     def undo_rest_of_step(self) -> None:
         """After an aborted step, copy the state, to restore it when the script asks for the next batch."""
-        session = self.session
         if self.step is not None and self.step.state is StepState.ENDED:
-            with session.recorder.busy():
-                self._before_repeat = session.progress.step, session.replica.save_script_state()
+            self.copy_for_undo()
+
+    def copy_for_undo(self) -> None:
+        """Copy the state for :meth:`undo_repeat`, which precedes the next step at the latest."""
+        session = self.session
+        with session.recorder.busy():
+            self._before_repeat = session.progress.step, session.replica.save_script_state()
 
     def restart(self) -> bool:
         """Prepare a new loop after Ctrl-C, an error or ``break``, and return whether there was one.
@@ -203,7 +206,7 @@ class TrainingLoop:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
             self.step = None
             session.exit_step()
-            self._undo_repeat()
+            self.undo_repeat()
             self._rates.place = "between_steps"
             strategy.end_step(checkpoint=True)
         if not self._in_epoch and not self._start_epoch(source):
@@ -229,7 +232,7 @@ class TrainingLoop:
         if not self._is_member(math.inf):
             self._warn_about_break()
             return False
-        self._undo_repeat()
+        self.undo_repeat()
         if session.epochs.current is not None:
             session.replica.begun_epoch = session.epochs.current
         self._generators.start_batches(session.epochs.current)
@@ -242,7 +245,8 @@ class TrainingLoop:
         self._in_epoch = True
         return True
 
-    def _undo_repeat(self) -> None:
+    def undo_repeat(self) -> None:
+        """Restore the copied state, unless a step has been committed since."""
         held = self._before_repeat
         self._before_repeat = None
         if held is not None and held[0] == self.session.progress.step:

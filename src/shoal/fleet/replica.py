@@ -172,6 +172,10 @@ class Replica:
         if self._is_training:
             self._watch_attributes(name, obj)
 
+    def has_unclaimed(self, name: str) -> bool:
+        """Whether the run's state has an object of this name that has not been registered here."""
+        return name in self._unclaimed
+
     def _watch_attributes(self, name: str, obj: Stateful) -> None:
         is_exempt = getattr(obj, "differs_by_worker", False) or getattr(obj, "runs_hooks", False)
         if isinstance(obj, InPlaceState):

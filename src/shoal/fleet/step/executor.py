@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import Any
 
@@ -96,6 +96,8 @@ class StepExecutor:
         signals: Numbers that the strategy may set after :meth:`begin`, to be summed over workers.
         defers_world_flags: Set after :meth:`begin` to keep planned membership changes out of a step.
         measures_noise: Whether some steps measure the gradient noise, for the run's advice.
+        retains_graph: As ``retain_graph`` of ``Tensor.backward``.
+        factors: Those of the schedule and the scaling rule in the last commit.
         on_unfrozen: Called before an update with the parameters that were frozen at first and now have a
             gradient.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
@@ -140,6 +142,9 @@ class StepExecutor:
         self.overflowed = False
         self.launched = False
         self.measures_noise = False
+        self.retains_graph = False
+        self.factors = (1.0, 1.0)
+        self._update: Callable[[], object] | None = None
         self._meter: NoiseMeter | None = None
         self._noise: dict[str, float] | None = None
         self.on_wait: Callable[[bool], None] = lambda waiting: None
@@ -254,7 +259,7 @@ class StepExecutor:
         if self._unverified_precision:
             warn_if_autocast_was_bypassed(loss, self._unverified_precision)
             self._unverified_precision = ""
-        scale = 1.0
+        scale = self._plain_scale
         if self.loss_scale is not None:
             loss, scale = loss.float(), self.loss_scale.value
         total, sums = self._plan.stop - self._plan.start, self._local_sums
@@ -335,6 +340,28 @@ class StepExecutor:
                 self.collectives.begin_update(can_commit=self._reduced)
         return self._reduced
 
+    def plan_update(self, update: Callable[[], object], extra_steps: int, samples: int) -> None:
+        """Let the commit call a plain loop's ``update``. Without one, it changes no weight.
+
+        Args:
+            extra_steps: The run's steps that had no update.
+            samples: Those of the earlier steps whose gradients are part of this update.
+        """
+        at = self._at
+        self._update = update
+        self._at = replace(
+            at,
+            step=at.step - extra_steps,
+            samples=max(0, at.samples - samples),
+            global_batch=at.global_batch + samples,
+        )
+
+    def restore_buffers(self) -> None:
+        """Undo what the step's forward passes did to the buffers."""
+        self.registered_buffers.abort()
+        self.norm.abort()
+        self.buffers.abort()
+
     def clip(self, max_norm: float, norm_type: float) -> Tensor | None:
         """Clip the global gradient and return its norm, or None if the step will not commit."""
         if not self.wait():
@@ -401,6 +428,12 @@ class StepExecutor:
         self._overrides.remove_all()
 
     @property
+    def _plain_scale(self) -> float:
+        """Gives a plain backward pass DDP's magnitudes, so that float16 overflows in the same steps."""
+        assert self._plan is not None
+        return float(sum(self._plan.all_shares)) if self.reducer.keeps_gradients else 1.0
+
+    @property
     def _may_defer_loss(self) -> bool:
         """Whether backward may start before the host knows that the loss is finite."""
         return not self._deterministic
@@ -437,7 +470,8 @@ class StepExecutor:
     def _backward(self, loss: Tensor, factor: float, *, skip: bool, last: bool) -> None:
         with self.reducer.collecting(last=last and not skip):
             if not skip:
-                loss.backward(None if factor == 1.0 else self._make_grad_output(loss, factor))
+                gradient = None if factor == 1.0 else self._make_grad_output(loss, factor)
+                loss.backward(gradient, retain_graph=self.retains_graph)
             if self._norm_sync is not None:
                 self._norm_sync.end_micro_batch(skipped=skip)
             if skip:
@@ -459,13 +493,13 @@ class StepExecutor:
             reducer.publish(reducer.usage)
             return False
         assert self._sums is not None
-        total, weight = plan.stop - plan.start, self._weight
+        total, weight = plan.stop - plan.start, self.summed_weight
         assert total >= _EXACT_FLOAT32 or self._sums[_SAMPLES] == total, "each sample counts once"
         if self.loss_scale is not None:
             self.overflowed = self._unscale(self.loss_scale.value)
-        if weight > 0 and weight != total and math.isfinite(weight):
+        if (divisor := weight * self._plain_scale) > 0 and divisor != total and divisor < math.inf:
             for gradient in reducer.gradients():
-                gradient.mul_(total / weight)
+                gradient.mul_(total / divisor)
         if self.rule.needs_noise:
             # The scaling rule needs the gradient before any clipping.
             self._mean_square = _squared_norm(reducer.gradients())
@@ -537,10 +571,14 @@ class StepExecutor:
         state, factor, multiplier, momentum_factor = self._schedule()
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.update(overflowed=self.overflowed)
-        if self.overflowed:
+        self.factors = (factor, multiplier)
+        is_skipped = self.overflowed or (self.reducer.keeps_gradients and self._update is None)
+        if is_skipped:
             rate = self.rates.unscaled()[0]
         else:
-            rate = self.managed_optimizer.step(factor, multiplier, momentum_factor=momentum_factor)
+            rate = self.managed_optimizer.step(
+                factor, multiplier, momentum_factor=momentum_factor, run=self._update
+            )
         self.reducer.update_layout(self._usage)
         if self._averages_statistics:
             exact = None if self._exact is None else self._exact.statistics_update()
@@ -550,7 +588,7 @@ class StepExecutor:
         committed = CommittedStep(
             plan=self._plan,
             loss=self._mean_loss,
-            weight=self._weight,
+            weight=self.summed_weight,
             lr=rate * factor * multiplier,
             lr_target=rate * factor * self.rule.target(state, self._at),
             multiplier=multiplier,
@@ -566,7 +604,7 @@ class StepExecutor:
                 samples=round(self._sums[_SAMPLES]),
                 mean_square=self._mean_square,
             )
-        if not self.overflowed:
+        if not is_skipped:
             self.rule_state = self.rule.commit(state, self._at, noise)
         self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
         if (clock := self.rates.clock) is not None:
@@ -582,14 +620,13 @@ class StepExecutor:
         return self.rate.before_step(state, self._at)
 
     def _roll_back(self) -> None:
-        self.registered_buffers.abort()
-        self.norm.abort()
-        self.buffers.abort()
+        self.restore_buffers()
+        self.reducer.put_back()
         self._end_step()
 
     def _end_step(self) -> None:
         self.registered_buffers.end()
-        self._plan = self._exact = self._unedited = self._meter = None
+        self._plan = self._exact = self._unedited = self._meter = self._update = None
         self.launched = False
 
     def _merge_loss(self, loss: float, nonfinite: float) -> list[float]:
@@ -607,14 +644,14 @@ class StepExecutor:
         return self._steps_with_peers and membership.workers > len(membership.ranks)
 
     @property
-    def _weight(self) -> float:
+    def summed_weight(self) -> float:
         assert self._sums is not None
         return self._sums[_WEIGHT_HI] * _WEIGHT_RADIX + self._sums[_WEIGHT_LO]
 
     @property
     def _mean_loss(self) -> float:
         assert self._sums is not None
-        weight = self._weight
+        weight = self.summed_weight
         return self._sums[_LOSS] / weight if weight else math.nan
 
     def _bucketed_gradients(self) -> Tensor:

@@ -154,8 +154,8 @@ class LocalStepExecutor(StepExecutor):
         is_finite = super()._reduce()
         if self.reduce is None:
             return is_finite
-        loss = self._mean_loss if self._weight else 0.0
-        reduced = self.reduce(loss if is_finite else math.nan, self._weight)
+        loss = self._mean_loss if self.summed_weight else 0.0
+        reduced = self.reduce(loss if is_finite else math.nan, self.summed_weight)
         self.on_wait(False)
         return reduced
 
@@ -167,7 +167,7 @@ class LocalStepExecutor(StepExecutor):
         return CommittedStep(
             plan=self._plan,
             loss=math.nan,
-            weight=self._weight,
+            weight=self.summed_weight,
             lr=lr,
             lr_target=lr,
             multiplier=multiplier,

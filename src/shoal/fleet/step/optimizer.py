@@ -100,8 +100,19 @@ class ManagedOptimizer:
         group = self._optimizer.param_groups[0]
         return float(group["betas"][0] if "betas" in group else group.get("momentum") or 0.0)
 
-    def step(self, factor: float, multiplier: float, *, momentum_factor: float) -> float:
-        """Take one step with scaled rates and momentum, and return the first group's unscaled rate."""
+    def step(
+        self,
+        factor: float,
+        multiplier: float,
+        *,
+        momentum_factor: float,
+        run: Callable[[], object] | None = None,
+    ) -> float:
+        """Take one step with scaled rates and momentum, and return the first group's unscaled rate.
+
+        Args:
+            run: the script's own call of ``step``.
+        """
         self._check_new_groups()
         if self._needs_strides:
             self._restore_strides()
@@ -111,7 +122,7 @@ class ManagedOptimizer:
                     buffer.mul_(momentum_factor)
         rates, self._stepping = self.rates.scale(factor, multiplier), True
         try:
-            self._optimizer.step()
+            (run or self._optimizer.step)()
         finally:
             self._stepping = False
             self.rates.unscale(rates)
@@ -284,8 +295,8 @@ class ManagedOptimizer:
     def _reject_direct_step(self, *_: Any) -> None:
         if not self._stepping:
             raise UsageError(
-                "optimizer.step() was called directly, so the update would be applied twice. "
-                "Call fleet.step() instead."
+                "optimizer.step() was called directly, but no plain loss.backward() came before it. "
+                "Call fleet.step() after fleet.backward(loss), or optimizer.step() after loss.backward()."
             )
 
 

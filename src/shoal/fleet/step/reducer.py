@@ -69,6 +69,7 @@ class GradientReducer:
         layout: The bucket layout of the next step.
         usage: For each parameter, which kinds of gradient this worker produced in the step.
         unbucketed: The step's gradients that are not in a bucket, by parameter index.
+        keeps_gradients: Whether ``p.grad`` outlasts a step, because the script clears it itself.
         last_unbucketed: What the latest micro-batch added to ``unbucketed``.
 
     Raises:
@@ -92,6 +93,8 @@ class GradientReducer:
         self._collecting = self._sending = False
         self._publishes_copies = False
         self._is_released = False
+        self.keeps_gradients = False
+        self._kept: list[Tensor | None] = []
         self._hooks: list[Undo] = []
         self.layout: BucketLayout = {}
         self.reset_layout()
@@ -133,6 +136,8 @@ class GradientReducer:
             overlap: Whether to send buckets during backward. If False, the buckets hold the local
                 sum so far after every micro-batch, with zeros for unused parameters.
         """
+        if self.keeps_gradients:
+            self.set_aside()
         for parameter in () if self._is_released else self.parameters:
             parameter.grad = None
         is_outdated = self.layout is not self._built_layout or header_slots > self._header_capacity
@@ -154,6 +159,26 @@ class GradientReducer:
         self.usage = [0] * len(self.parameters)
         self.unbucketed: dict[int, Tensor] = {}
         self._uncopied: dict[int, Tensor] | None = None
+        self.put_back()
+
+    def set_aside(self) -> bool:
+        """Take the gradients of earlier steps out of ``p.grad``, and return whether there are any."""
+        self._kept = [parameter.grad for parameter in self.parameters]
+        for parameter in self.parameters:
+            parameter.grad = None
+        return any(gradient is not None for gradient in self._kept)
+
+    def put_back(self) -> None:
+        """Undo :meth:`set_aside`, and discard the step's own gradients."""
+        for parameter, kept in zip(self.parameters, self._kept, strict=False):
+            parameter.grad = kept
+
+    def add_kept(self) -> None:
+        """Add the gradients that were set aside, which stay unchanged, to the published ones."""
+        for parameter, kept in zip(self.parameters, self._kept, strict=True):
+            if kept is not None:
+                gradient = parameter.grad
+                parameter.grad = kept.clone() if gradient is None else gradient.add_(kept)
 
     def _detach_kept_gradients(self) -> bool:
         """Move the gradients that the script still holds out of the buckets, if that is possible."""
@@ -380,9 +405,10 @@ class GradientReducer:
     def _on_gradient(self, i: int, bucket: int, in_last_bucket: bool, parameter: Tensor) -> None:
         if not self._collecting:
             raise UsageError(
-                "loss.backward() was called directly, so its gradient would not be synchronized. "
-                "Call fleet.backward(loss) instead. For a gradient that is not the update's, use "
-                'torch.autograd.grad; see "SAM" and "GANs" in the porting guide.'
+                "loss.backward() was called directly in a loop that uses fleet.backward, outside the "
+                "loop, with inputs= or as torch.autograd.backward, so its gradient would not be "
+                "synchronized. Call fleet.backward(loss) instead. For a gradient that is not the "
+                'update\'s, use torch.autograd.grad; see "SAM" and "GANs" in the porting guide.'
             )
         if in_last_bucket:
             # This bucket waits for the end of backward anyway, and one batched copy is faster.

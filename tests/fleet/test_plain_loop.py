@@ -1,0 +1,352 @@
+"""Loops that keep ``loss.backward()`` and ``optimizer.step()``. The oracles are plain PyTorch and DDP."""
+
+import os
+import runpy
+import sys
+from functools import partial
+from itertools import count, islice
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+from torch.utils.data import DataLoader
+
+import shoal
+from shoal.scaling import Linear
+from shoal.sync import LocalSGD
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.default_group.test_against_ddp import launch, run_ranks
+
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+
+X = torch.randn(42, 4, generator=torch.Generator().manual_seed(0))
+SCRIPTS = {
+    "steady": ThreadScript(),
+    "kill in an accumulation": ThreadScript(kills={0: 1}),
+    "kill in an update": ThreadScript(kills={0: 2}),
+    "leave": ThreadScript(leaves={1: 1}),
+    "kill and join": ThreadScript(kills={0: 2}, joins={2: 5}),
+    "join": ThreadScript(joins={2: 4}),
+    "one worker sees a failure": ThreadScript(failures={1: [1], 3: [0], 5: [2]}),
+}
+
+
+class Script:
+    """Accumulates by ``enumerate``, scales, clips, overflows once per epoch, and schedules."""
+
+    def __init__(self, accumulation=3, optimizers=1, set_to_none=True):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 1))
+        parameters = list(self.model.parameters())
+        self.optimizers = [
+            torch.optim.SGD(parameters[i::optimizers], lr=0.1, momentum=0.9)
+            for i in range(optimizers)
+        ]
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizers[0], 0.9)
+        self.scaler = torch.amp.GradScaler("cpu", growth_interval=2)
+        self.average = AveragedModel(self.model)
+        self.accumulation = accumulation
+        self.set_to_none = set_to_none
+
+    def train_epoch(self, batches):
+        self.model.zero_grad()
+        for i, x in enumerate(batches):
+            loss = self.model(x).square().mean() * (torch.inf if i == 4 else 1 + i)
+            self.scaler.scale(loss / self.accumulation).backward()
+            if (i + 1) % self.accumulation == 0:
+                for optimizer in self.optimizers:
+                    self.scaler.unscale_(optimizer)
+                nn.utils.clip_grad_norm_(self.model.parameters(), 0.5)
+                for optimizer in self.optimizers:
+                    self.scaler.step(optimizer)
+                self.scaler.update()
+                self.model.zero_grad(self.set_to_none)
+                self.scheduler.step()
+                self.average.update_parameters(self.model)
+
+    def train(self, batch=None, stop_at=None, **options):
+        """Train two epochs with a global batch of 6: under shoal if ``batch`` is given."""
+        if batch is None:
+            for _ in range(2):
+                self.train_epoch(X.split(6))
+        else:
+            with shoal.init(self.model, self.optimizers, **options) as fleet:
+                fleet.register("average", self.average)
+                fleet._session.on_step.append(
+                    lambda _: fleet.step_count == stop_at and fleet.stop()
+                )
+                for _ in fleet.epochs(2):
+                    self.train_epoch(fleet.batches(DataLoader(X, batch)))
+            assert fleet.samples_seen == (6 * stop_at if stop_at else 2 * len(X))
+        rate = self.scheduler.get_last_lr()
+        return self.model.state_dict(), self.average.state_dict(), self.scaler.get_scale(), rate
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"accumulation": 1}, {"optimizers": 2}, {"set_to_none": False}], ids=str
+)
+def test_one_worker_has_the_bits_of_plain_pytorch(options):
+    torch.testing.assert_close(
+        Script(**options).train(6), Script(**options).train(), rtol=0, atol=0
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("batch", [2, 3], ids=["micro-batches", "idle worker"])
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_workers_equal_plain_pytorch(script, batch):
+    def worker(world):
+        return Script().train(batch, world=world, batch_policy="constant:6")
+
+    results = [r for r in run_workers(3, worker, SCRIPTS[script]) if not isinstance(r, Ended)]
+    assert len(results) >= 2
+    for result in results:
+        torch.testing.assert_close(result, Script().train())
+
+
+@pytest.mark.parametrize("stop_at", [2, 7, 9])
+def test_a_resume_continues_an_accumulation(tmp_path, stop_at):
+    Script().train(6, stop_at, run_dir=tmp_path)
+    resumed = Script().train(6, run_dir=tmp_path, resume=True)
+    torch.testing.assert_close(resumed, Script().train(), rtol=0, atol=0)
+
+
+def build():
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1)
+    return model, torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+def test_the_scaling_rule_and_the_schedule_see_the_accumulated_batch():
+    def train(is_plain):
+        model, optimizer = build()
+        options = {"scaling": Linear(reference_batch=3), "schedule": lambda seen: 1 / (1 + seen)}
+        with shoal.init(model, optimizer, **options) as fleet:
+            batches = fleet.steps(
+                DataLoader(X[:36], 3), local_batch=3 if is_plain else 6, max_samples=72
+            )
+            for i, x in enumerate(batches):
+                if is_plain:
+                    (model(x).square().mean() / 2).backward()
+                    if i % 2:
+                        optimizer.step()
+                        optimizer.zero_grad()
+                else:
+                    fleet.backward(model(x).square().mean())
+                    fleet.step()
+        return model.state_dict()
+
+    torch.testing.assert_close(train(True), train(False))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_a_loop_evaluates_after_any_batch_and_keeps_buffers_as_fleet_step_does(script):
+    def worker(world, is_plain):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2), nn.Linear(2, 1))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        with shoal.init(model, optimizer, world=world) as fleet:
+            for x in fleet.steps(DataLoader(X[:36], 3), max_steps=6):
+                optimizer.zero_grad()
+                loss = model(x).square().mean()
+                loss.backward() if is_plain else fleet.backward(loss)
+                if fleet.step_count != 1:
+                    optimizer.step() if is_plain else fleet.step()
+                elif not is_plain:
+                    optimizer.zero_grad()
+                    fleet.step()
+                fleet.evaluate(X, lambda m, b: {"mean": (m(b).sum(), len(b))})
+        return model.state_dict()
+
+    plain, expected = (
+        [
+            r
+            for r in run_workers(3, partial(worker, is_plain=p), SCRIPTS[script])
+            if type(r) is not Ended
+        ]
+        for p in (True, False)
+    )
+    assert plain
+    torch.testing.assert_close(plain, expected)
+
+
+def test_gradients_last_until_the_script_clears_them():
+    def train_epoch(model, optimizer, batches):
+        for i, x in enumerate(batches):
+            if i == 2:
+                continue
+            if i % 4 == 1:
+                optimizer.zero_grad()
+            x.requires_grad_()
+            model(x).sum().backward(inputs=[x])
+            output = model(x)
+            output.backward(torch.ones_like(output), retain_graph=True)
+            torch.autograd.grad(output.sum(), model.bias)
+            if i < 6:
+                optimizer.step()
+        optimizer.step()
+
+    expected = build()
+    for _ in range(2):
+        train_epoch(*expected, DataLoader(X, 6))
+    model, optimizer = build()
+    original = torch.Tensor.backward
+    with shoal.init(model, optimizer) as fleet:
+        for _ in fleet.epochs(2):
+            train_epoch(model, optimizer, fleet.batches(DataLoader(X, 6)))
+    torch.testing.assert_close(model.state_dict(), expected[0].state_dict())
+    assert torch.Tensor.backward is original and "step" not in vars(optimizer)
+
+
+@pytest.mark.parametrize(
+    ("options", "batching", "then", "message"),
+    [
+        ({"sync": LocalSGD(sync_every=2)}, {}, None, "under a sync rule"),
+        ({"precision": "fp16"}, {}, None, "fp16"),
+        ({}, {"local_batch": 12}, None, "several micro-batches"),
+        ({}, {}, lambda fleet, loss: loss.backward(), "twice for one batch"),
+        ({}, {}, lambda fleet, loss: fleet.backward(loss), "Use either"),
+        ({}, {}, lambda fleet, loss: fleet.step(), "Use either"),
+    ],
+)
+def test_what_cannot_work_is_refused(options, batching, then, message):
+    model, optimizer = build()
+    with pytest.raises(shoal.UsageError, match=message), shoal.init(model, optimizer, **options) as fleet:
+        for x in fleet.batches(DataLoader(X, 6), **batching):
+            model(x).mean().backward()
+            then(fleet, model(x).mean())
+
+
+class Wrapper:
+    def __init__(self, iterator):
+        self.iterator = iterator
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        return next(self.iterator)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spans_epochs", [False, True])
+@pytest.mark.parametrize(
+    "wrap",
+    [iter, Wrapper, lambda b: (x for x, _ in zip(b, count())), lambda b: map(abs, islice(b, 99))],
+)
+def test_enumerate_follows_the_run_through_a_kill_and_a_join(wrap, spans_epochs):
+    def worker(world):
+        model, optimizer = build()
+        unrelated = enumerate(x for x in "ab")
+        next(unrelated)
+        with shoal.init(model, optimizer, world=world, batch_policy="constant:6") as fleet:
+            loader = DataLoader(X[:18], 3)
+            for epoch in [0] if spans_epochs else fleet.epochs(3):
+                batches = (
+                    fleet.steps(loader, max_steps=9) if spans_epochs else fleet.batches(loader)
+                )
+                for i, x in enumerate(wrap(batches), start=3 * epoch):
+                    assert i == fleet.step_count
+                    model(x).mean().backward()
+                    optimizer.step()
+        return fleet.step_count, next(unrelated)
+
+    results = run_workers(3, worker, ThreadScript(kills={0: 1}, joins={2: 4}))
+    assert results[1:] == [(9, (1, "b"))] * 2
+
+
+def test_a_batch_that_only_one_worker_skips_is_refused():
+    def worker(world):
+        model, optimizer = build()
+        with shoal.init(model, optimizer, world=world) as fleet:
+            for i, x in enumerate(fleet.batches(DataLoader(X, 3))):
+                if (i, fleet.rank) != (1, 1):
+                    model(x).mean().backward()
+                    optimizer.step()
+
+    with pytest.raises(shoal.UsageError, match="on all workers or on none"):
+        run_workers(2, worker)
+
+
+# MAE's loop: a rate from the batch's number, accumulation with a leftover batch, and a wrapped scaler.
+DDP_SCRIPT = """
+import contextlib, os, sys, torch, shoal, torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
+output, fault = sys.argv[1:]
+name = os.environ.get("SHOAL_WORKER")
+if name:
+    shoal.init_process_group()
+dist.init_process_group("gloo")
+data = torch.randn(28, 4, generator=torch.Generator().manual_seed(0))
+loader = DataLoader(data, 2, sampler=DistributedSampler(data), drop_last=True)
+torch.manual_seed(dist.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 3))
+optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+class NativeScaler:
+    def __init__(self):
+        self.inner = torch.amp.GradScaler("cpu", init_scale=2.0**19, growth_interval=2)
+    def __call__(self, loss, update):
+        self.inner.scale(loss).backward(create_graph=False)
+        fail("update")
+        if update:
+            self.inner.unscale_(optimizer)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            self.inner.step(optimizer)
+            self.inner.update()
+    def state_dict(self):
+        return self.inner.state_dict()
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state)
+def fail(place):
+    if name == "w0" and fault == f"{place} {fleet.step_count}":
+        os.kill(os.getpid(), 9)
+def log_every(iterable):
+    yield from iterable
+def train_one_epoch(loader, epoch):
+    optimizer.zero_grad()
+    for i, x in enumerate(log_every(loader)):
+        fail("forward")
+        if i % 2 == 0:
+            optimizer.param_groups[0]["lr"] = 0.1 / (1 + epoch + i / len(loader))
+        with contextlib.nullcontext() if i % 2 else model.no_sync():
+            with torch.autocast("cpu", torch.float16):
+                loss = model(x).float().square().mean()
+            scaler(loss / 2, update=i % 2)
+        if i % 2:
+            optimizer.zero_grad()
+        dist.all_reduce(loss.detach())
+scaler = NativeScaler()
+fleet = name and shoal.init(model, optimizer)
+for epoch in fleet.epochs(4) if fleet else range(4):
+    loader.sampler.set_epoch(epoch)
+    train_one_epoch(fleet.batches(loader) if fleet else loader, epoch)
+if dist.get_rank() == 0:
+    torch.save([model.state_dict(), scaler.inner.get_scale()], output + ".pt")
+"""
+
+
+def run_rank(rank, script, output):
+    os.environ["RANK"] = str(rank)
+    sys.argv = [script, output, "none"]
+    runpy.run_path(script)
+
+
+@pytest.fixture(scope="module")
+def ddp_script(tmp_path_factory):
+    path = tmp_path_factory.mktemp("ddp") / "train.py"
+    path.write_text(DDP_SCRIPT)
+    run_ranks(path.parent, run_rank, str(path), str(path.parent / "ddp"))
+    return path
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("fault", ["forward 17", "update 17", "update 16"])
+def test_a_ddp_script_equals_ddp_when_rank_zero_is_killed(tmp_path, ddp_script, fault):
+    code, log = launch(tmp_path, "--workers", "2:2", ddp_script, tmp_path / "out", fault)
+    assert code == 0 and "script's variable" not in log, log
+    assert "w2" in log, log
+    expected = torch.load(ddp_script.parent / "ddp.pt")
+    torch.testing.assert_close(torch.load(tmp_path / "out.pt"), expected)
