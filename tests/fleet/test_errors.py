@@ -491,7 +491,7 @@ for epoch in fleet.epochs(1):
 @pytest.mark.slow
 @pytest.mark.parametrize(("bad", "code", "text"), [
     (" * float('nan')", 1, "shoal: The loss is not finite at step 0"),
-    ("\n        loss.backward()", 2, "shoal: loss.backward() was called directly"),
+    ("\n        loss.backward()", 2, "shoal: fleet.backward() was called in a run that"),
 ])  # fmt: skip
 @pytest.mark.parametrize("by_torchrun", [False, True])
 def test_one_line_and_the_exit_status(

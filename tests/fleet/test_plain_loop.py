@@ -200,10 +200,16 @@ def test_gradients_last_until_the_script_clears_them():
     assert torch.Tensor.backward is original and "step" not in vars(optimizer)
 
 
+def update_late(fleet, loss):
+    fleet.gather(loss.item())
+    fleet._session.executor.optimizer.step()
+
+
 @pytest.mark.parametrize(
     ("options", "batching", "then", "message"),
     [
         ({"sync": LocalSGD(sync_every=2)}, {}, None, "under a sync rule"),
+        ({"scaling": Linear(reference_batch=3)}, {}, update_late, "after its batch has ended"),
         ({"precision": "fp16"}, {}, None, "fp16"),
         ({}, {"local_batch": 12}, None, "several micro-batches"),
         ({}, {}, lambda fleet, loss: loss.backward(), "twice for one batch"),
@@ -213,7 +219,10 @@ def test_gradients_last_until_the_script_clears_them():
 )
 def test_what_cannot_work_is_refused(options, batching, then, message):
     model, optimizer = build()
-    with pytest.raises(shoal.UsageError, match=message), shoal.init(model, optimizer, **options) as fleet:
+    with (
+        pytest.raises(shoal.UsageError, match=message),
+        shoal.init(model, optimizer, **options) as fleet,
+    ):
         for x in fleet.batches(DataLoader(X, 6), **batching):
             model(x).mean().backward()
             then(fleet, model(x).mean())
@@ -278,12 +287,22 @@ output, fault = sys.argv[1:]
 name = os.environ.get("SHOAL_WORKER")
 if name:
     shoal.init_process_group()
-dist.init_process_group("gloo")
+if not dist.is_initialized():
+    dist.init_process_group("gloo")
 data = torch.randn(28, 4, generator=torch.Generator().manual_seed(0))
 loader = DataLoader(data, 2, sampler=DistributedSampler(data), drop_last=True)
 torch.manual_seed(dist.get_rank())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 3))
-optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+class SplitAdamW(torch.optim.AdamW):
+    def step(self):
+        for i, parameter in enumerate(model.parameters()):
+            if i != dist.get_rank():
+                parameter.grad = None
+        super().step()
+        for i, parameter in enumerate(model.parameters()):
+            dist.broadcast(parameter.detach(), i)
+is_split = os.path.basename(output) == "split"
+optimizer = SplitAdamW(model.parameters()) if is_split else torch.optim.AdamW(model.parameters(), fused=True)
 class NativeScaler:
     def __init__(self):
         self.inner = torch.amp.GradScaler("cpu", init_scale=2.0**19, growth_interval=2)
@@ -327,26 +346,35 @@ if dist.get_rank() == 0:
 """
 
 
-def run_rank(rank, script, output):
+def run_rank(rank, script, directory):
     os.environ["RANK"] = str(rank)
-    sys.argv = [script, output, "none"]
-    runpy.run_path(script)
+    for optimizer in ("fused", "split"):
+        sys.argv = [script, f"{directory}/{optimizer}", "none"]
+        runpy.run_path(script)
 
 
 @pytest.fixture(scope="module")
 def ddp_script(tmp_path_factory):
     path = tmp_path_factory.mktemp("ddp") / "train.py"
     path.write_text(DDP_SCRIPT)
-    run_ranks(path.parent, run_rank, str(path), str(path.parent / "ddp"))
+    run_ranks(path.parent, run_rank, str(path), str(path.parent))
     return path
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("fault", ["forward 17", "update 17", "update 16"])
-def test_a_ddp_script_equals_ddp_when_rank_zero_is_killed(tmp_path, ddp_script, fault):
-    code, log = launch(tmp_path, "--workers", "2:2", ddp_script, tmp_path / "out", fault)
+@pytest.mark.parametrize(
+    ("fault", "optimizer"),
+    [
+        ("forward 17", "fused"),
+        ("update 17", "fused"),
+        ("update 16", "fused"),
+        ("forward 16", "split"),
+    ],
+)
+def test_a_ddp_script_equals_ddp_when_rank_zero_is_killed(tmp_path, ddp_script, fault, optimizer):
+    code, log = launch(tmp_path, "--workers", "2:2", ddp_script, tmp_path / optimizer, fault)
     assert code == 0 and "script's variable" not in log, log
     assert "w2" in log, log
-    expected = torch.load(ddp_script.parent / "ddp.pt")
-    torch.testing.assert_close(torch.load(tmp_path / "out.pt"), expected)
+    expected = torch.load(ddp_script.parent / f"{optimizer}.pt")
+    torch.testing.assert_close(torch.load(tmp_path / f"{optimizer}.pt"), expected)

@@ -318,8 +318,8 @@ class Fleet:
                             missing, advice = "step", "optimizer.zero_grad() and fleet.step()"
                         raise UsageError(
                             f"fleet.{missing}() was not called for the last batch. To skip a batch, call "
-                            f"{advice} before `continue`. A plain loop must call loss.backward() on the model in its "
-                            "first batch."
+                            f"{advice} before `continue`. A plain loop must call loss.backward() "
+                            "on the model in its first batch."
                         )
         except GeneratorExit:
             if restarts == self._loop.restarts:

@@ -8,7 +8,8 @@ Each batch is one step of the fleet. As under DDP, ``backward()`` returns with t
 scaler skips. Accumulated gradients are therefore equal on all workers, and are carried as the weights are.
 
 A batch is *void* if its step has failed, or if another micro-batch of its step follows. The script cannot know
-that, so its ``optimizer.step()`` does nothing, and the rest of its loop body is undone. Only then is state copied.
+that, so its ``optimizer.step()`` does nothing, and the rest of its loop body is undone. Only then is the
+state copied.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.device import walk_graph
 from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.scaling import Unscaled
 
 _log = logging.getLogger(__name__)
 
@@ -60,7 +62,7 @@ class _Counts:
     Attributes:
         extra_steps: the steps without an update.
         pending_samples: the global batches of the earlier steps that ``p.grad`` holds.
-        factors: those of the schedule and the scaling rule in the last update.
+        factors: those of the schedule and the scaling rule in the last step.
     """
 
     extra_steps: int = 0
@@ -133,6 +135,7 @@ class PlainLoop:
             self.close()
 
     def close(self) -> None:
+        self._unscaled_loss = None
         with _lock:
             _users.discard(self)
             if not _users:
@@ -214,7 +217,8 @@ class PlainLoop:
         """Run a backward pass that reaches the model, and return whether it is one."""
         if self._is_in_backward:
             return False
-        trained = {self._parameters[i] for i in self._executor.reducer.layout}
+        hooked = (self._parameters[i] for i in self._executor.reducer.layout)
+        trained = {parameter for parameter in hooked if parameter.requires_grad}
         if inputs is not None or not any(
             getattr(node, "variable", None) in trained for node in walk_graph(loss)
         ):
@@ -273,6 +277,8 @@ class PlainLoop:
             )
 
     def note_scaler(self, scaler: GradScaler, loss: Any) -> None:
+        if self._open_step is None:
+            return
         if self._scaler is not scaler:
             if self._scaler is not None and self.is_active:
                 _refuse("with a second GradScaler", "or create one scaler before the loop")
@@ -313,27 +319,33 @@ class PlainLoop:
                 "and without a closure that computes the gradient."
             )
         results: list[Any] = []
+        evaluation = self._session.replica.evaluation
+        calls = evaluation.calls
         self._is_updating = True
         try:
-            if step is not None:
-                self.end_step(lambda: results.append(update()))
-            else:
-                self._update_again(lambda: results.append(update()))
+            run = self._update_again if step is None else self.end_step
+            run(lambda: results.append(update()))
         finally:
             self._is_updating = False
+        if evaluation.calls != calls:  # They ran outside the step, so split state was not shared.
+            _refuse(
+                "with collectives in optimizer.step(), unless it is a batch's first and every worker "
+                "has that batch",
+                "or step that optimizer first and pass drop_last=True",
+            )
         return results[0] if results else None
 
     def _update_again(self, update: Callable[[], object]) -> None:
         """Step a second optimizer, or apply an epoch's last gradients. All workers have the same."""
-        evaluation = self._session.replica.evaluation
-        calls = evaluation.calls
-        factor, multiplier = self._counts.factors
-        self._executor.managed_optimizer.step(factor, multiplier, momentum_factor=1.0, run=update)
-        self._counts.pending_samples = 0
-        if evaluation.calls != calls:
+        counts = self._counts
+        if counts.pending_samples and self._executor.rule != Unscaled():
             _refuse(
-                "with collectives in a batch's second optimizer.step()", "or step that one first"
+                "with a scaling rule and an optimizer.step() after its batch has ended",
+                "or update before the next batch, evaluation or gather",
             )
+        factor, multiplier = counts.factors
+        self._executor.managed_optimizer.step(factor, multiplier, momentum_factor=1.0, run=update)
+        counts.pending_samples = 0
 
     def _commit(self, step: TrainingStep, update: Callable[[], object] | None = None) -> bool:
         executor = self._executor
@@ -352,7 +364,7 @@ class PlainLoop:
             counts.pending_samples += step.plan.global_batch if self._has_backward else 0
         else:
             counts.pending_samples = 0
-            counts.factors = executor.factors
+        counts.factors = executor.factors
         return True
 
     # State

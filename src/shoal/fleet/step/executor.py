@@ -381,7 +381,7 @@ class StepExecutor:
         can_commit = self.wait() and self._broadcast_changes()
         sums = self._sums
         flags = None if sums is None else torch.tensor(sums[self._flags_start :])
-        if can_commit and self.collectives is not None and self._has_peers:
+        if can_commit and self.collectives is not None and self._has_peers and self._all_update:
             # The optimizer's own collectives belong to this exchange. After an error it stays open,
             # so that this worker disconnects without waiting for its peers.
             self._release_transferred_state()
@@ -426,6 +426,13 @@ class StepExecutor:
         self.reducer.close()
         self.managed_optimizer.close()
         self._overrides.remove_all()
+
+    @property
+    def _all_update(self) -> bool:
+        """In a plain loop, only the workers that run the script's body call its optimizer."""
+        assert self._plan is not None
+        is_shared = self._update is not None and not self._plan.has_idle_workers
+        return is_shared or not self.reducer.keeps_gradients
 
     @property
     def _plain_scale(self) -> float:
