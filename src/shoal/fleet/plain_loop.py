@@ -28,6 +28,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from shoal.compat.patches import Patch, Undo
+from shoal.compat.torch_internals import SCHEDULER_MARK
 from shoal.errors import UsageError
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.step.combined import split
@@ -119,8 +120,8 @@ class PlainLoop:
         def step(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
             return self._update(functools.partial(original, *args, **kwargs))
 
-        if hasattr(original, "_wrapped_by_lr_sched"):
-            vars(step)["_wrapped_by_lr_sched"] = True
+        if hasattr(original, SCHEDULER_MARK):
+            vars(step)[SCHEDULER_MARK] = True
         return MethodType(step, optimizer)
 
     def rule_out(self, call: str) -> None:

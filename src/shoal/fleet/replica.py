@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.tensors import states_equal
-from shoal.compat.torch_internals import tree_leaves
+from shoal.compat.torch_internals import STATE_METADATA, tree_leaves, version_of
 from shoal.distributed.base import Position, Tree
 from shoal.errors import UsageError
 from shoal.fleet.attributes import ChangedAttributes
@@ -608,7 +608,7 @@ class Replica:
     def _model_versions(self) -> list[int]:
         """Return numbers that change when a parameter is written or a pruning mask is replaced."""
         masks = [self._model.get_buffer(f"{name}_mask") for name in list_pruned(self._model)]
-        return [p._version for p in self.executor.reducer.parameters] + list(map(id, masks))
+        return [version_of(p) for p in self.executor.reducer.parameters] + list(map(id, masks))
 
 
 def _check_unchanged(what: str, own: object, saved: object) -> None:
@@ -653,7 +653,7 @@ def _plain_metadata(state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the serializable part of a state dict's ``_metadata``, such as module versions."""
     return {
         module: {key: v for key, v in entries.items() if isinstance(v, int | float | str)}
-        for module, entries in getattr(state, "_metadata", {}).items()
+        for module, entries in getattr(state, STATE_METADATA, {}).items()
     }
 
 

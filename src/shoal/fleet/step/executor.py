@@ -24,6 +24,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.compat.torch_internals import backward_hooks_of
 from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
@@ -675,7 +676,7 @@ class StepExecutor:
     def _check_for_new_parameters(self) -> None:
         known, warn = set(self.reducer.parameters), self._checked_epoch < 0 and self._has_peers
         for name, parameter in self.model.named_parameters():
-            if warn and parameter._backward_hooks:
+            if warn and backward_hooks_of(parameter):
                 warn = False
                 logger.warning(
                     "The gradient hook of %s sees this worker's share of the global mean, which is "

@@ -25,7 +25,12 @@ import torch
 from torch import Tensor, nn
 
 from shoal.compat.patches import Patch, Undo
-from shoal.compat.torch_internals import copy_all, count_storage_users
+from shoal.compat.torch_internals import (
+    copy_all,
+    count_storage_users,
+    storage_handle_of,
+    version_of,
+)
 from shoal.distributed.base import Work
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.step.device import match_strides, upload
@@ -385,7 +390,9 @@ class GradientReducer:
                 handle = parameter.register_post_accumulate_grad_hook(hook)
                 self._hooks.append(GRADIENT_HOOKS.track(handle.remove))
                 parameter.requires_grad_(requires_grad)
-        self._storages = [bucket.exposed.untyped_storage()._cdata for bucket in self.buckets]
+        self._storages = [
+            storage_handle_of(bucket.exposed.untyped_storage()) for bucket in self.buckets
+        ]
         self._own_references = self._count_references()
 
     def _partition(self) -> list[list[int]]:
@@ -494,7 +501,7 @@ class GradientReducer:
 
     def _versions(self) -> list[int]:
         tensors = (*(bucket.exposed for bucket in self.buckets), *self.unbucketed.values())
-        return [tensor._version for tensor in tensors]
+        return [version_of(tensor) for tensor in tensors]
 
     def _check_unmodified(self) -> None:
         # A gradient set to None is harmless: the step's sum is still here.
