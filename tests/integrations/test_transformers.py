@@ -13,6 +13,7 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 from transformers.trainer_callback import ExportableState
 
 import shoal
+from shoal.check import worker_script
 from shoal.control.overrides import RunOverrides
 from shoal.integrations import transformers as adapter
 from shoal.integrations.transformers import ShoalTrainer, elastic
@@ -245,6 +246,20 @@ def test_the_order_follows_the_seed_of_rank_zero():
 
     assert not torch.allclose(run({}, 1), run({}, 2))
     assert_close(survivors(2, worker, ThreadScript()), [run({}, 1)] * 2)
+
+
+def test_the_survey_of_shoal_check_shifts_the_seed():
+    def run(seed):
+        trainer = build({}, seed=seed, train_sampling_strategy="random", max_steps=2)
+        trainer.train()
+        return trainer.model.weight
+
+    expected = run(2)
+    worker_script.shift_seeds(torch)
+    try:
+        assert_close(run(1), expected)
+    finally:
+        worker_script._SEEDS.undo()
 
 
 @pytest.mark.parametrize(("policy", "size"), [("proportional", 2), ("constant:16", 1)])

@@ -257,9 +257,10 @@ class ShoalTrainer(Trainer):
             run.fleet.register("trainer.ref_model", vars(self)["ref_model"])
         if self.state.global_step:
             self._start_from_state()
-        with torch.random.fork_rng(devices=[]):  # A new run takes the seed that rank 0 has set.
-            seed = args.seed if args.data_seed is None else args.data_seed
-            torch.default_generator.manual_seed(seed)
+        devices = [] if args.device.type == "cpu" else [args.device]
+        with torch.random.fork_rng(devices, device_type=args.device.type):
+            # A new run takes the seed that rank 0 has set. `shoal check` varies it in this function.
+            torch.manual_seed(args.seed if args.data_seed is None else args.data_seed)
             run.join(
                 resume_option="resume_from_checkpoint" if self._has_checkpoint else None,
                 missing_checkpoint=self._missing_checkpoint,
