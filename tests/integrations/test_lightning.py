@@ -15,7 +15,7 @@ from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.utilities import rank_zero_only
 from torch import nn
 from torch.optim import lr_scheduler
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset, TensorDataset
 from torchmetrics import MaxMetric, MeanMetric
 
 import shoal
@@ -486,6 +486,35 @@ def test_a_module_in_the_style_of_the_hydra_template(monkeypatch, caplog):
         assert trainer.world_size == 2
         assert_close(outcome(trainer), expected)
     assert not support.list_warnings(caplog)
+
+
+def test_loaders_that_the_script_shards_cover_all_of_the_data(monkeypatch, caplog):
+    class Sharding(L.LightningDataModule):
+        def train_dataloader(self):
+            size = self.trainer.world_size
+            return DataLoader(Subset(DATA, range(self.trainer.global_rank, 32, size)), 8 // size)
+
+        val_dataloader = train_dataloader
+
+    def train(strategy):
+        trainer = fit(strategy, module=Scheduled, datamodule=Sharding(), patience=0)
+        return outcome(trainer), trainer.validate(trainer.model, Sharding(), verbose=False)
+
+    expected = train("auto")
+    support.plan_for(2, monkeypatch)
+    for result in survivors(2, lambda world: train(ShoalStrategy(world=world)), ThreadScript()):
+        assert_close(result, expected)
+    assert not support.list_warnings(caplog)
+
+
+def test_a_shard_that_setup_may_have_taken_warns(monkeypatch, caplog):
+    class Sharding(Scheduled):
+        def setup(self, stage):
+            self.indices = range(self.global_rank, 32, self.trainer.world_size)
+
+    support.plan_for(2, monkeypatch)
+    fit(ShoalStrategy(), module=Sharding, max_epochs=1)
+    assert "setup() reads trainer.global_rank" in caplog.text
 
 
 def test_optimizer_zero_grad_may_keep_zeros():

@@ -19,8 +19,8 @@ PRIVATE_NAMES: Mapping[str, Mapping[str, str]] = {
         "callbacks:ModelCheckpoint": "_last_global_step_saved",
         "loggers:CSVLogger": "_version",
         "loggers:TensorBoardLogger": "_version",
-        "loops.evaluation_loop:_EvaluationLoop": "_data_fetcher _is_sequential _results",
-        "loops.fit_loop:_FitLoop": "_data_fetcher",
+        "loops.evaluation_loop:_EvaluationLoop": "_data_fetcher _data_source _is_sequential _results",
+        "loops.fit_loop:_FitLoop": "_data_fetcher _data_source",
         "loops.training_epoch_loop:_TrainingEpochLoop": (
             "_batches_that_stepped _broadcast_sigterm_tensor _num_ready_batches_reached _results "
             "_should_accumulate _should_check_val_fx"

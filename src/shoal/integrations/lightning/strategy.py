@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import csv
+import logging
 import math
 import os
 import signal
@@ -19,9 +20,10 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from torch import Tensor
 from torch.optim import LBFGS, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import DistributedSampler
+from torch.utils.data import BatchSampler, DistributedSampler
 
 from shoal.compat.patches import Patch
+from shoal.compat.torch_internals import tree_leaves
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.integrations.base import (
@@ -49,6 +51,8 @@ from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
 from shoal.integrations.workers import Workers
+
+_log = logging.getLogger(__name__)
 
 _LOOPS = Patch(
     "The classes of a Lightning trainer's fit, epoch and validation loops",
@@ -132,6 +136,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._is_size_hidden = False
         self._is_evaluating = False
         self.is_loading = False
+        self._loader_size: int | None = None
+        self._reads: set[str] = set()
         self.global_rank = read_start_rank()
         # Rank 0's replacement opens no logs before it knows those of the run.
         self.has_opened_logs = self.is_global_zero and is_first_worker()
@@ -162,7 +168,17 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        return self.global_rank == 0
+        return self._rank == 0
+
+    @property
+    def global_rank(self) -> int:
+        """This worker's rank. It is 0 in a loader hook, since all workers need the same data."""
+        self._reads.add("rank")
+        return 0 if self._loader_size else self._rank
+
+    @global_rank.setter
+    def global_rank(self, rank: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._rank = rank
 
     @property
     def world_size(self) -> int:
@@ -171,6 +187,9 @@ class ShoalStrategy(SingleDeviceStrategy):
         It is 1 in an evaluation whose batches all reach this worker, as ``all_gather`` is local there.
         """
         workers = self._workers
+        self._reads.add("size")
+        if self._loader_size:
+            return self._loader_size
         if self._is_size_hidden:
             self._is_size_hidden = False
             return 1
@@ -178,7 +197,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             workers and (workers.shares or self._loop.val_loop.is_in_share)
         ):
             return 1
-        if workers is None or self.fleet is None or self.is_loading:
+        if workers is None or self.fleet is None:
             return count_start_workers()
         return self.fleet.workers
 
@@ -206,6 +225,10 @@ class ShoalStrategy(SingleDeviceStrategy):
         super().setup_environment()
         assert self.lightning_module is not None
         trainer: Any = self.lightning_module.trainer
+        loops = trainer.validate_loop, trainer.test_loop, trainer.predict_loop
+        for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop, *loops):
+            source = loop._data_source
+            self._override(source, dataloader=partial(self._load_whole, source.dataloader))
         if trainer.state.fn != "fit":
             return
         _check_options(trainer)
@@ -218,9 +241,34 @@ class ShoalStrategy(SingleDeviceStrategy):
         if not is_first_worker():
             _skip_saving_config(trainer)
 
-    def barrier(self, *args: Any, **kwargs: Any) -> None:
+    def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Wait for nobody. Lightning's first barrier follows ``prepare_data``, which ends this turn."""
         self._turn.close()
+        if name == "post_setup" and self._reads == {"rank", "size"} and count_start_workers() > 1:
+            _warn_about_shards("setup() reads trainer.global_rank and trainer.world_size")
+        self._reads.clear()
+
+    def _load_whole(self, load: Callable[[], Any]) -> Any:
+        """Return a hook's loaders with all of the data, and with the batch sizes that DDP would have.
+
+        A hook that reads the rank may have taken a shard, so it runs again as for one process.
+        """
+        with overriding(self, _loader_size=count_start_workers(), _reads=set()):
+            shards = load()
+            if "rank" not in self._reads or self._loader_size == 1:
+                return shards
+        with overriding(self, _loader_size=1, _reads=set()):
+            loaders = load()
+            if "size" not in self._reads:
+                _warn_about_shards(
+                    "A loader hook reads trainer.global_rank, but not its world_size"
+                )
+        leaves = (tree_leaves(getattr(one, "flattened", one)) for one in (shards, loaders))
+        for shard, whole in zip(*leaves, strict=False):
+            if type(getattr(whole, "batch_sampler", None)) is BatchSampler:
+                self._override(whole.batch_sampler, batch_size=shard.batch_sampler.batch_size)
+                self._override(whole, batch_size=shard.batch_size)
+        return loaders
 
     def process_dataloader(self, dataloader: object) -> object:
         """Undo the split of a ``DistributedSampler``, since the workers divide the batches themselves."""
@@ -506,6 +554,14 @@ def _extend(loop: object, kind: type) -> None:
     """Give a loop shoal's subclass. It keeps the Trainer's settings, counters and data sources."""
     if not isinstance(loop, kind):
         _LOOPS.set(loop, "__class__", kind)
+
+
+def _warn_about_shards(finding: str) -> None:
+    _log.warning(
+        "%s. If it selects a shard of the data without a DistributedSampler, training and metrics miss "
+        "the rest. Read both values in the loader hook, such as train_dataloader(), instead.",
+        finding,
+    )
 
 
 def _skip_saving_config(trainer: Any) -> None:
