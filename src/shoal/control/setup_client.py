@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import base64
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import closing
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 from shoal.control.client import ControlClient, RequestRejected
@@ -15,6 +16,7 @@ from shoal.errors import ResumableStop
 
 # In base64, a chunk stays below the limit on a request's body.
 _CHUNK_BYTES = 2**19
+_held_locks: list[Any] = []
 
 
 class SetupClient:
@@ -31,7 +33,8 @@ class SetupClient:
             self.rank = self._names.index(os.environ["SHOAL_WORKER"])
             self.size = len(names)
         else:
-            self.rank, self.size = read_start_position()
+            rank, self.size = read_start_position()
+            self.rank = min(rank, self.size - 1)  # torch requires a rank below the size.
 
     def gather(self, payload: bytes) -> list[bytes | None]:
         """Return each rank's payload: None if its worker is gone, and empty if it skipped the call."""
@@ -50,16 +53,45 @@ class SetupClient:
     def _gather_chunk(self, chunk: bytes) -> list[bytes | None]:
         text = base64.b64encode(chunk).decode()
         body = {"key": next(self._keys), "rank": self.rank, "payload": text, "names": self._names}
-        while (parts := _call("setup_gather", body)["parts"]) is None:
-            pass
+        with releasing_turn():
+            while (parts := _call("setup_gather", body)["parts"]) is None:
+                pass
         return [None if part is None else base64.b64decode(part) for part in parts]
+
+
+@contextmanager
+def holding_turn() -> Iterator[None]:
+    """Keep the run's other workers out of their own such blocks, except during a collective."""
+    from filelock import FileLock
+
+    with FileLock(
+        Path(os.environ["SHOAL_RUN_DIR"], "prepare_data.lock"), is_singleton=True
+    ) as lock:
+        _held_locks.append(lock)
+        try:
+            yield
+        finally:
+            _held_locks.pop()
+
+
+@contextmanager
+def releasing_turn() -> Iterator[None]:
+    """Enclose a collective, which the peers cannot reach while they wait for their turn."""
+    for lock in _held_locks:
+        lock.release()
+    try:
+        yield
+    finally:
+        for lock in _held_locks:
+            lock.acquire()
 
 
 def read_start_position() -> tuple[int, int]:
     """Return this worker's start-up rank and the number of workers that the launch started with.
 
     A worker that calls this before its fleet joins then trains with that rank. A replacement gets its
-    predecessor's rank. An additional worker reads the last rank, and ranks after all others.
+    predecessor's rank. An additional worker reads the last rank, or 1 if that is 0, and ranks after all
+    others.
     """
     reply = _call("setup_position", {})
     return reply["rank"], reply["size"]

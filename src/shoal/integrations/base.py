@@ -16,7 +16,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from dataclasses import asdict, dataclass
 from functools import cache, partial
 from importlib.util import find_spec
-from pathlib import Path
 from typing import Any, Protocol
 
 import torch
@@ -29,7 +28,7 @@ from shoal._support.tensors import states_equal
 from shoal.compat.patches import Patch
 from shoal.compat.torch_internals import inner_schedulers_of
 from shoal.control.overrides import RunOverrides, is_under_torchrun
-from shoal.control.setup_client import read_start_position
+from shoal.control.setup_client import holding_turn, read_start_position
 from shoal.errors import UsageError
 from shoal.fleet.batch_policy import Constant, batch_policy
 from shoal.fleet.init import init
@@ -112,7 +111,10 @@ def count_start_workers() -> int:
 
 
 def read_start_rank() -> int:
-    """Return the rank that this worker has before it joins. A replacement gets its predecessor's."""
+    """Return the rank that this worker has before it joins. A replacement gets its predecessor's.
+
+    An additional worker never has 0, even if the run started with one worker.
+    """
     return _read_position(os.getpid())[0] if is_launched() else 0
 
 
@@ -123,11 +125,7 @@ def _read_position(pid: int) -> tuple[int, int]:
 
 def taking_turns() -> AbstractContextManager[Any]:
     """Run a block on one worker at a time. Any of them may be the first on its machine."""
-    from filelock import FileLock
-
-    if not is_launched():
-        return nullcontext()
-    return FileLock(Path(os.environ["SHOAL_RUN_DIR"]) / "prepare_data.lock", is_singleton=True)
+    return holding_turn() if is_launched() else nullcontext()
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Serve the collectives that a script makes outside a fleet, such as a barrier after a download.
 
-Set-up code sees the number of workers that the run started with, and a rank below it. Results are
-kept, so that a replacement, which takes the rank of the worker it replaces, gets the same ones without
+Set-up code sees the number of workers that the run started with, and its rank among them. Results
+are kept, so that a replacement, which takes the rank of the worker it replaces, gets the same ones without
 its peers. It then trains with that rank. Payloads are opaque text.
 """
 
@@ -27,7 +27,7 @@ class SetupExchange:
         self._results: dict[str, list[str | None]] = {}
 
     def position(self, name: str) -> tuple[int, int]:
-        """Return a worker's rank and the size. Workers beyond that size share the last rank."""
+        """Return a worker's rank and the size. Workers beyond it share the last rank, but never 0."""
         with self._changed:
             if not any(map(self._registry.is_alive, [*self._holders, *self._placed])):
                 self._holders = [""] * max(self._wanted(), 1)
@@ -37,7 +37,7 @@ class SetupExchange:
             member = self._registry.get(name)
             if name in holders and member is not None and member.group is None:
                 member.start_rank = holders.index(name)
-            rank = holders.index(name) if name in holders else len(holders) - 1
+            rank = holders.index(name) if name in holders else max(1, len(holders) - 1)
             return self._placed.setdefault(name, rank), len(holders)
 
     def gather(

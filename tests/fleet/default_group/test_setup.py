@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import shoal
+from shoal.control.setup_client import SetupClient
 from shoal.distributed.election import assign_ranks
 from shoal.fleet.default_group.peers import SetupPeers
 from shoal.fleet.default_group.registration import _replay
@@ -69,6 +70,15 @@ def test_the_start_up_size_outlasts_the_workers_that_the_run_started_with():
     run.connect("w1")
     run.names = ["w1", "w2"]
     assert run.exchange.position("w2") == (0, 1)
+
+
+def test_an_additional_worker_is_not_the_main_process_of_a_run_that_started_with_one(monkeypatch):
+    run = Run("w0")
+    assert run.exchange.position("w0") == (0, 1)
+    run.names.append("w1")
+    assert run.exchange.position("w1") == (1, 1)
+    monkeypatch.setattr("shoal.control.setup_client.read_start_position", lambda: (1, 1))
+    assert SetupClient().rank == 0  # torch.distributed needs a rank below the size.
 
 
 def test_a_replacement_gets_the_free_rank_although_an_additional_worker_is_older():
