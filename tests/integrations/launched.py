@@ -119,7 +119,10 @@ def bert(kind):
     )
     model = transformers.BertForSequenceClassification(config)
     trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data)
-    (trainer if kind == "ddp" else elastic(trainer)).train()
+    trainer = trainer if kind == "ddp" else elastic(trainer)
+    with arguments.main_process_first():
+        trainer.accelerator.wait_for_everyone()
+    trainer.train()
     keys = ("step", "loss", "grad_norm", "learning_rate", "eval_loss")
     return [[row[key] for key in keys if key in row] for row in trainer.state.log_history]
 
@@ -248,6 +251,34 @@ def accelerate_setup(_):
             optimizer.step()
     accelerator.end_training()
     return folder, letters, seen, gather_object([[first_rank, accelerator.process_index]])
+
+
+def accelerate_outside(kind):
+    """Uses collectives in a worker's turn, and after it has taken a batch from a prepared loader."""
+    accelerator = (accelerate.Accelerator if kind == "ddp" else Accelerator)(cpu=True)
+    rank, loader = accelerator.process_index, accelerator.prepare(DataLoader(DATA, 4))
+    with accelerator.main_process_first():
+        accelerator.wait_for_everyone()
+    if (
+        accelerator.is_main_process and kind != "ddp"
+    ):  # There, starting a loader may be a collective.
+        next(iter(loader))
+    ranks = accelerator.gather(torch.tensor([rank])).tolist()
+    batches = iter(loader)
+    next(batches)
+    accelerator.wait_for_everyone()
+    received = accelerate.utils.broadcast_object_list([rank])
+    with accelerator.split_between_processes(list("abc")) as letters:
+        letters = accelerate.utils.gather_object(letters)
+    if kind != "ddp":  # The launcher expects training.
+        model = nn.Linear(3, 1)
+        model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        for _ in accelerator.epochs(1):
+            for batch in loader:
+                accelerator.backward(model(batch).mean())
+                optimizer.step()
+        accelerator.end_training()
+    return ranks, received, letters
 
 
 def lightning_replaced(_):

@@ -412,21 +412,26 @@ def test_a_teacher_is_not_updated_by_a_step_that_is_repeated():
     assert_close(survivors(2, lambda w: run({"world": w}, 4), script), [run(None, 8)] * 2)
 
 
+@pytest.mark.parametrize("owner", ["optimizer", "model"])
 @pytest.mark.parametrize("set_to_none", [False, True])
-def test_zero_grad_may_keep_zeros(set_to_none):
+def test_zero_grad_may_keep_zeros(set_to_none, owner):
     def run(accelerator):
         model = nn.ParameterList([torch.ones(()), torch.ones(())])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-        model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(range(4)))
+        model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(range(8)))
         for _ in getattr(accelerator, "epochs", range)(1):
             for index in loader:
                 accelerator.backward(model[0] * (1 if index else model[1]))
                 optimizer.step()
-                optimizer.zero_grad(set_to_none)
+                (model if owner == "model" else optimizer).zero_grad(set_to_none)
         accelerator.end_training()
         return list(model)
 
-    assert_close(run(Accelerator(cpu=True)), run(accelerate.Accelerator(cpu=True)))
+    def worker(world):
+        return run(Accelerator(cpu=True, shoal={"world": world, "batch_policy": "constant:1"}))
+
+    expected = run(accelerate.Accelerator(cpu=True))
+    assert_close(survivors(2, worker, ThreadScript(joins={1: 2}, kills={0: 5})), [expected])
 
 
 def test_loops_that_shoal_cannot_drive_are_named():

@@ -29,15 +29,17 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakSet
 
 import accelerate.accelerator
 from accelerate.data_loader import DataLoaderShard
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import DistributedType
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from shoal.compat.patches import Patch
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
@@ -54,6 +56,19 @@ __all__ = ["Accelerator"]
 
 check_names("accelerate")
 redirect_functions()  # A script may use accelerate.utils before it creates its Accelerator.
+
+_ZERO_GRAD = Patch(
+    "`torch.nn.Module.zero_grad`",
+    active="From the first use of an `Accelerator`'s fleet on",
+    purpose="Notes `set_to_none=False`, since the fleet clears the gradients before that call.",
+)
+_plain_zero_grad = nn.Module.zero_grad
+_keeping_zeros: WeakSet[nn.Module] = WeakSet()
+
+
+def _zero_grad(module: nn.Module, set_to_none: bool = True) -> None:
+    (_keeping_zeros.discard if set_to_none else _keeping_zeros.add)(module)
+    _plain_zero_grad(module, set_to_none)
 
 
 class Accelerator(FleetAccelerator):
@@ -98,8 +113,7 @@ class Accelerator(FleetAccelerator):
         self._accumulates = False
         self._rounds: EvaluationRounds | None = None
         self._open_passes: list[_Pass] = []
-        self._whole_passes = 0
-        self._last_rank = self.processes - 1
+        self._last_rank = max(self.processes - 1, self.rank)
         self._tracker_settings: list[Any] | None = None
         self._missing_checkpoint: object = None
         self._is_fast_forwarding = False
@@ -141,6 +155,8 @@ class Accelerator(FleetAccelerator):
         is_manual = len(optimizers) > 1 or needs_closure(optimizers[0])
         if not is_manual:
             vars(prepared.optimizers[0]).update(commit=self._commit, scaler=None)
+            if nn.Module.zero_grad is not _zero_grad:
+                _ZERO_GRAD.set(nn.Module, "zero_grad", _zero_grad)
         trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
         models = [m for m in prepared.models if not trained.isdisjoint(m.parameters())]
         joined = join_modules(models, optimizers)
@@ -421,10 +437,9 @@ class Accelerator(FleetAccelerator):
         if step.state is not StepState.REDUCED:
             return False
         loss_scale = run.fleet.loss_scale
-        if self._prepared.optimizers[0].keeps_zeros is False:
+        if not self._prepared.keeps_zeros:
             run.zeroed.clear()
-        else:
-            run.fill_gradients()
+        run.fill_gradients()  # It also notes this step's gradients, for a zero_grad() that follows.
         # Scripts count their steps by this flag, so it turns off if the step has to be repeated.
         self.sync_gradients = step.commit()
         if not self.sync_gradients:
@@ -438,12 +453,13 @@ class Accelerator(FleetAccelerator):
 
     def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:
         if self.workers is None:
-            self.has_read_whole = True
-            self._whole_passes += 1
             try:
-                yield from prepared.whole
+                for batch in prepared.whole:
+                    self.has_read_whole = True
+                    self.is_in_pass = True
+                    yield batch
             finally:
-                self._whole_passes -= 1
+                self.is_in_pass = False
             return
         self._stop_after_break()
         workers = self.workers
@@ -482,10 +498,6 @@ class Accelerator(FleetAccelerator):
             self._open_passes[-1].stack.close()
 
     # Other workers
-
-    @property
-    def has_peers(self) -> bool:
-        return super().has_peers and (self.workers is not None or not self._whole_passes)
 
     def gather_values(self, value: Any, call: str = "gather()") -> list[Any]:
         self._stop_after_break()
@@ -625,6 +637,12 @@ class _Prepared:
     schedulers: list[Any] = field(default_factory=list)
     custom: list[Any] = field(default_factory=list)
 
+    @property
+    def keeps_zeros(self) -> bool:
+        """Whether the script's ``zero_grad``, of an optimizer or of a model, leaves zeros."""
+        by_model = any(model in _keeping_zeros for model in self.models)
+        return by_model or any(optimizer.keeps_zeros for optimizer in self.optimizers)
+
 
 @dataclass(eq=False)
 class _Pass:
@@ -677,11 +695,11 @@ class _Optimizer(AcceleratedOptimizer):
     """Accelerate's own, until it gets the ``commit`` that makes the fleet's update.
 
     Attributes:
-        keeps_zeros: whether the script's ``zero_grad`` leaves zeros. It is None before the first call.
+        keeps_zeros: whether the script's ``zero_grad`` leaves zeros.
     """
 
     commit: Callable[[], bool] | None = None
-    keeps_zeros: bool | None = None
+    keeps_zeros = False
     _was_skipped = False
 
     def step(self, closure: Any = None) -> None:
@@ -718,6 +736,7 @@ class _AcceleratorState:
     def __init__(self, accelerator: Accelerator, model: Any) -> None:
         self._accelerator = accelerator
         self._model = model
+        self._prepared = accelerator._prepared
         self.as_primary = accelerator.as_primary
 
     def _writing_directly(self) -> AbstractContextManager[None]:
@@ -773,6 +792,7 @@ class _AcceleratorState:
             "trackers": self._accelerator._tracker_settings,
             "is_fast_forwarding": self._accelerator._is_fast_forwarding,
             "iteration": self._accelerator.project_configuration.iteration,
+            "keeps_zeros": self._prepared.keeps_zeros,
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -780,3 +800,4 @@ class _AcceleratorState:
         accelerator._tracker_settings = accelerator._tracker_settings or state_dict["trackers"]
         accelerator._is_fast_forwarding = state_dict["is_fast_forwarding"]
         accelerator.project_configuration.iteration = state_dict["iteration"]
+        self._prepared.optimizers[0].keeps_zeros = state_dict.get("keeps_zeros", False)

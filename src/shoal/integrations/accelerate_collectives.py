@@ -18,6 +18,7 @@ from torch import Tensor
 
 from shoal.compat.patches import Patch
 from shoal.compat.torch_internals import tree_leaves
+from shoal.control.setup_client import releasing_turn
 from shoal.fleet import default_group
 from shoal.integrations.base import count_start_workers, overriding, read_start_rank
 from shoal.integrations.workers import Workers, from_bytes, to_bytes
@@ -38,13 +39,15 @@ class Collectives:
     Attributes:
         workers: set while a fleet trains.
         is_local: whether code outside training has all of the data, so that its own value is the result.
-        has_read_whole: whether every worker has read all of the latest prepared loader.
+        has_read_whole: whether this worker has read the latest prepared loader undivided.
+        is_in_pass: whether the script is in a loop over that loader, outside training.
     """
 
     # Class attributes, because a Trainer's accelerator gets this class after it was created.
     workers: Workers | None = None
     is_local = False
     has_read_whole = False
+    is_in_pass = False
     device: Any = None
     _rank: int | None = None
     _warnings: frozenset[str] = frozenset()
@@ -72,16 +75,21 @@ class Collectives:
     def gather_values(self, value: Any, call: str = "gather()") -> list[Any]:
         """Return every worker's value, in rank order."""
         if self.workers is not None:
-            return self.workers.gather_shares(value)
-        if not self.has_peers:
+            with releasing_turn():
+                return self.workers.gather_shares(value)
+        is_whole = self.has_read_whole and call == "gather()"
+        if not self.has_peers or (is_whole and self.is_in_pass):
             return [value]
-        if self.has_read_whole and call == "gather()":
+        # Only some workers may have read the loader, and all must take the same branch.
+        parts = default_group.outside_peers().gather(call, to_bytes((is_whole, value)))
+        are_whole, values = zip(*map(from_bytes, parts), strict=True)
+        if all(are_whole):
             self._warn_once(
                 "Before and after training every worker reads the whole of a prepared loader. A gather "
                 "or a sum that follows therefore returns this worker's own value."
             )
             return [value]
-        return list(map(from_bytes, default_group.outside_peers().gather(call, to_bytes(value))))
+        return list(values)
 
     def wait_for_everyone(self) -> None:
         if self.workers is None and self.has_peers:
