@@ -46,7 +46,7 @@ test-install: install test-oldest
 test-versions: install
 	$(BIN)/python -m pytest tests/install -m versions
 	set -e; for version in $$(sed -n 's/^torch==//p' tests/install/requirements-*.txt); do \
-		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/only-torch \
+		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/torch-packages \
 		$(PYTEST) -m "$(REGULAR) and not $(SLOW)"; done
 
 # Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.

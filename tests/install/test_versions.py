@@ -36,11 +36,11 @@ def venv(request):
     create_venv(path, "--requirement", request.param)
     # The fast tests take only these packages from here.
     (site_packages,) = path.glob("lib/*/site-packages")
-    shutil.rmtree(path / "only-torch", ignore_errors=True)
-    (path / "only-torch").mkdir()
+    shutil.rmtree(path / "torch-packages", ignore_errors=True)
+    (path / "torch-packages").mkdir()
     for package in site_packages.iterdir():
         if package.name.startswith(("torch", "functorch", "nvidia", "triton", "cuda")):
-            (path / "only-torch" / package.name).symlink_to(package)
+            (path / "torch-packages" / package.name).symlink_to(package)
     return path
 
 

@@ -70,7 +70,9 @@ class ScriptStack:
     def _owns(self, namespace: Mapping[str, Any]) -> bool:
         package = _name_module(namespace).partition(".")[0]
         file = str(namespace.get("__file__"))
-        if file.startswith(_LIBRARY_DIRECTORIES[1]) or package in sys.stdlib_module_names:
+        # torch may be a build from source, outside site-packages.
+        is_library = package == "torch" or package in sys.stdlib_module_names
+        if is_library or file.startswith(_LIBRARY_DIRECTORIES[1]):
             return False
         is_installed = file.startswith(_LIBRARY_DIRECTORIES) or f"-packages{os.sep}" in file
         return package == self._package or not is_installed
