@@ -116,6 +116,7 @@ def test_deadline_takes_the_cheapest_and_budget_the_fastest(table, advise):
 
 
 @pytest.mark.parametrize("limit", [("--deadline", "1s"), ("--budget", "0.1")])
+@pytest.mark.slow
 def test_impossible_limit_names_one_that_works(table, advise, limit):
     error = advise(table, *TIMING, *limit, code=2)
     assert advise(table, *TIMING, *re.search(r"(--\w+) ([\d.]*\w+)", error).groups())["workers"]

@@ -84,6 +84,7 @@ def test_command_writes_a_self_contained_page(recipe, tmp_path):
     assert "classification error ≤ 0.9" in page
 
 
+@pytest.mark.slow
 def test_json_output_is_labeled_as_simulated(recipe, tmp_path):
     status, output, _ = invoke([str(recipe), "--out", str(tmp_path / "out"), "--json"])
     assert status == 0

@@ -127,6 +127,7 @@ ENGINES = {
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("kind", OPTIMIZERS)
+@pytest.mark.slow
 def test_engine_conformance(engine: str, kind: OptimizerName) -> None:
     task = Task(workload=workload(mlp), curve=curve(kind, weight_decay=0.01), global_batch=6)
     suite.check_engine(ENGINES[engine], task)

@@ -44,6 +44,7 @@ def run(world=None, *, how="stop", at_step=None, at_epoch=None, **options):
 @pytest.mark.parametrize("sync", RULES)
 @pytest.mark.parametrize("how", ["stop", "break", "stop and break"])
 @pytest.mark.parametrize("where", [{"at_step": 5}, {"at_step": 26}, {"at_epoch": 1}])
+@pytest.mark.slow
 def test_the_model_is_kept_and_the_run_resumes(tmp_path, sync, how, where):
     model, steps, _ = run(how=how, sync=sync, run_dir=tmp_path, **where)
     assert steps == where.get("at_step", 26)

@@ -57,6 +57,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.slow
 def test_vectorized_run_matches_eager_run(name):
     rule, changes = RUNS[name]
     ours = run(rule, **changes)
@@ -86,6 +87,7 @@ def test_auto_mode_picks_the_faster_trainer(activation, local_batch, engine):
 
 
 @pytest.mark.parametrize("name", RUNS)
+@pytest.mark.slow
 def test_runs_are_deterministic(name, monkeypatch):
     rule, changes = RUNS[name]
     first = run(rule, **changes).to_dict()
@@ -229,6 +231,7 @@ CHANGES = (
 
 
 @pytest.mark.parametrize("name", [n for n in RUNS if n not in ("powersgd", "leader groups")])
+@pytest.mark.slow
 def test_membership_changes_under_every_rule(name):
     rule, changes = RUNS[name]
     found = run(rule, **changes, events=CHANGES, samples=2600)

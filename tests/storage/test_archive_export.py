@@ -355,6 +355,7 @@ TRIALS = "study,curve,global_batch,trial,outcome,end_step\nmnist,sgd,8,1,reached
     ],
     ids=["mark", "utf-16", "semicolons", "excel", "crlf", "spaces", "case", "empty", "points"],
 )
+@pytest.mark.slow
 def test_csv_as_spreadsheets_save_it(tmp_path, saved):
     for name, encode in (("ours", str.encode), ("theirs", saved)):
         (tmp_path / name).mkdir()

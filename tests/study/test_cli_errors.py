@@ -36,6 +36,7 @@ def test_study_name_cannot_be_a_path(name: str) -> None:
         spec(name=name)
 
 
+@pytest.mark.slow
 def test_table_io_failures_give_a_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -75,6 +76,7 @@ def test_a_file_in_the_place_of_a_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("value", [1.5, 9.0])
+@pytest.mark.slow
 def test_the_page_of_one_point_is_drawn_without_a_warning(tmp_path: Path, value: float) -> None:
     """One batch, one search; with the easy goal it takes no step at all. Warnings are errors here."""
     pytest.importorskip("matplotlib")

@@ -167,6 +167,7 @@ def test_fit_recovers_the_true_curve_and_regimes() -> None:
     assert abs(math.log2(found.nothing_beyond.value / truth_max)) < 1
 
 
+@pytest.mark.slow
 def test_fit_recovers_the_true_curve_under_noise() -> None:
     curves = SyntheticCurves(noise=0.15, luck=0.15)
     batches = tuple(4**k for k in range(6))

@@ -187,6 +187,7 @@ def test_parameters_that_only_some_workers_use(kind: str) -> None:
 
 @pytest.mark.parametrize("norm", [False, True])
 @pytest.mark.parametrize("deterministic", [False, True])
+@pytest.mark.slow
 def test_idle_workers_stay_equal_under_clipping(norm: bool, deterministic: bool) -> None:
 
     def make(seed: int) -> nn.Sequential:

@@ -161,6 +161,7 @@ every_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 @pytest.mark.parametrize(
     "sync", [None, shoal.sync.Leader(sync_every=2)], ids=["allreduce", "leader"]
 )
+@pytest.mark.slow
 def test_alone_and_resumed(script, sync, tmp_path, caplog):
     options = {"sync": sync, "run_dir": tmp_path, "resume": True}
     for step in (4, 6):

@@ -69,6 +69,7 @@ def ends(rank: int, seed: int) -> dict[str, float]:
 
 
 @pytest.mark.parametrize("rank", [1, 10])
+@pytest.mark.slow
 def test_averaging_leaves_a_floor_and_the_leader_none(rank: int) -> None:
     found = [ends(rank, seed) for seed in range(3)]
     floor = sum(run["elastic"] for run in found) / len(found)
@@ -110,6 +111,7 @@ def pictures(source: str) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("source", ["Fashion-MNIST", "made up"])
+@pytest.mark.slow
 def test_the_leader_rule_completes_pixels_of_which_a_third_is_seen(source: str) -> None:
     task = MatrixCompletion.of_pixels(pictures(source), rank=5)
     assert task.seen.double().mean().item() == pytest.approx(0.3, abs=0.01)

@@ -107,6 +107,7 @@ def test_pruning_keeps_the_optimum() -> None:
         assert optimum.steps == min(s for s in every if s is not None)
 
 
+@pytest.mark.slow
 def test_sgd_agrees_with_the_reference_table() -> None:
     optima = sgd_optima(QuadraticTask(), BATCHES)
     for optimum, steps, lr in zip(optima, SGD_STEPS, SGD_LR, strict=True):
