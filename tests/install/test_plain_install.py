@@ -8,18 +8,9 @@ import pytest
 import torch
 
 import shoal
-from tests.install.environments import ROOT, build_wheel, create_venv, pin, pip_install, run
+from tests.install.environments import ROOT, pin, pip_install, run
 
 pytestmark = [pytest.mark.install, pytest.mark.processes, pytest.mark.timeout(900)]
-
-
-@pytest.fixture(scope="module")
-def wheel_venv(tmp_path_factory):
-    dist, venv = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("venv")
-    create_venv(venv)
-    pip_install(venv, build_wheel(dist))
-    yield venv
-    shutil.rmtree(venv)
 
 
 def train(venv, directory, example, *arguments):

@@ -1,12 +1,11 @@
 """Every command of the README and the quickstart runs as printed, in order, in a fresh clone."""
 
 import os
-import shutil
 
 import pytest
 
 from tests.examples.test_guides import find_blocks
-from tests.install.environments import ROOT, create_venv, run
+from tests.install.environments import ROOT, run
 
 pytestmark = [pytest.mark.install, pytest.mark.processes, pytest.mark.timeout(900)]
 
@@ -17,19 +16,11 @@ until [ -s "$(echo runs/*/control.json | xargs dirname)/metrics/w0.jsonl" ]; do 
 """
 
 
-@pytest.fixture(scope="module")
-def venv(tmp_path_factory):
-    path = tmp_path_factory.mktemp("venv")
-    create_venv(path)
-    yield path
-    shutil.rmtree(path)
-
-
 @pytest.mark.parametrize(
     ("page", "expected"),
     [("README.md", "The advice predicted"), ("docs/quickstart.md", "shoal: Resumed from step")],
 )
-def test_commands_run_as_printed(page, expected, venv, tmp_path):
+def test_commands_run_as_printed(page, expected, wheel_venv, tmp_path):
     run("git", "clone", "--quiet", ROOT, ".", cwd=tmp_path)
     (script,) = find_blocks(page, "python")
     (tmp_path / "train.py").write_text(script)
@@ -42,8 +33,8 @@ def test_commands_run_as_printed(page, expected, venv, tmp_path):
     output = run(
         *("bash", "-exc", "\n".join(lines)),
         cwd=tmp_path,
-        PATH=f"{venv / 'bin'}{os.pathsep}{os.environ['PATH']}",
-        REPOSITORY_URL=ROOT.as_uri(),
+        PATH=f"{wheel_venv / 'bin'}{os.pathsep}{os.environ['PATH']}",
+        REPOSITORY_URL=f"file://localhost{ROOT}",  # An older pip needs a host.
         PIP_NO_COMPILE="0",  # pip reads 0 as "do not compile".
     )
     assert expected in output
