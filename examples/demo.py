@@ -33,7 +33,7 @@ SAMPLES = 385_000  # The events in demo.toml are placed for a run of this length
 WORKERS = 3
 LOCAL_BATCH = 32
 BASELINES = ("static", "linear_at_once")
-ROUTINE_OUTPUT = re.compile(r"shoal: (At step|\d+ workers? |Global batch)|step \d+:")
+ROUTINE_OUTPUT = re.compile(r"shoal: Every worker pays|step \d+:")
 
 
 def count_epochs(samples: int) -> int:

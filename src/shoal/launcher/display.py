@@ -105,7 +105,7 @@ def progress_line(status: RunStatus) -> str:
         parts.append(f"loss {status.loss:.4g}")
     if status.rate is not None:
         parts.append(f"{status.rate:,.0f} samples/s")
-    if status.eta_seconds is not None:
+    if status.eta_seconds:
         parts.append(f"{format_duration(status.eta_seconds)} left")
     return " · ".join(parts)
 
