@@ -206,7 +206,7 @@ def test_channels_last_changes_no_result(tmp_path):
 def test_bf16_follows_the_processor_and_only_in_training(
     has_bf16, options, dtype, monkeypatch, capsys
 ):
-    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: has_bf16)
+    monkeypatch.setattr("shoal.recipes.training.has_native_bf16", lambda: has_bf16)
     recipe, seen = smoke_recipe(f"resnet8-cifar10 {options}"), set()
     with open_workload(recipe) as workload:
         model = workload.build(0)

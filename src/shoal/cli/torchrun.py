@@ -34,7 +34,7 @@ UNSUPPORTED = {
     **dict.fromkeys(("--exit-barrier-timeout", "--print-completion"), _UNNEEDED),
     **dict.fromkeys(("-t", "--tee", "-r", "--redirects", "--local-ranks-filter"), _OUTPUT),
     **dict.fromkeys(("--logs-specs", "--duplicate-stdout-filters"), _OUTPUT),
-    "--duplicate-stderr-filters": _OUTPUT,
+    **dict.fromkeys(("--duplicate-stderr-filters", "--log-line-prefix-template"), _OUTPUT),
 }
 """What to do instead of each option that has no meaning in shoal."""
 
