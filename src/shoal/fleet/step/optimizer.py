@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -241,6 +242,8 @@ class ManagedOptimizer:
         if len(self.base_lrs) > len(groups):
             groups += self._standard_state_dict()["param_groups"][len(groups) :]
         with ExitStack() as stack:
+            if keep_dtypes:  # torch 2.16 warns of the casts that are undone here.
+                warnings.filterwarnings("ignore", "Optimizer.load_state_dict currently casts")
             for layer in self._layers:
                 stack.enter_context(_loading(layer, keep_dtypes=keep_dtypes))
             optimizer.load_state_dict(state.get(_OWN_LAYOUT, state))
