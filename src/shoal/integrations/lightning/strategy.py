@@ -242,7 +242,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             _skip_saving_config(trainer)
 
     def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
-        """Wait for nobody. Lightning's first barrier follows ``prepare_data``, which ends this turn."""
+        """Do not wait. Lightning's first barrier follows ``prepare_data``, which ends this turn."""
         self._turn.close()
         if name == "post_setup" and self._reads == {"rank", "size"} and count_start_workers() > 1:
             _warn_about_shards("setup() reads trainer.global_rank and trainer.world_size")
