@@ -253,12 +253,18 @@ def run_as_main(script: str) -> None:
     exec(code, vars(module))
 
 
-def flush_open_files() -> None:
-    for candidate in gc.get_objects():
+def skip_final_collections() -> None:
+    """Flush the files that the collections would have closed, and exempt all objects from them."""
+    objects = gc.get_objects()
+    for candidate in objects:
         if type(candidate) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
             # The disk may be full, or the file closed or read-only.
             with contextlib.suppress(OSError, ValueError):
                 candidate.flush()
+    # nanobind, which torch 2.16 uses, would print every uncollected object as a leak.
+    if not any(kind.__name__ == "nb_func" for kind in set(map(type, objects))):
+        gc.freeze()
+        _FINAL_COLLECTION.track(gc.unfreeze)
 
 
 def main(script: str, arguments: list[str]) -> int:
@@ -298,9 +304,7 @@ def main(script: str, arguments: list[str]) -> int:
         sys.stderr.write(f"shoal: {error}\n")
         return status
     finally:
-        flush_open_files()  # The skipped collections would have closed them.
-        gc.freeze()
-        _FINAL_COLLECTION.track(gc.unfreeze)
+        skip_final_collections()
     return 0
 
 
