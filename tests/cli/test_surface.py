@@ -28,7 +28,7 @@ run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --re
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
-  --all-output --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
+  --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
   --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca
 simulate: RECIPE --out --json
 status: RUN --watch --json

@@ -11,6 +11,7 @@ import stat
 from collections.abc import Iterable
 
 _PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 INTERNET = (socket.AF_INET, socket.AF_INET6)
 
 
@@ -23,6 +24,11 @@ def die_with_parent(parent: int | None = None) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if parent is not None and os.getppid() != parent:
         os._exit(1)
+
+
+def adopt_orphans(adopts: bool) -> None:
+    """Set whether descendants that lose their parent become this process's children. Linux only."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(adopts), 0, 0, 0)
 
 
 def release_descriptors(descriptors: Iterable[int]) -> None:

@@ -25,6 +25,7 @@ from shoal.check.scenarios import (
 from shoal.check.trace import TEXT, Instructions, Row
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.forking.client import ForkServer
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 
@@ -95,7 +96,7 @@ def check_script(
     )
     check = _ScriptCheck(traced, scratch, announce)
     try:
-        with _worker_variables(scratch):
+        with _worker_variables(scratch), ForkServer().share():
             check.run(steps)
         if check.report.verdict != "same":
             check.report.logs = str(scratch)

@@ -213,6 +213,10 @@ AllOutput = Annotated[
     bool,
     typer.Option("--all-output", help="Also show the other workers' output, after their ranks."),
 ]
+NoFork = Annotated[
+    bool,
+    typer.Option("--no-fork", help="Start each worker in a new interpreter instead of forking it."),
+]
 NprocPerNode = Annotated[
     str | None, _option("A fixed number of workers on each machine.", "N|gpu|cpu|auto")
 ]
@@ -287,6 +291,7 @@ def run(
     notice_command: NoticeCommand = None,
     sigterm_is_notice: SigtermIsNotice = False,
     all_output: AllOutput = False,
+    no_fork: NoFork = False,
     nproc_per_node: NprocPerNode = None,
     nnodes: Nnodes = None,
     standalone: Standalone = False,
@@ -378,6 +383,7 @@ def run(
         auto_resume=auto_resume,
         overrides=overrides,
         shows_all_output=all_output,
+        forks=not no_fork,
     )
     config = torchrun.apply(config)
     if config.runner is None and ("--help" in config.arguments or config.arguments == ("-h",)):

@@ -143,6 +143,7 @@ class LaunchConfig:
     notice_command: str | None = None
     sigterm_is_notice: bool = False
     shows_all_output: bool = False
+    forks: bool = True
     python: str = sys.executable
     # A script that workers run instead, with ``train_script`` (a recipe) as its first argument.
     runner: Path | None = None

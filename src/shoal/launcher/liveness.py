@@ -10,8 +10,10 @@ from shoal.control.client import ControlClient
 from shoal.launcher.processes import ChildProcess
 
 
-def is_running(pid: int) -> bool:
+def is_running(pid: int | None) -> bool:
     """Return whether a child has neither exited nor been stopped. It is not reaped."""
+    if pid is None:  # It waits for the fork server.
+        return True
     if not hasattr(os, "waitid"):  # macOS before Python 3.13: the watchdog finds stopped workers
         return True
     try:

@@ -16,12 +16,14 @@ import tempfile
 import termios
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 from typing import IO, TextIO
 
 from shoal._support.fs import read_tail
-from shoal.launcher.terminal import LoggedTerminal
+from shoal._support.terminal import LoggedTerminal
+from shoal.forking.client import ForkedProcess, ForkServer
 from shoal.launcher.worker_main import PARENT_VARIABLE
 from shoal.transfer.leftovers import sweep
 
@@ -31,52 +33,76 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class ChildProcess:
-    """A child that leads its own process group."""
+    """A child that leads its own process group.
+
+    Attributes:
+        pid: None while it waits for the fork server. :meth:`poll` then starts it, and a signal ends it.
+    """
 
     def __init__(
-        self, popen: subprocess.Popen[bytes], terminal: LoggedTerminal | None = None
+        self,
+        request: ForkedProcess,
+        terminal: LoggedTerminal | None,
+        on_start: Callable[[int], None],
     ) -> None:
-        self._popen = popen
+        self._request = request
         self._terminal = terminal
-        self.pid = popen.pid
+        self._on_start = on_start
+        self._code: int | None = None
+        self.pid: int | None = None
+        self._try_start()
+
+    def _try_start(self) -> None:
+        try:
+            self._request.try_start()
+        except OSError:
+            self._code = 1
+        if (process := self._request.process) is not None:
+            self.pid = process.pid
+            self._on_start(process.pid)
 
     def poll(self) -> int | None:
         """Return the exit code (negative for a signal), or None while the process runs.
 
         The rest of its group is killed before it is reaped, while the group id cannot be reused.
         """
-        if self._popen.returncode is None:
-            if not self._has_exited():
-                return None
-            self._kill_group()
+        if self._code is None and self.pid is None:
+            self._try_start()
+        elif self._code is None and self._has_exited():
+            self.kill()
             self.wait()
-        return self._popen.returncode
+        return self._code
 
     def _has_exited(self) -> bool:
+        process = self._request.process
+        assert process is not None
         if not hasattr(os, "waitid"):  # macOS before Python 3.13
-            return self._popen.poll() is not None
-        return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+            return process.poll() is not None
+        return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
     def wait(self) -> None:
-        """Wait until the process has exited and its log is complete."""
-        self._popen.wait()
+        """Wait until a process that was killed has exited and its log is complete."""
+        if (process := self._request.process) is not None:
+            self._code = process.wait()
         if self._terminal is not None:
             self._terminal.close()
 
     def send(self, signum: int) -> None:
         """Send a signal to the process only."""
-        if self._popen.returncode is None:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, signum)
+        self._signal(os.kill, signum)
 
     def kill(self) -> None:
         """Send SIGKILL to the whole process group."""
-        if self._popen.returncode is None:
-            self._kill_group()
+        self._signal(os.killpg, signal.SIGKILL)
 
-    def _kill_group(self) -> None:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, signal.SIGKILL)
+    def _signal(self, send: Callable[[int, int], None], signum: int) -> None:
+        if self._code is None and self.pid is None:
+            self._request.cancel()
+            self._code = -signum
+            self.wait()
+        elif self._code is None and self.pid is not None:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                send(self.pid, signum)
 
 
 class ProcessManager:
@@ -89,9 +115,6 @@ class ProcessManager:
             launcher's input. If it is a terminal, each of them writes to a terminal too.
     """
 
-    # ``shoal.testing.forked`` replaces this.
-    popen: Callable[..., subprocess.Popen[bytes]] = subprocess.Popen
-
     def __init__(self, python: str = sys.executable, stream: TextIO | None = None) -> None:
         assert threading.current_thread() is threading.main_thread()
         self._python = python
@@ -100,6 +123,7 @@ class ProcessManager:
         self._input_modes = termios.tcgetattr(0) if self._stream and os.isatty(0) else None
         self.print_line: Callable[[str], None] = lambda _text: None
         self._children: list[ChildProcess] = []
+        self._server = ForkServer()
         self._guard = subprocess.Popen(
             [sys.executable, "-I", "-S", str(HERE / "guard_main.py")],
             stdin=subprocess.PIPE,
@@ -114,7 +138,11 @@ class ProcessManager:
 
         If the log cannot be opened, the output is discarded. A failed spawn raises ``OSError``.
         """
-        stream = self._stream if program == "worker_main.py" else None
+        is_worker = program == "worker_main.py"
+        stream = self._stream if is_worker else None
+        command = [self._python, program if program == "-m" else str(HERE / program), *arguments]
+        environment = {**environment, PARENT_VARIABLE: str(os.getpid())}
+        stdin = None if stream else subprocess.DEVNULL
         terminal = None
         with contextlib.ExitStack() as cleanup:
             output = cleanup.enter_context(self._open(log))
@@ -124,25 +152,24 @@ class ProcessManager:
                     cleanup.pop_all()
                     cleanup.push(lambda failure, *_: failure and terminal.close())
                     output = terminal.output
-            popen = self.popen(
-                [self._python, program if program == "-m" else str(HERE / program), *arguments],
-                stdin=None if stream else subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env={**environment, PARENT_VARIABLE: str(os.getpid())},
-                start_new_session=True,
-            )
-        process = ChildProcess(popen, terminal)
+            if is_worker:
+                screen = stream.fileno() if stream and terminal else None
+                server = ForkServer.shared or self._server
+                request = server.start(command, environment, stdin, output.fileno(), screen)
+            else:
+                request = ForkedProcess(command, environment, stdin, output.fileno())
+                request.spawn()
+        process = ChildProcess(request, terminal, partial(self._notify_guard, "+"))
         self._children.append(process)
-        self._notify_guard("+", process.pid)
         return process
 
     def forget(self, process: ChildProcess) -> None:
         """Unregister a reaped child and free the shared memory it left."""
         if process in self._children:
             self._children.remove(process)
-            self._notify_guard("-", process.pid)
-            sweep()
+            if process.pid is not None:
+                self._notify_guard("-", process.pid)
+                sweep()
 
     def allow_until(self, deadline: float) -> None:
         """Have the children suspended from this monotonic time until a later one is set. Thread-safe."""
@@ -160,6 +187,7 @@ class ProcessManager:
             process.kill()
             process.wait()
             self.forget(process)
+        self._server.close()
         assert self._guard.stdin is not None
         with contextlib.suppress(OSError):
             self._guard.stdin.close()

@@ -29,7 +29,7 @@ from shoal.launcher.lease import RUNNING_FRACTION, HeldLease, LeaseRecord, Store
 from shoal.launcher.liveness import is_running
 from shoal.launcher.machine import Machine
 from shoal.launcher.outputs import RunOutputs
-from shoal.launcher.registry import WorkerRegistry, get_number
+from shoal.launcher.registry import Member, WorkerRegistry, get_number
 from shoal.launcher.restart_policy import FAILURE, RESUMABLE, SUCCESS, USER_ERROR
 from shoal.launcher.server import ControlHandlers, ControlServer
 from shoal.launcher.storage import RunStorage
@@ -118,6 +118,7 @@ class Supervisor:
         self._last_status = self._progress.update([], 0.0)
         self._finish_logged = False
         self._terminated: set[str] = set()
+        self._unrecorded: list[Member] = []
         self._below_minimum_since: float | None = None
         self.summary: tuple[Path | None, dict[str, object] | None] = (None, None)
         reachable = config.reachable
@@ -473,7 +474,9 @@ class Supervisor:
         self.registry.local_capacity = self._workers.reserve(self.registry.target_local)
 
     def _reap(self, now: float) -> None:
-        for name, code in self._workers.reap():
+        exits = list(self._workers.reap())
+        self._record_starts()
+        for name, code in exits:
             self._handle_events()  # log its last events before its exit
             member = self.registry.record_exit(name, code)
             assert member is not None
@@ -587,11 +590,21 @@ class Supervisor:
             self._watch_script(now, force=True)
             member = self.registry.add()
             try:
-                member.pid = self._workers.start(member.name, member.group)
+                self._workers.start(member.name, member.group)
             except OSError as error:
                 self.registry.record_exit(member.name, FAILURE)
                 self._exits.on_spawn_failure(member, error, now)
             else:
+                self._unrecorded.append(member)
+                self._record_starts()
+
+    def _record_starts(self) -> None:
+        """Record the workers that no longer wait for the fork server, and so have their pid."""
+        for member in list(self._unrecorded):
+            process = self._machine.workers.processes.get(member.name)
+            if process is None or process.pid is not None:
+                self._unrecorded.remove(member)
+                member.pid = process and process.pid
                 self._outputs.record(
                     "worker_started", worker=member.name, pid=member.pid, **member.group_field
                 )

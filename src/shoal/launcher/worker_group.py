@@ -16,6 +16,7 @@ from shoal.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.control.event_script import worker_counts
 from shoal.control.failover import LEASE_VARIABLE
 from shoal.control.overrides import OVERRIDES_VARIABLE
+from shoal.forking.client import FORK_VARIABLE
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.processes import ChildProcess, ProcessManager
 from shoal.launcher.registry import NO_LIMIT
@@ -54,7 +55,7 @@ class WorkerGroup(Protocol[ProcessT]):
     spans_nodes: bool = False
     processes: dict[str, ProcessT]
 
-    def start(self, name: str, group: int | None = None) -> int | None: ...
+    def start(self, name: str, group: int | None = None) -> None: ...
 
     def reap(self) -> Iterator[tuple[str, int]]: ...
 
@@ -112,8 +113,8 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
             {SUPERVISOR_FILE_VARIABLE: str(self._file)} if may_change else {LEASE_VARIABLE: lease}
         )
 
-    def start(self, name: str, group: int | None = None) -> int:
-        """Start a worker and return its pid, or raise ``OSError``."""
+    def start(self, name: str, group: int | None = None) -> None:
+        """Start a worker, or raise ``OSError``. One that waits for its fork starts in :meth:`reap`."""
         config, local_rank = self._config, lowest_free(self._local_ranks.values())
         control = self._endpoint.address, self._endpoint.token
         process = self._process_manager.start(
@@ -123,7 +124,6 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
             log_file(config.run_dir, name),
         )
         self.processes[name], self._local_ranks[name] = process, local_rank
-        return process.pid
 
     def reap(self) -> Iterator[tuple[str, int]]:
         """Yield the name and exit code of each worker that exited since the last call."""
@@ -200,6 +200,8 @@ def worker_environment(
         environment.pop(key, None)  # These would be an enclosing run's.
     if group is not None:
         environment["SHOAL_GROUP"] = str(group)
+    if not config.forks:
+        environment[FORK_VARIABLE] = "0"
     if config.resume:
         environment["SHOAL_RESUME"] = "1"
     return environment

@@ -3,6 +3,7 @@
 Runs the script as ``python train.py`` would, except that the global generators start from the
 run's seed, the process dies with its parent, and shoal's expected errors become one line and an exit
 code. It is run by path and imports no other library, so that the script can set their variables first.
+The same command is the workers' fork server.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from typing import TYPE_CHECKING, Any
 from shoal._support.processes import die_with_parent
 from shoal.compat.patches import Patch
 from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
+from shoal.forking.imports import LeadingImports
+from shoal.forking.server import serve
 from shoal.integrations.transformers_device import use_own_gpu
 
 if TYPE_CHECKING:
@@ -42,6 +45,14 @@ RESUMABLE = 75
 DIVERGED = 65
 # The launcher shows lines that start with this from every worker.
 WARNING_PREFIX = "shoal warning: "
+# A worker imports these when it builds its optimizer and its fleet, and for its first checkpoint.
+TRAINING_MODULES = (
+    "torch._dynamo",
+    "shoal.fleet.init",
+    "shoal.distributed.elastic.world",
+    "torch.distributed.checkpoint",
+)
+_PACKAGE = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 
 _IMPORT_WATCH = Patch(
     "`sys.meta_path`",
@@ -249,18 +260,41 @@ def skip_final_collections() -> None:
         _FINAL_COLLECTION.track(gc.unfreeze)
 
 
-def main(script: str, arguments: list[str]) -> int:
-    """Run the script and return the exit code. ``SystemExit`` propagates."""
-    die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
+def preload_and_fork(command: list[str]) -> None:
+    """In a fork server, import what the script will, and return once in each worker."""
+    # The runner of `shoal check` takes a command, and that of `-m` a module.
+    command = command[command[0] == os.path.join(_PACKAGE, "check", "worker_script.py") :]
+    imports = LeadingImports()
+    if command[0] == os.path.join(_PACKAGE, "launcher", "module_main.py"):
+        sys.argv = ["-m", *command[2:]]
+        sys.path[0] = os.getcwd()
+        statements = imports.read_module(f"{command[1]}.__main__")
+    else:
+        sys.argv = command
+        sys.path[0] = os.path.dirname(os.path.abspath(command[0]))
+        statements = imports.read_script(command[0])
+    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports.is_outdated)
+
+
+def prepare() -> None:
+    """Do what must precede the script's imports."""
     ignore_output_errors()
     _WARNINGS.set(logging.lastResort, "formatter", WarningFormatter())
     after_import("accelerate.state", hide_ranks_from_accelerate)
     after_import("transformers.training_args", use_own_gpu)
-    # These imports are most of a replacement's start-up, and a sixth of them is garbage collection.
-    for name in ("torch", "torch._dynamo", "shoal.fleet.init"):
+    # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
+    for name in ("torch", *TRAINING_MODULES):
         after_import(name, lambda _module: None)
     if seed := os.environ.get(START_SEED_VARIABLE):
         seed_generators(int(seed))
+
+
+def main(script: str, arguments: list[str]) -> int:
+    """Run the script and return the exit code. ``SystemExit`` propagates."""
+    die_with_parent()
+    prepare()
+    preload_and_fork([script, *arguments])
+    die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
     sys.argv = [script, *arguments]
     sys.path[0] = os.path.dirname(os.path.abspath(script))
     try:

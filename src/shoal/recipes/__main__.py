@@ -4,12 +4,12 @@ import os
 import sys
 from pathlib import Path
 
+from shoal.recipes.config import parse_command
+from shoal.recipes.training import open_workload, train
+from shoal.recipes.upgrade import match_checkpoint
+
 if __name__ == "__main__":
     sys.path[0] = os.getcwd()  # This package's modules must not shadow the user's.
-
-    from shoal.recipes.config import parse_command
-    from shoal.recipes.training import open_workload, train
-    from shoal.recipes.upgrade import match_checkpoint
 
     recipe = parse_command(sys.argv[1], sys.argv[2:])
     if run_dir := os.environ.get("SHOAL_RUN_DIR"):

@@ -21,8 +21,7 @@ class LoggedTerminal:
 
     def __init__(self, log: IO[bytes], screen: int) -> None:
         self._master, slave = os.openpty()
-        # Opened by name, which is how a forked worker finds it.
-        self.output = open(os.ttyname(slave), "wb", opener=lambda *_: slave)  # noqa: SIM115
+        self.output = open(slave, "wb")  # noqa: SIM115
         self._log = log
         self._screen = screen
         self._is_closing = False
