@@ -130,11 +130,11 @@ class ForkedProcess:
             assert self._server_log is not None
             printed = os.pread(self._server_log.fileno(), 1 << 20, 0).rpartition(RESTART_MARK)[2]
             streams = [self._output, *(n for n in [self._stdin] if n is not None and n >= 0)]
-            with contextlib.suppress(OSError):  # The disk may be full.
-                os.write(self._output, printed)
-            with contextlib.suppress(OSError):  # The process may be dead, which its exit code shows.
+            with contextlib.suppress(
+                OSError
+            ):  # The process may be dead, which its exit code shows.
                 socket.send_fds(channel, [b"."], streams)
-                channel.sendall(pickle.dumps((self._command, self._environment)))
+                channel.sendall(pickle.dumps((self._command, self._environment, printed)))
 
     def cancel(self) -> None:
         """Withdraw the request, unless the process has started."""
@@ -144,6 +144,12 @@ class ForkedProcess:
                 channel.shutdown(socket.SHUT_RDWR)
                 if pid := _read_pid(channel):
                     _kill(_Child(pid))
+
+    def kill(self) -> None:
+        """End the process and its group, or withdraw the request."""
+        self.cancel()
+        if self.process is not None:
+            _kill(self.process)
 
 
 def _read_pid(channel: socket.socket) -> int:
@@ -155,8 +161,10 @@ def _read_pid(channel: socket.socket) -> int:
 
 
 def _kill(process: subprocess.Popen[bytes] | _Child) -> None:
-    if process.poll() is None:
-        os.kill(process.pid, signal.SIGKILL)
+    if process.returncode is None:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signal.SIGKILL)
+        os.kill(process.pid, signal.SIGKILL)  # It may not lead its group yet.
         process.wait()
 
 

@@ -76,7 +76,9 @@ class Preload:
         self._copies: weakref.WeakSet[_CopiedValue] = weakref.WeakSet()
         self._hazard = ""
 
-    def run(self, statements: Iterable[str], ahead: Iterable[str], limit: int = sys.maxsize) -> None:
+    def run(
+        self, statements: Iterable[str], ahead: Iterable[str], limit: int = sys.maxsize
+    ) -> None:
         """Run the first ``limit`` statements, or raise :class:`UnsafeImport`."""
         count = 0
         with self._watch():
@@ -119,7 +121,8 @@ class Preload:
                 name in self._read_ahead
                 and os.getpid() == pid
                 and os.environ.get(name) != next(map(os.fsdecode, value), None)
-                and _find_caller(sys._getframe(1)).module.partition(".")[0] not in ("torch", "shoal")
+                and _find_caller(sys._getframe(1)).module.partition(".")[0]
+                not in ("torch", "shoal")
             ):
                 self._read_ahead.remove(name)
                 text = f"shoal: The script sets {name}, which the fork server's imports have read. "

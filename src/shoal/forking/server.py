@@ -4,8 +4,8 @@ The owner starts the program with ``SERVER_VARIABLE``, and sends a new socket fo
 
 1. The server forks twice, so that the owner adopts the process and can treat it like any other child.
 2. The process sends its pid. If the owner sees the socket close instead, it starts a new interpreter.
-3. The owner sends the streams, the command and the environment. If the process sees the socket close
-   instead, it exits. So no code of the program runs in a process that the owner does not know.
+3. The owner sends the streams, the command, the environment and what the imports have printed. If the
+   process sees the socket close instead, it exits, so none runs that the owner does not know.
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ def serve(
             os.write(1, RESTART_MARK + os.fsencode(f"shoal: {error}\n" * bool(str(error))))
         again = {SERVER_VARIABLE: f"{owner} {descriptor} {error.safe_statements}"}
         _start_afresh(sys.orig_argv, original | again, directory)
+    sys.stdout.flush()
     gc.freeze()  # A collection in a fork would copy the shared pages.
     with _fork_on_request(socket.socket(fileno=descriptor), owner) as channel:
         try:
@@ -67,7 +68,7 @@ def serve(
             os.kill(owner, signal.SIGCHLD)  # This wakes a launcher.
             streams = socket.recv_fds(channel, 1, 2)[1]
             with channel.makefile("rb") as file:
-                command, environment = pickle.load(file)
+                command, environment, printed = pickle.load(file)
         except (OSError, EOFError, pickle.UnpicklingError):
             os._exit(1)
     for stream, targets in zip(streams, [(1, 2), (0,)], strict=False):
@@ -80,7 +81,11 @@ def serve(
     os.environ.update({k: v for k, v in environment.items() if original.get(k) != v})
     sys.orig_argv = command
     start_afresh = partial(_start_afresh, command, environment, directory)
-    if limit == [NEVER] or is_outdated():
+    if is_outdated():
+        start_afresh()
+    with contextlib.suppress(OSError):  # The disk may be full.
+        os.write(1, printed)
+    if limit == [NEVER]:
         start_afresh()
     preload.adapt_to_fork(start_afresh)
 

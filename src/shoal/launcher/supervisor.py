@@ -29,7 +29,7 @@ from shoal.launcher.lease import RUNNING_FRACTION, HeldLease, LeaseRecord, Store
 from shoal.launcher.liveness import is_running
 from shoal.launcher.machine import Machine
 from shoal.launcher.outputs import RunOutputs
-from shoal.launcher.registry import Member, WorkerRegistry, get_number
+from shoal.launcher.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.restart_policy import FAILURE, RESUMABLE, SUCCESS, USER_ERROR
 from shoal.launcher.server import ControlHandlers, ControlServer
 from shoal.launcher.storage import RunStorage
@@ -118,7 +118,7 @@ class Supervisor:
         self._last_status = self._progress.update([], 0.0)
         self._finish_logged = False
         self._terminated: set[str] = set()
-        self._unrecorded: list[Member] = []
+        self._unrecorded: list[WorkerRecord] = []
         self._below_minimum_since: float | None = None
         self.summary: tuple[Path | None, dict[str, object] | None] = (None, None)
         reachable = config.reachable

@@ -2,25 +2,25 @@
 
 A server imports the libraries once and forks a process for each trial. The trial waits between two
 steps until it receives a :class:`Command`, trains to that step, and answers with a
-:class:`TrialReport`. Closing a connection ends the process at its other end, so nothing outlives
-its owner, and a trial never reaches the code after its training loop.
+:class:`TrialReport`. Nothing outlives its owner, and a trial never reaches
+the code after its training loop.
 """
 
 from __future__ import annotations
 
+import json
 import os
-import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from multiprocessing.connection import Pipe
-from multiprocessing.reduction import send_handle
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.forking.client import ForkedProcess, ForkServer
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
@@ -89,43 +89,42 @@ def _without_run(variables: Mapping[str, str]) -> dict[str, str]:
 
 
 class TrialServer:
-    """The process that forks trials. ``environment`` is added to this process's."""
+    """Starts trials through a fork server. ``environment`` is added to this process's."""
 
     def __init__(self, environment: Mapping[str, str] | None = None) -> None:
-        self._connection, theirs = Pipe()
-        self._has_preloaded = False
-        variables = {"PYTHONHASHSEED": "0", **_without_run(os.environ)}
-        variables |= {"LOCAL_RANK": "0", "WANDB_MODE": "disabled"}
-        with theirs:
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "shoal.study.scripts.server", str(theirs.fileno())],
-                env=variables | dict(environment or {}),
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                start_new_session=True,  # Ctrl-C is for the owner.
-            )
+        self._server = ForkServer()
+        self._command = [sys.executable, "-m", "shoal.study.scripts.trial_main"]
+        self._environment = {"PYTHONHASHSEED": "0", **_without_run(os.environ)}
+        self._environment |= {"LOCAL_RANK": "0", "WANDB_MODE": "disabled", **(environment or {})}
+        self._imports = tempfile.NamedTemporaryFile("w", prefix="shoal-")  # noqa: SIM115
+        self.processes: set[ForkedProcess] = set()
 
     def start(self, request: TrialRequest) -> TrialProcess:
-        """Fork a trial. The script begins when it is first advanced."""
-        trial = TrialProcess(self, request)
-        self._connection.send(request)
-        for descriptor in (trial.remote.fileno(), trial.log.fileno()):
-            send_handle(self._connection, descriptor, self.process.pid)
-        trial.remote.close()
-        return trial
+        """Fork a trial, whose standard input is its connection."""
+        connection, theirs = Pipe()
+        log = tempfile.TemporaryFile()  # noqa: SIM115  (the trial closes it)
+        with theirs:
+            process = self._server.start(
+                self._command, self._environment, theirs.fileno(), log.fileno()
+            )
+        self.processes.add(process)
+        process.try_start(wait=True)
+        connection.send(request)
+        return TrialProcess(self, request, process, connection, log)
 
     def preload(self, facts: Mapping[str, Any]) -> None:
-        """Import the libraries that a trial has used, so that later trials start with them."""
-        if not self._has_preloaded:
-            self._has_preloaded = True
-            self._connection.send((_without_run(facts["environment"]), facts["libraries"]))
+        """Have later trials start with the libraries that a trial has used."""
+        if self._imports.name not in self._command:
+            json.dump([_without_run(facts["environment"]), facts["libraries"]], self._imports)
+            self._imports.flush()
+            self._command.append(self._imports.name)
 
     def close(self) -> None:
         """End the server and its trials."""
-        self._connection.close()
-        self.process.kill()
-        self.process.wait()
+        while self.processes:
+            self.processes.pop().kill()
+        self._server.close()
+        self._imports.close()
 
 
 class TrialProcess:
@@ -136,11 +135,19 @@ class TrialProcess:
         facts: Those of its first report.
     """
 
-    def __init__(self, server: TrialServer, request: TrialRequest) -> None:
+    def __init__(
+        self,
+        server: TrialServer,
+        request: TrialRequest,
+        process: ForkedProcess,
+        connection: Connection,
+        log: IO[bytes],
+    ) -> None:
         self._server = server
         self._request = request
-        self._connection, self.remote = Pipe()
-        self.log = tempfile.TemporaryFile()  # noqa: SIM115  (closed by close)
+        self._process = process
+        self._connection = connection
+        self.log = log
         self.step = 0
         self.facts: Mapping[str, Any] = {}
 
@@ -186,5 +193,7 @@ class TrialProcess:
 
     def close(self) -> None:
         """End the script where it waits."""
+        self._process.kill()
+        self._server.processes.discard(self._process)
         self._connection.close()
         self.log.close()

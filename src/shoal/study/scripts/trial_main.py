@@ -1,28 +1,25 @@
-"""The process that forks a script's trials. :mod:`shoal.study.scripts.process` has the protocol."""
+"""A trial of a script, and the trials' fork server. :mod:`shoal.study.scripts.process` has the protocol."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import gc
-import importlib
 import json
 import math
 import os
-import signal
 import sys
 import traceback
-import warnings
+from collections.abc import Iterator
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import recv_handle
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from shoal._support.processes import die_with_parent
+from shoal._support.processes import die_with_parent, release_descriptors
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.compat.patches import Patch
 from shoal.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError, UsageError
+from shoal.forking.server import serve
 from shoal.launcher.worker_main import (
     after_import,
     hide_ranks_from_accelerate,
@@ -47,49 +44,15 @@ _LOADS = Patch(
 )
 
 
-def serve(connection: Connection) -> None:
-    """Fork a trial for each request, until the owner closes the connection."""
-    signal.signal(signal.SIGCHLD, _reap_trials)
-    server = os.getpid()
-    while True:
-        message = connection.recv()
-        if not isinstance(message, TrialRequest):
-            _preload(*message)
-            continue
-        channel = recv_handle(connection)
-        log = recv_handle(connection)
-        if os.fork() == 0:
-            try:
-                connection.close()
-                signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                die_with_parent(server)
-                os.dup2(log, 1)
-                os.dup2(log, 2)
-                _run_trial(message, Connection(channel))
-            finally:
-                with contextlib.suppress(OSError, ValueError):
-                    sys.stdout.flush()
-                    sys.stderr.flush()
-                os._exit(0)
-        os.close(channel)
-        os.close(log)
-
-
-def _reap_trials(*_: object) -> None:
-    with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG)[0]:
-            pass
-
-
-def _preload(environment: dict[str, str], libraries: list[str]) -> None:
+def _list_imports(file: str | None = None) -> Iterator[str]:
+    """Yield the statements that give a trial the libraries of an earlier one."""
+    environment, libraries = json.loads(Path(file).read_text()) if file else ({}, ())
     # A script may set variables that a library reads on import.
     os.environ.update(environment)
-    with warnings.catch_warnings(action="ignore"):
-        for name in libraries:
+    for name in libraries:
+        if name not in sys.modules:
             # Some modules exist only as a side effect of others. The trial imports what is missing.
-            with contextlib.suppress(Exception, SystemExit):
-                importlib.import_module(name)
-    gc.freeze()  # A collection in a trial would copy the shared pages.
+            yield f"try: __import__({name!r})\nexcept (Exception, SystemExit): pass"
 
 
 class _SharedFileRecorder(FileChangeRecorder):
@@ -184,6 +147,22 @@ def _run_trial(request: TrialRequest, channel: Connection) -> None:
         channel.send(TrialReport(loss=math.nan))
 
 
+def main() -> None:
+    die_with_parent()
+    # An unseeded generator would keep NumPy from being preloaded. Each trial seeds it again.
+    after_import("numpy.random", lambda module: module.seed(0))
+    serve(_list_imports(*sys.argv[1:]))
+    try:
+        channel = Connection(os.dup(0))
+        release_descriptors([0])
+        os.set_inheritable(0, True)
+        _run_trial(channel.recv(), channel)
+    finally:
+        with contextlib.suppress(OSError, ValueError):
+            sys.stdout.flush()
+            sys.stderr.flush()
+        os._exit(0)
+
+
 if __name__ == "__main__":
-    with contextlib.suppress(EOFError, ConnectionError):
-        serve(Connection(int(sys.argv[1])))
+    main()
