@@ -11,7 +11,7 @@ from benchmarks.launch import environment
 from benchmarks.pairing import Row, bounded
 
 README = Path(__file__).parents[2] / "README.md"
-BOUND_SECONDS = 60.0
+BOUND_SECONDS = 15.0
 
 
 def check_rows(out: Path, *, times: int) -> list[Row]:

@@ -34,14 +34,18 @@ def kill_and_join_rows(out: Path, *, kills: int, pairs: int) -> list[Row]:
     peer = None
     rng = random.Random(7)
     gaps: dict[str, list[float]] = {kind: [] for kind in KINDS}
+    replacements: list[float] = []
     ours: list[float] = []
     theirs: list[float] = []
     try:
         for i in range(kills):
             time.sleep(rng.uniform(0.2, 0.7))
             kind = KINDS[i % len(KINDS)]
-            gaps[kind].append(_kill(job, kind, i // len(KINDS), rng))
+            names = set(job.names())
+            since, gap = _kill(job, kind, i // len(KINDS), rng)
+            gaps[kind].append(gap)
             job.wait_for(3)
+            replacements.append(job.gap(list(set(job.names()) - names), since))
         step = job.step_seconds()
         joins = join_rows(job, step)
         if pairs:
@@ -58,6 +62,8 @@ def kill_and_join_rows(out: Path, *, kills: int, pairs: int) -> list[Row]:
     note = f"{restarts} restarts of survivors; median step {step * 1e3:.1f} ms"
     rows = [measured("kill_gap", unit, all_gaps, note)]
     rows += [measured(f"kill_gap_{kind}", unit, gaps[kind]) for kind in KINDS if gaps[kind]]
+    unit = "seconds from a kill to the replacement's first step"
+    rows.append(measured("kill_replacement", unit, replacements))
     if theirs:
         rows.append(
             paired(
@@ -82,7 +88,7 @@ def _kill_alternately(
         job.pause(False)
         job.wait_for(3)
         time.sleep(rng.uniform(0.2, 0.7))
-        ours.append(_kill(job, "random", i, rng))
+        ours.append(_kill(job, "random", i, rng)[1])
         job.wait_for(3)
         job.pause(True)
         peer.pause(False)
@@ -91,8 +97,8 @@ def _kill_alternately(
     return ours, theirs
 
 
-def _kill(job: ShoalJob, kind: str, number: int, rng: random.Random) -> float:
-    """Kill one worker and return the seconds until the survivors commit a step without it."""
+def _kill(job: ShoalJob, kind: str, number: int, rng: random.Random) -> tuple[float, float]:
+    """Kill one worker. Return the time, and the seconds until the survivors commit a step without it."""
     names = job.names()
     if kind == "mid_reduction":
         victim = names[number % len(names)]
@@ -100,7 +106,7 @@ def _kill(job: ShoalJob, kind: str, number: int, rng: random.Random) -> float:
     else:
         victim = names[0] if kind == "store_owner" else rng.choice(names[1:])
         since = job.kill(victim)
-    return job.gap([name for name in names if name != victim], since, below=len(names))
+    return since, job.gap([name for name in names if name != victim], since, below=len(names))
 
 
 def join_rows(job: ShoalJob, step: float) -> list[Row]:

@@ -70,6 +70,14 @@ class CountingJob:
             note=f"then {step:.3f} s per step; sizes {sizes}",
         )
 
+    def measure_memory(self, name: str) -> Row:
+        """Sum the proportional set sizes of the launcher and its children, so shared pages count once."""
+        launcher = self._process.pid
+        pids = [launcher, *Path(f"/proc/{launcher}/task/{launcher}/children").read_text().split()]
+        rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids]
+        kibibytes = sum(int(text.partition("\nPss:")[2].split()[0]) for text in rollups)
+        return Row(name=name, unit="GiB", ours=kibibytes / 2**20, note=f"{len(pids)} processes")
+
     def finish(self, name: str) -> Row:
         """Stop after this epoch and compare every sample's count with the number of epochs."""
         (self._directory / "stop").touch()
@@ -88,9 +96,17 @@ class CountingJob:
 
 
 @contextlib.contextmanager
-def _launch(module: str, directory: Path, *options: str, **variables: str) -> Iterator[CountingJob]:
-    command = [sys.executable, "-m", module, "run", f"--run-dir={directory}", *options, str(WORKER)]
-    process = subprocess.Popen(command, env=environment(variables), stdout=subprocess.DEVNULL)
+def _launch(directory: Path, *options: str) -> Iterator[CountingJob]:
+    command = [
+        sys.executable,
+        "-m",
+        "shoal",
+        "run",
+        f"--run-dir={directory}",
+        *options,
+        str(WORKER),
+    ]
+    process = subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL)
     try:
         yield CountingJob(directory, process)
     finally:
@@ -98,9 +114,9 @@ def _launch(module: str, directory: Path, *options: str, **variables: str) -> It
 
 
 def scale_rows(out: Path, *, small: int = 8, large: int = 128) -> Iterator[Row]:
-    """Grow a fleet of forked workers, kill a quarter at once without replacing them, and shrink it."""
+    """Grow a fleet, kill a quarter at once without replacing them, and shrink it."""
     options = f"--workers={small}", "--max-restarts=0", "--no-report"
-    with _launch("shoal.testing.forked", out / "scale", *options, SHOAL_PREFORK=str(large)) as job:
+    with _launch(out / "scale", *options) as job:
         yield job.measure("scale_start", small)
         job.resize(large)
         yield job.measure("scale_grow", large)
@@ -112,7 +128,8 @@ def scale_rows(out: Path, *, small: int = 8, large: int = 128) -> Iterator[Row]:
 
 
 def start_rows(out: Path, *, workers: int = 64) -> Iterator[Row]:
-    """Run plain ``shoal run --workers N``, in which every worker imports torch."""
-    with _launch("shoal", out / "start", f"--workers={workers}") as job:
+    """Time ``shoal run --workers N`` to its first step, and measure the memory of all its processes."""
+    with _launch(out / "start", f"--workers={workers}") as job:
         yield job.measure("start", workers)
+        yield job.measure_memory("start_memory")
         yield job.finish("start_miscounted")

@@ -110,7 +110,7 @@ def test_killed_supervisor_leaves_no_orphans(run, tmp_path):
     children = [int((tmp_path / f"child-{name}").read_text()) for name in ("w0", "w1")]
     family = Path(f"/proc/{one.process.pid}/task/{one.process.pid}/children").read_text().split()
     pids = [int(pid) for pid in family] + children
-    assert len(family) == 3  # two workers and the guard
+    assert len(family) == 4  # two workers, the guard and the fork server
     assert all(is_running(pid) for pid in pids)
     one.process.kill()
     until(lambda: not any(is_running(pid) for pid in pids), "end of all that was started", 10.0)

@@ -249,7 +249,7 @@ class ForkServer:
     def _open(self) -> socket.socket:
         """Create the log and the connection of a new server, and return its end."""
         self.close()
-        self._log = self._owned.enter_context(open(os.memfd_create("fork-server"), "ab"))
+        self._log = self._owned.enter_context(os.fdopen(os.memfd_create("fork-server"), "ab"))
         self._requests, theirs = socket.socketpair()
         self._owned.enter_context(self._requests).setblocking(False)
         return theirs

@@ -65,7 +65,13 @@ class Preload:
     and all that follow, themselves.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self, statements: Iterable[str], ahead: Iterable[str], limit: int = sys.maxsize
+    ) -> None:
+        self._statements = statements
+        self._ahead = iter(ahead)
+        self._limit = limit
+        self._count = 0
         # The variables that were read ahead of the program's own order.
         self._read_ahead: set[str] = set()
         self._is_ahead = False
@@ -76,24 +82,24 @@ class Preload:
         self._copies: weakref.WeakSet[_CopiedValue] = weakref.WeakSet()
         self._hazard = ""
 
-    def run(
-        self, statements: Iterable[str], ahead: Iterable[str], limit: int = sys.maxsize
-    ) -> None:
-        """Run the first ``limit`` statements, or raise :class:`UnsafeImport`."""
-        count = 0
+    def run(self) -> None:
+        """Run the new statements up to the limit, or raise :class:`UnsafeImport`."""
+        before = self._count
         with self._watch():
-            for statement in itertools.islice(self._chain(statements, ahead), max(limit, 0)):
-                self._run_checked(statement, count)
-                count += 1
-        if count and not _can_fork_use_gpu():
+            for statement in itertools.islice(
+                self._list_statements(), max(self._limit - before, 0)
+            ):
+                self._run_checked(statement)
+                self._count += 1
+        if self._count > before and not _can_fork_use_gpu():
             raise UnsafeImport("Workers are not forked, because a fork cannot use the GPU.", NEVER)
 
-    def _chain(self, statements: Iterable[str], ahead: Iterable[str]) -> Iterator[str]:
-        yield from statements
+    def _list_statements(self) -> Iterator[str]:
+        yield from self._statements
         # Native code reads variables unseen, so torch itself is never imported ahead.
-        if "torch" in sys.modules:
+        for statement in self._ahead if "torch" in sys.modules else ():
             self._is_ahead = True
-            yield from ahead
+            yield statement
 
     def adapt_to_fork(self, start_afresh: Callable[[], NoReturn]) -> None:
         """Correct what the imports have copied. Call it in a fork that has its own environment."""
@@ -134,12 +140,12 @@ class Preload:
 
         return guarded
 
-    def _run_checked(self, statement: str, number: int) -> None:
+    def _run_checked(self, statement: str) -> None:
         files = _list_open_files()
         try:
             exec(statement, {"os": os})
         except BaseException:
-            raise UnsafeImport("", number) from None  # The forks will show the error.
+            raise UnsafeImport("", self._count) from None  # The forks will show the error.
         if self._copies:
             self._hazard = "keeps a copy of the environment"
         if _has_numpy_generator(self._entropy):
@@ -152,7 +158,7 @@ class Preload:
             self._hazard = "starts a thread"
         if self._hazard:
             text = f"Each worker runs `{statement}` itself, because it {self._hazard}."
-            raise UnsafeImport(text, number)
+            raise UnsafeImport(text, self._count)
 
     @contextlib.contextmanager
     def _watch(self) -> Iterator[None]:

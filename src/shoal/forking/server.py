@@ -42,27 +42,32 @@ def serve(
     A fork has the arguments, the environment and the streams that were requested for it.
 
     Args:
-        statements: What the program will do first, in order. See :class:`Preload`.
+        statements: What the program will do first, in order. See :class:`Preload`. It is iterated again
+            before each fork, and may then yield more.
         ahead: Imports that it will probably need later.
         is_outdated: Whether the statements no longer hold, so that a fork must start a new interpreter.
     """
     if (setting := os.environ.pop(SERVER_VARIABLE, None)) is None:
         return
     owner, descriptor, *limit = map(int, setting.split())
+    die_with_parent(owner)
     original = dict(os.environ)
     directory = os.getcwd()
-    preload = Preload()
-    try:
-        preload.run(statements, ahead, *limit)
-    except UnsafeImport as error:
-        # An import cannot be undone.
-        with contextlib.suppress(OSError):
-            os.write(1, RESTART_MARK + os.fsencode(f"shoal: {error}\n" * bool(str(error))))
-        again = {SERVER_VARIABLE: f"{owner} {descriptor} {error.safe_statements}"}
-        _start_afresh(sys.orig_argv, original | again, directory)
-    sys.stdout.flush()
-    gc.freeze()  # A collection in a fork would copy the shared pages.
-    with _fork_on_request(socket.socket(fileno=descriptor), owner) as channel:
+    preload = Preload(statements, ahead, *limit)
+
+    def load() -> None:
+        try:
+            preload.run()
+        except UnsafeImport as error:
+            # An import cannot be undone.
+            with contextlib.suppress(OSError):
+                os.write(1, RESTART_MARK + os.fsencode(f"shoal: {error}\n" * bool(str(error))))
+            again = {SERVER_VARIABLE: f"{owner} {descriptor} {error.safe_statements}"}
+            _start_afresh(sys.orig_argv, original | again, directory)
+        sys.stdout.flush()
+        gc.freeze()  # A collection in a fork would copy the shared pages.
+
+    with _fork_on_request(socket.socket(fileno=descriptor), owner, load) as channel:
         try:
             channel.send(b"%d" % os.getpid())
             os.kill(owner, signal.SIGCHLD)  # This wakes a launcher.
@@ -95,11 +100,16 @@ def _start_afresh(command: list[str], environment: dict[str, str], directory: st
     os.execve(sys.executable, command, environment)
 
 
-def _fork_on_request(requests: socket.socket, owner: int) -> socket.socket:
+def _fork_on_request(
+    requests: socket.socket, owner: int, load: Callable[[], None]
+) -> socket.socket:
     """Return, in a new child of ``owner``, the socket that was sent for it."""
-    state = random.getstate()
     with requests:
-        while descriptors := socket.recv_fds(requests, 1, 1)[1]:
+        # The request stays in the socket while ``load`` may start the server again.
+        while requests.recv(1, socket.MSG_PEEK):
+            load()
+            state = random.getstate()
+            descriptors = socket.recv_fds(requests, 1, 1)[1]
             if (middle := os.fork()) == 0:
                 middle = os.getpid()
                 if os.fork() != 0:

@@ -291,7 +291,6 @@ def prepare() -> None:
 
 def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
-    die_with_parent()
     prepare()
     preload_and_fork([script, *arguments])
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))

@@ -93,10 +93,10 @@ class TrialServer:
 
     def __init__(self, environment: Mapping[str, str] | None = None) -> None:
         self._server = ForkServer()
-        self._command = [sys.executable, "-m", "shoal.study.scripts.trial_main"]
         self._environment = {"PYTHONHASHSEED": "0", **_without_run(os.environ)}
         self._environment |= {"LOCAL_RANK": "0", "WANDB_MODE": "disabled", **(environment or {})}
         self._imports = tempfile.NamedTemporaryFile("w", prefix="shoal-")  # noqa: SIM115
+        self._command = [sys.executable, "-m", "shoal.study.scripts.trial_main", self._imports.name]
         self.processes: set[ForkedProcess] = set()
 
     def start(self, request: TrialRequest) -> TrialProcess:
@@ -114,10 +114,9 @@ class TrialServer:
 
     def preload(self, facts: Mapping[str, Any]) -> None:
         """Have later trials start with the libraries that a trial has used."""
-        if self._imports.name not in self._command:
+        if not self._imports.tell():
             json.dump([_without_run(facts["environment"]), facts["libraries"]], self._imports)
             self._imports.flush()
-            self._command.append(self._imports.name)
 
     def close(self) -> None:
         """End the server and its trials."""

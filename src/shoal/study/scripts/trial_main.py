@@ -44,15 +44,23 @@ _LOADS = Patch(
 )
 
 
-def _list_imports(file: str | None = None) -> Iterator[str]:
-    """Yield the statements that give a trial the libraries of an earlier one."""
-    environment, libraries = json.loads(Path(file).read_text()) if file else ({}, ())
-    # A script may set variables that a library reads on import.
-    os.environ.update(environment)
-    for name in libraries:
-        if name not in sys.modules:
-            # Some modules exist only as a side effect of others. The trial imports what is missing.
-            yield f"try: __import__({name!r})\nexcept (Exception, SystemExit): pass"
+class _LearnedImports:
+    """The statements that give a trial the libraries of the first one, once the owner has listed them."""
+
+    def __init__(self, file: Path) -> None:
+        self._file: Path | None = file
+
+    def __iter__(self) -> Iterator[str]:
+        if self._file is None or not (text := self._file.read_text()):
+            return
+        self._file = None
+        environment, libraries = json.loads(text)
+        # A script may set variables that a library reads on import.
+        os.environ.update(environment)
+        for name in libraries:
+            if name not in sys.modules:
+                # Some exist only as a side effect of others. The trial imports what is missing.
+                yield f"try: __import__({name!r})\nexcept (Exception, SystemExit): pass"
 
 
 class _SharedFileRecorder(FileChangeRecorder):
@@ -151,7 +159,7 @@ def main() -> None:
     die_with_parent()
     # An unseeded generator would keep NumPy from being preloaded. Each trial seeds it again.
     after_import("numpy.random", lambda module: module.seed(0))
-    serve(_list_imports(*sys.argv[1:]))
+    serve(_LearnedImports(Path(sys.argv[1])))
     try:
         channel = Connection(os.dup(0))
         release_descriptors([0])
