@@ -25,7 +25,7 @@ from shoal.forking.server import RESTART_MARK, SERVER_VARIABLE
 FORK_VARIABLE = "SHOAL_FORK"
 
 # This process adopts orphans only while it waits for a fork, because it reaps no others.
-_waiting: set[ForkedProcess] = set()
+_waiting: set[ChildProcess] = set()
 
 
 class _Child:
@@ -66,28 +66,41 @@ def _spawn(
     )
 
 
-class ForkedProcess:
-    """A child of this process that leads its own session. It may have to wait for the server's imports.
+class ChildProcess:
+    """A child of this process that leads its own session and process group.
 
     Attributes:
-        process: None until :meth:`try_start` has started it, and if it never starts.
+        pid: None while it waits for the fork server. :meth:`poll` then starts it, and a signal ends it.
+        on_start: Receives the pid.
+        terminal: It is closed after the exit.
     """
 
     def __init__(
         self, command: Sequence[str], environment: Mapping[str, str], stdin: int | None, output: int
     ) -> None:
-        self.process: subprocess.Popen[bytes] | _Child | None = None
-        self._command = list(command)
-        self._environment = dict(environment)
-        self._stdin = stdin
+        """``stdin`` is as for ``Popen``, and ``output`` receives standard output and error."""
+        self.pid: int | None = None
+        self.on_start: Callable[[int], object] = lambda _pid: None
+        self.terminal: LoggedTerminal | None = None
+        self.command = list(command)
+        self.environment = dict(environment)
+        self.stdin = stdin
         self._output = output
+        self._directory = os.getcwd()
+        self._process: subprocess.Popen[bytes] | _Child | None = None
+        self._code: int | None = None
         self._channel: socket.socket | None = None
-        self._server_log: IO[bytes] | None = None
+        self._server_log = -1
         self._owned = contextlib.ExitStack()
 
     def spawn(self) -> None:
         """Start a new interpreter now, or raise ``OSError``."""
-        self.process = _spawn(self._command, self._environment, self._stdin, self._output)
+        self._adopt(_spawn(self.command, self.environment, self.stdin, self._output))
+
+    def _adopt(self, process: subprocess.Popen[bytes] | _Child) -> None:
+        self._process = process
+        self.pid = process.pid
+        self.on_start(process.pid)
 
     def request_fork(self, requests: socket.socket, server_log: IO[bytes]) -> None:
         """Ask a server for the fork, or raise ``OSError``. The caller may then close its descriptors."""
@@ -98,23 +111,22 @@ class ForkedProcess:
             _waiting.add(self)
             adopt_orphans(True)
 
-            def copy(descriptor: int) -> IO[bytes]:
-                return owned.enter_context(open(os.dup(descriptor), "rb", buffering=0))
+            def copy(descriptor: int) -> int:
+                owned.callback(os.close, descriptor := os.dup(descriptor))
+                return descriptor
 
-            output = copy(self._output).fileno()
-            stdin = self._stdin
-            if stdin is not None and stdin != subprocess.DEVNULL:
-                stdin = copy(stdin).fileno()
+            output = copy(self._output)
+            stdin = self.stdin if self.stdin is None or self.stdin < 0 else copy(self.stdin)
             self._server_log = copy(server_log.fileno())
             with theirs:
                 socket.send_fds(requests, [b"."], [theirs.fileno()])
             self._output = output
-            self._stdin = stdin
+            self.stdin = stdin
             self._channel = channel
             self._owned = owned.pop_all()
 
     def try_start(self, *, wait: bool = False) -> None:
-        """Let the process run if the server has forked it or has died. May raise ``OSError``."""
+        """Let a waiting process run if the server has forked it or has died."""
         if (channel := self._channel) is None:
             return
         poller = select.poll()
@@ -122,34 +134,65 @@ class ForkedProcess:
         if not poller.poll(None if wait else 0):
             return
         self._channel = None
-        with self._owned:
-            if not (pid := _read_pid(channel)):
-                self.spawn()
-                return
-            self.process = _Child(pid)
-            assert self._server_log is not None
-            printed = os.pread(self._server_log.fileno(), 1 << 20, 0).rpartition(RESTART_MARK)[2]
-            streams = [self._output, *(n for n in [self._stdin] if n is not None and n >= 0)]
-            with contextlib.suppress(
-                OSError
-            ):  # The process may be dead, which its exit code shows.
+        # The process may be dead, which its exit code shows.
+        with self._owned, contextlib.suppress(OSError):
+            if pid := _read_pid(channel):
+                self._adopt(_Child(pid))
+                printed = os.pread(self._server_log, 1 << 20, 0).rpartition(RESTART_MARK)[2]
+                streams = [n for n in (self._output, self.stdin) if n is not None and n >= 0]
                 socket.send_fds(channel, [b"."], streams)
-                channel.sendall(pickle.dumps((self._command, self._environment, printed)))
+                request = (self.command, self.environment, self._directory, printed)
+                channel.sendall(pickle.dumps(request))
+            else:
+                self.spawn()
+        if self._process is None:
+            self._code = 1
 
-    def cancel(self) -> None:
-        """Withdraw the request, unless the process has started."""
+    def poll(self) -> int | None:
+        """Return the exit code (negative for a signal), or None while the process runs.
+
+        The rest of its group is killed before it is reaped, while the group id cannot be reused.
+        """
+        if self._process is None:
+            self.try_start()
+        elif self._code is None and _has_exited(self._process):
+            self.kill()
+            self.wait()
+        return self._code
+
+    def wait(self) -> None:
+        """Wait until a process that was killed has exited and its log is complete."""
+        if self._process is not None:
+            self._code = self._process.wait()
+        if self.terminal is not None:
+            self.terminal.close()
+
+    def send(self, signum: int) -> None:
+        """Send a signal to the process only."""
+        self._signal(os.kill, signum)
+
+    def kill(self) -> None:
+        """Send SIGKILL to the whole process group."""
+        self._signal(os.killpg, signal.SIGKILL)
+
+    def _signal(self, send: Callable[[int, int], None], signum: int) -> None:
         if (channel := self._channel) is not None:
             self._channel = None
             with self._owned:
                 channel.shutdown(socket.SHUT_RDWR)
                 if pid := _read_pid(channel):
                     _kill(_Child(pid))
+            self._code = -signum
+            self.wait()
+        elif self._code is None and self.pid is not None:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                send(self.pid, signum)
 
-    def kill(self) -> None:
-        """End the process and its group, or withdraw the request."""
-        self.cancel()
-        if self.process is not None:
-            _kill(self.process)
+
+def _has_exited(process: subprocess.Popen[bytes] | _Child) -> bool:
+    if not hasattr(os, "waitid"):  # macOS before Python 3.13
+        return process.poll() is not None
+    return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 
 def _read_pid(channel: socket.socket) -> int:
@@ -172,7 +215,7 @@ class ForkServer:
     """Starts Python programs that call :func:`shoal.forking.server.serve`, from one thread.
 
     The server is the program itself, paused after its imports. It starts with the first process, and
-    again if it has died, or if the command, the directory or a variable that is not per process changes.
+    again if it has died, or if the command or a variable that is not per process changes.
     """
 
     # The one that launchers in this process use instead of their own.
@@ -196,31 +239,19 @@ class ForkServer:
             ForkServer.shared = previous
             self.close()
 
-    def start(
-        self,
-        command: Sequence[str],
-        environment: Mapping[str, str],
-        stdin: int | None,
-        output: int,
-        screen: int | None = None,
-    ) -> ForkedProcess:
+    def start(self, process: ChildProcess, screen: int | None = None) -> None:
         """Request a process without waiting for it. A failed spawn raises ``OSError``.
 
-        Args:
-            stdin: As for ``Popen``.
-            output: The descriptor of its standard output and error.
-            screen: If ``output`` is a terminal, the descriptor of one with the same size.
+        If it writes to a terminal, ``screen`` is the descriptor of one with the same size.
         """
-        process = ForkedProcess(command, environment, stdin, output)
-        if sys.platform == "linux" and environment.get(FORK_VARIABLE) != "0":
+        if sys.platform == "linux" and process.environment.get(FORK_VARIABLE) != "0":
             with contextlib.suppress(OSError):
-                self._ensure_running(command, environment, stdin is None, screen)
+                self._ensure_running(process, screen)
                 assert self._requests is not None
                 assert self._log is not None
                 process.request_fork(self._requests, self._log)
-                return process
+                return
         process.spawn()
-        return process
 
     def fork_from_here(self, run: Callable[[], NoReturn]) -> None:
         """Serve every command from a fork of this process, which calls ``run`` instead of the program.
@@ -254,15 +285,11 @@ class ForkServer:
         self._owned.enter_context(self._requests).setblocking(False)
         return theirs
 
-    def _ensure_running(
-        self,
-        command: Sequence[str],
-        environment: Mapping[str, str],
-        shares_input: bool,
-        screen: int | None,
-    ) -> None:
-        common = {name: value for name, value in environment.items() if not is_per_process(name)}
-        key = (list(command), common, os.getcwd(), shares_input, screen)
+    def _ensure_running(self, process: ChildProcess, screen: int | None) -> None:
+        common = {k: v for k, v in process.environment.items() if not is_per_process(k)}
+        command = process.command
+        stdin = None if process.stdin is None else subprocess.DEVNULL
+        key = (command, common, stdin, screen)
         if self._process is not None and self._process.poll() is None and self._key in (None, key):
             return
         with self._open() as theirs:
@@ -273,6 +300,5 @@ class ForkServer:
                 self._owned.callback(terminal.close)
                 output = terminal.output
             own = {"LOCAL_RANK": "0", SERVER_VARIABLE: f"{os.getpid()} {theirs.fileno()}"}
-            stdin = None if shares_input else subprocess.DEVNULL
             self._process = _spawn(command, common | own, stdin, output.fileno(), theirs.fileno())
         self._key = key

@@ -4,8 +4,8 @@ The owner starts the program with ``SERVER_VARIABLE``, and sends a new socket fo
 
 1. The server forks twice, so that the owner adopts the process and can treat it like any other child.
 2. The process sends its pid. If the owner sees the socket close instead, it starts a new interpreter.
-3. The owner sends the streams, the command, the environment and what the imports have printed. If the
-   process sees the socket close instead, it exits, so none runs that the owner does not know.
+3. The owner sends the streams, command, environment and directory, and what the imports have printed. If
+   the process sees the socket close instead, it exits, so none runs that the owner does not know.
 """
 
 from __future__ import annotations
@@ -73,7 +73,8 @@ def serve(
             os.kill(owner, signal.SIGCHLD)  # This wakes a launcher.
             streams = socket.recv_fds(channel, 1, 2)[1]
             with channel.makefile("rb") as file:
-                command, environment, printed = pickle.load(file)
+                command, environment, directory, printed = pickle.load(file)
+            os.chdir(directory)
         except (OSError, EOFError, pickle.UnpicklingError):
             os._exit(1)
     for stream, targets in zip(streams, [(1, 2), (0,)], strict=False):

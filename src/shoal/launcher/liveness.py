@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from shoal.control.background import BackgroundCaller
 from shoal.control.client import ControlClient
-from shoal.launcher.processes import ChildProcess
+from shoal.forking.client import ChildProcess
 
 
 def is_running(pid: int | None) -> bool:

@@ -23,86 +23,13 @@ from typing import IO, TextIO
 
 from shoal._support.fs import read_tail
 from shoal._support.terminal import LoggedTerminal
-from shoal.forking.client import ForkedProcess, ForkServer
+from shoal.forking.client import ChildProcess, ForkServer
 from shoal.launcher.worker_main import PARENT_VARIABLE
 from shoal.transfer.leftovers import sweep
 
 HERE = Path(__file__).parent
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-class ChildProcess:
-    """A child that leads its own process group.
-
-    Attributes:
-        pid: None while it waits for the fork server. :meth:`poll` then starts it, and a signal ends it.
-    """
-
-    def __init__(
-        self,
-        request: ForkedProcess,
-        terminal: LoggedTerminal | None,
-        on_start: Callable[[int], None],
-    ) -> None:
-        self._request = request
-        self._terminal = terminal
-        self._on_start = on_start
-        self._code: int | None = None
-        self.pid: int | None = None
-        self._try_start()
-
-    def _try_start(self) -> None:
-        try:
-            self._request.try_start()
-        except OSError:
-            self._code = 1
-        if (process := self._request.process) is not None:
-            self.pid = process.pid
-            self._on_start(process.pid)
-
-    def poll(self) -> int | None:
-        """Return the exit code (negative for a signal), or None while the process runs.
-
-        The rest of its group is killed before it is reaped, while the group id cannot be reused.
-        """
-        if self._code is None and self.pid is None:
-            self._try_start()
-        elif self._code is None and self._has_exited():
-            self.kill()
-            self.wait()
-        return self._code
-
-    def _has_exited(self) -> bool:
-        process = self._request.process
-        assert process is not None
-        if not hasattr(os, "waitid"):  # macOS before Python 3.13
-            return process.poll() is not None
-        return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-
-    def wait(self) -> None:
-        """Wait until a process that was killed has exited and its log is complete."""
-        if (process := self._request.process) is not None:
-            self._code = process.wait()
-        if self._terminal is not None:
-            self._terminal.close()
-
-    def send(self, signum: int) -> None:
-        """Send a signal to the process only."""
-        self._signal(os.kill, signum)
-
-    def kill(self) -> None:
-        """Send SIGKILL to the whole process group."""
-        self._signal(os.killpg, signal.SIGKILL)
-
-    def _signal(self, send: Callable[[int, int], None], signum: int) -> None:
-        if self._code is None and self.pid is None:
-            self._request.cancel()
-            self._code = -signum
-            self.wait()
-        elif self._code is None and self.pid is not None:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                send(self.pid, signum)
 
 
 class ProcessManager:
@@ -152,14 +79,14 @@ class ProcessManager:
                     cleanup.pop_all()
                     cleanup.push(lambda failure, *_: failure and terminal.close())
                     output = terminal.output
+            process = ChildProcess(command, environment, stdin, output.fileno())
+            process.terminal = terminal
+            process.on_start = partial(self._notify_guard, "+")
             if is_worker:
                 screen = stream.fileno() if stream and terminal else None
-                server = ForkServer.shared or self._server
-                request = server.start(command, environment, stdin, output.fileno(), screen)
+                (ForkServer.shared or self._server).start(process, screen)
             else:
-                request = ForkedProcess(command, environment, stdin, output.fileno())
-                request.spawn()
-        process = ChildProcess(request, terminal, partial(self._notify_guard, "+"))
+                process.spawn()
         self._children.append(process)
         return process
 

@@ -16,9 +16,9 @@ from shoal.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.control.event_script import worker_counts
 from shoal.control.failover import LEASE_VARIABLE
 from shoal.control.overrides import OVERRIDES_VARIABLE
-from shoal.forking.client import FORK_VARIABLE
+from shoal.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.processes import ChildProcess, ProcessManager
+from shoal.launcher.processes import ProcessManager
 from shoal.launcher.registry import NO_LIMIT
 from shoal.launcher.rundir import log_file
 from shoal.launcher.worker_main import START_SEED_VARIABLE

@@ -12,8 +12,9 @@ import ray
 
 from shoal.control.client import versions
 from shoal.control.security import TLS_VARIABLES
+from shoal.forking.client import ChildProcess
 from shoal.launcher.liveness import Heartbeat
-from shoal.launcher.processes import ChildProcess, ProcessManager
+from shoal.launcher.processes import ProcessManager
 
 PACKAGE = Path(__file__).parents[2]
 

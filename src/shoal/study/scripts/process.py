@@ -20,7 +20,7 @@ from typing import IO, Any, NamedTuple
 
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.forking.client import ForkedProcess, ForkServer
+from shoal.forking.client import ChildProcess, ForkServer
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
@@ -97,17 +97,16 @@ class TrialServer:
         self._environment |= {"LOCAL_RANK": "0", "WANDB_MODE": "disabled", **(environment or {})}
         self._imports = tempfile.NamedTemporaryFile("w", prefix="shoal-")  # noqa: SIM115
         self._command = [sys.executable, "-m", "shoal.study.scripts.trial_main", self._imports.name]
-        self.processes: set[ForkedProcess] = set()
+        self._processes: set[ChildProcess] = set()
 
     def start(self, request: TrialRequest) -> TrialProcess:
         """Fork a trial, whose standard input is its connection."""
         connection, theirs = Pipe()
         log = tempfile.TemporaryFile()  # noqa: SIM115  (the trial closes it)
         with theirs:
-            process = self._server.start(
-                self._command, self._environment, theirs.fileno(), log.fileno()
-            )
-        self.processes.add(process)
+            process = ChildProcess(self._command, self._environment, theirs.fileno(), log.fileno())
+            self._server.start(process)
+        self._processes.add(process)
         process.try_start(wait=True)
         connection.send(request)
         return TrialProcess(self, request, process, connection, log)
@@ -118,10 +117,16 @@ class TrialServer:
             json.dump([_without_run(facts["environment"]), facts["libraries"]], self._imports)
             self._imports.flush()
 
+    def end(self, process: ChildProcess) -> None:
+        """Kill a trial and its children."""
+        process.kill()
+        process.wait()
+        self._processes.discard(process)
+
     def close(self) -> None:
         """End the server and its trials."""
-        while self.processes:
-            self.processes.pop().kill()
+        for process in list(self._processes):
+            self.end(process)
         self._server.close()
         self._imports.close()
 
@@ -138,7 +143,7 @@ class TrialProcess:
         self,
         server: TrialServer,
         request: TrialRequest,
-        process: ForkedProcess,
+        process: ChildProcess,
         connection: Connection,
         log: IO[bytes],
     ) -> None:
@@ -192,7 +197,6 @@ class TrialProcess:
 
     def close(self) -> None:
         """End the script where it waits."""
-        self._process.kill()
-        self._server.processes.discard(self._process)
+        self._server.end(self._process)
         self._connection.close()
         self.log.close()
