@@ -249,7 +249,6 @@ class _ScriptCheck:
             self._config,
             run_dir=directory / "run",
             start=workers,
-            start_seed=self._config.start_seed + ("is_survey" in instructions),
             max_restarts=int("kill_step" in instructions),
         )
         try:

@@ -26,8 +26,8 @@ class Instructions:
     """What the workers of a scenario do besides training. Steps are counted from 1.
 
     Attributes:
-        is_survey: add 1 to the seeds that the script gives torch, and find out whether the data set has
-            its own randomness.
+        is_survey: add 1 to the start seed and to those that the script gives torch, and find out whether
+            the data set has its own randomness.
         kill_step: w0 is killed in this step.
         join_step: before this step, the survivor waits for the replacement.
         finish_step: call ``fleet.stop()`` after this step, so that the rest of the script runs.

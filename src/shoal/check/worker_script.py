@@ -18,7 +18,13 @@ from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
 from shoal.compat.patches import Patch
 from shoal.errors import ShoalError
-from shoal.launcher.worker_main import RESUMABLE, after_import, run_as_main
+from shoal.launcher.worker_main import (
+    RESUMABLE,
+    START_SEED_VARIABLE,
+    after_import,
+    run_as_main,
+    seed_generators,
+)
 
 # These libraries work without a process group, by themselves or through an adapter.
 _KNOWN_LIBRARIES = frozenset(
@@ -97,6 +103,8 @@ def main() -> None:
     )
     recorder.install(on_event=functools.partial(exit_before_uploads, trace))
     if trace.instructions.is_survey:
+        # Another start seed for the launch would need another fork server.
+        seed_generators(int(os.environ[START_SEED_VARIABLE]) + 1)
         after_import("torch", shift_seeds)
     after_import("torch.distributed", functools.partial(watch_guards, trace))
     after_import("shoal.fleet.fleet", functools.partial(_trace_fleets, trace))
