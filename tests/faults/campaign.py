@@ -93,7 +93,7 @@ class FaultScript:
         self.until_all_train()
         (cluster.directory / "hurry").touch()
         self.until(lambda: False, "the end of training")
-        cluster.until(lambda: all(map(self.is_late, cluster.alive)), "the launchers' exits")
+        self.until_exits()
         cluster.herd.close()
         if cluster.events("finish")[0]["time"] > calm_since:
             assert cluster.count_final_runs() == 1
@@ -106,9 +106,13 @@ class FaultScript:
         self.check()
 
     def is_late(self, machine):
-        """Whether a machine started after the run's end and waits for a supervisor."""
+        """Whether a machine started after the supervisor's end, and waits for it."""
         log = self.cluster.launchers[machine].log
         return log.startswith("shoal: Waiting up to") and log.count("\n") == 1
+
+    def until_exits(self):
+        cluster = self.cluster
+        cluster.until(lambda: all(map(self.is_late, cluster.alive)), "the launchers' exits")
 
     @property
     def succeeded(self):
@@ -176,8 +180,10 @@ class FaultScript:
         time.sleep(seconds)
         cluster.hosts[machine].cable("up")
         if is_fatal:
-            codes = [cluster.launchers[other].wait() for other in MACHINES]
-            assert codes[survivor] == 75
+            assert cluster.launchers[survivor].wait() == 75
+            self.until_exits()
+            for late in cluster.alive:
+                cluster.launchers[late].kill()
             cluster.resume_as_advised(survivor)
         self.restart_machines()
 
