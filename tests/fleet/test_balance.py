@@ -180,6 +180,8 @@ class TestRuns:
             ("enumerate", "may count its batches"),
             ("generator", "may count its batches"),
             ("counter", "passes `number` from"),
+            ("dotted counter", "passes `state.number` from"),
+            ("iterator", "passes `unlabeled` from"),
             ("scheduler", "each micro-batch changes"),
             ("buffer", "each micro-batch changes"),
             ("attribute", "each micro-batch changes"),
@@ -212,6 +214,18 @@ class TestRuns:
                     number += 1  # noqa: SIM113
                     if number == 100:
                         fleet.stop()
+            elif kind == "dotted counter":
+                state = SimpleNamespace(number=0)
+                for batch in fleet.steps(classes(200), max_steps=7, **options):
+                    worker.train(batch)
+                    state.number += 1
+                    if state.number == 100:
+                        fleet.stop()
+            elif kind == "iterator":
+                unlabeled = iter(range(100))
+                for batch in fleet.steps(classes(200), max_steps=7, **options):
+                    next(unlabeled)
+                    worker.train(batch)
             elif kind == "step API":
                 source = fleet.source(classes(112), **options)
                 for _ in fleet.epochs(1):

@@ -100,10 +100,13 @@ def _list_loop_variables(tree: ast.Module, line: int) -> list[str]:
         return []
     source = _Source([loop])
     statements = (node for node in ast.walk(loop) if isinstance(node, ast.stmt))
+    names = {name for statement in statements for name in _find_flow(statement)[0]}
+    calls = (n for n in ast.walk(loop) if isinstance(n, ast.Call) and _spell(n.func) == "next")
+    names.update(_spell(argument) for call in calls for argument in call.args[:1])
     return [
         name
-        for name in sorted({name for statement in statements for name in _find_flow(statement)[0]})
-        if name.removeprefix("self.").isidentifier()
+        for name in sorted(names)
+        if all(map(str.isidentifier, name.split(".")))
         and _find_first_use([loop], name) is ast.Load
         and source.list_displays(name) is None
         and not source.is_timer(name)
