@@ -64,7 +64,8 @@ class SocketMesh:
                 self._sockets[rank] = _configure(connection)
                 connection.sendall(_HELLO.pack(*their_key, self._rank))
             while len(self._sockets) < len(hosts) - 1:
-                with self._poll(server.accept)[0] as connection:
+                # A caller that hangs up may be a port scan. A lost member fails the next accept.
+                with self._poll(server.accept)[0] as connection, suppress(ConnectionError):
                     *given, rank = _HELLO.unpack(self._read(_configure(connection), _HELLO.size))
                     if given == key:
                         self._sockets[rank] = _configure(connection.dup())
