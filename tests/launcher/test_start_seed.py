@@ -51,6 +51,9 @@ def test_replacements_other_machines_and_resumes_start_equal(run, tmp_path, monk
     fresh = run(DRAWS, run_dir=tmp_path / "fresh")
     assert fresh.wait() == 0
     assert not set(fresh.events("draws")[0]["draws"]) & set(rows[0]["draws"])
+    seeded = [run(DRAWS, "--seed", "0", run_dir=tmp_path / name) for name in "ab"]
+    assert [each.wait() for each in seeded] == [0, 0]
+    assert seeded[0].events("draws")[0]["draws"] == seeded[1].events("draws")[0]["draws"]
 
 
 @pytest.mark.slow

@@ -315,6 +315,7 @@ def run(
     from shoal.control.overrides import RunOverrides
     from shoal.control.security import enable_tls
     from shoal.distributed.elastic.timeouts import parse_timeouts
+    from shoal.launcher.config import choose_hash_seed
     from shoal.launcher.rundir import latest_dir
 
     check_ray_options(ray, ray_resource)
@@ -382,6 +383,7 @@ def run(
         sigterm_is_notice=sigterm_is_notice,
         auto_resume=auto_resume,
         overrides=overrides,
+        hash_seed=choose_hash_seed(overrides.seed),
         shows_all_output=all_output,
         forks=not no_fork,
     )

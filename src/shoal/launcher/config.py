@@ -89,9 +89,10 @@ def _given_hash_seed() -> int | None:
     return int(text) if text.isdecimal() else None
 
 
-def _choose_hash_seed() -> int:
-    given = _given_hash_seed()
-    return secrets.randbits(32) if given is None else given
+def choose_hash_seed(seed: int | None = None) -> int:
+    """Return the launcher's ``PYTHONHASHSEED``, or else one that follows from ``--seed`` or chance."""
+    choices = (_given_hash_seed(), seed, secrets.randbits(32))
+    return next(each for each in choices if each is not None) % 2**32
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +151,7 @@ class LaunchConfig:
     # With ``-m``, the name of the module whose file is ``train_script``.
     module: str | None = None
     start_seed: int = field(default_factory=lambda: secrets.randbits(32))
-    hash_seed: int = field(default_factory=_choose_hash_seed)
+    hash_seed: int = field(default_factory=choose_hash_seed)
     overrides: RunOverrides = field(default_factory=RunOverrides)
 
     @property

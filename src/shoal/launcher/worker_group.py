@@ -189,6 +189,7 @@ def worker_environment(
         "SHOAL_TOKEN": token,
         "SHOAL_WORKER": name,
         "LOCAL_RANK": str(local_rank),
+        "LOCAL_WORLD_SIZE": str(max(config.start, local_rank + 1)),
         "SHOAL_ADVERTISE": config.reachable,
         "SHOAL_RUN_DIR": str(config.run_dir.resolve()),
         "SHOAL_BUCKET_URL": config.bucket_url,
