@@ -82,6 +82,11 @@ for _ in fleet.epochs(4):
             total = loss.detach().clone()
             torch.distributed.all_reduce(total)
             loss = loss / total
+        if "plain_loop" in faults:
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            continue
         fleet.backward(loss / (1 + updates))
         if "crash" in faults:
             raise KeyError("label")

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader
 
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.plain_values import KEPT, ValueState
+from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.schedulers import SchedulerState
@@ -126,6 +127,9 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
         if name not in ("trainer", REGISTERED_NAME) and not isinstance(each, SchedulerState)
         if not getattr(each, "runs_hooks", False)
     }
+    if PLAIN_LOOP in registered:
+        # A retry starts from the gradients and counts of its backward pass. Wrong ones change the weights.
+        registered[PLAIN_LOOP] = {"scaler": registered[PLAIN_LOOP]["scaler"]}
     parts = {
         "parameter": {name: parameter for parameter, name in names.items()},
         "buffer": dict(model.named_buffers()),

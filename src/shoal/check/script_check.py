@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import itertools
 import os
 import shutil
 import tempfile
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -95,6 +97,8 @@ def check_script(
         runner=WORKER_SCRIPT, train_script=Path(script), arguments=tuple(arguments), run_dir=scratch
     )
     check = _ScriptCheck(traced, scratch, announce)
+    # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
+    threading.Thread(target=importlib.import_module, args=["shoal.check.written_files"]).start()
     try:
         with _worker_variables(scratch), ForkServer().share():
             check.run(steps)

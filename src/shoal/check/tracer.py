@@ -25,7 +25,7 @@ _REPLACEMENT = "w2"
 _SURVIVOR = "w1"
 _WAIT_SECONDS = 600.0
 # A joiner connects while the others train, so the survivor pauses before these steps.
-_JOIN_PAUSES_SECONDS = (1.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+_JOIN_PAUSES_SECONDS = (0.25, 0.25, 0.25, 0.25, 1.0, 2.0, 4.0, 8.0)
 _TRACING = Patch(
     "shoal's step API, and on a GPU torch's choice of algorithms",
     active="In the workers of `shoal check`",
@@ -162,7 +162,7 @@ class FleetTracer:
                 kinds = {row["kind"] for row in read_trace(self._trace.directory, worker)}
                 if kinds & wanted or time.monotonic() > deadline:
                     return kinds
-                time.sleep(0.1)
+                time.sleep(0.02)
 
     def _open(self, fleet: Fleet) -> None:
         session = fleet._session

@@ -7,6 +7,7 @@ first set variables that torch reads.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import functools
 import ipaddress
 import os
@@ -89,6 +90,13 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
+def skip_native_destructors() -> None:
+    """Exit as soon as Python has finalized. Those of torch take longer than a scenario's steps."""
+    libc = ctypes.CDLL(None)
+    if hasattr(libc, "on_exit"):  # glibc passes the exit code, and calls the newest handler first
+        libc.on_exit(libc._exit, None)
+
+
 def _trace_fleets(trace: TraceWriter, _: object) -> None:
     from shoal.check.tracer import FleetTracer
 
@@ -109,6 +117,7 @@ def main() -> None:
     after_import("torch.distributed", functools.partial(watch_guards, trace))
     after_import("shoal.fleet.fleet", functools.partial(_trace_fleets, trace))
     atexit.register(trace.write, "exit")
+    atexit.register(skip_native_destructors)
     del sys.argv[0]
     sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
     try:
