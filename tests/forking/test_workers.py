@@ -25,13 +25,11 @@ WITNESS = "import os\nPID = os.getpid()\ndef report(): print('preloaded:', PID !
 TORCH = {
     "torch/__init__": """
         import os, types
-        cuda = types.SimpleNamespace(device_count=lambda: 1)
         backends = types.SimpleNamespace(cuda=types.SimpleNamespace(is_built=lambda: True))
         started_in = os.getpid() if "STARTS_DRIVER" in os.environ else None
         def manual_seed(seed): pass
-        def ones(size):
-            assert started_in in (None, os.getpid())
-            return types.SimpleNamespace(cuda=lambda: types.SimpleNamespace(item=lambda: 1))
+        def init(): assert started_in in (None, os.getpid())
+        cuda = types.SimpleNamespace(device_count=lambda: 1, init=init)
         """,
     "torch/_dynamo": "import os\nVERBOSE = os.environ.get('VERBOSE')",
 }
@@ -111,6 +109,7 @@ PROCESS = """
     import library, helper, witness
     import atexit, random, signal, sys
     witness.report()
+    assert os.path.isabs(__file__)
     print(library.SEEN, helper.PID == os.getpid(), random.random(), hash("a"))
     print(sys.argv, sys.orig_argv, sys.path, __name__, __file__, os.getcwd())
     print(sorted(item for item in os.environ.items() if item[0] != "SHOAL_FORK"))
@@ -144,6 +143,7 @@ def test_the_process_is_the_same(workers, command):
         ("SEEN = os.getenv('SHOAL_WORKER')", "reads SHOAL_WORKER in library"),
         ("copy = dict(os.environ); SEEN = copy['LOCAL_RANK']", "copy of the environment"),
         ("file = open(__file__); SEEN = 0", "library.py open"),
+        ("import tempfile; kept = tempfile.TemporaryDirectory(); SEEN = 0", "temporary directory"),
         (
             "threading.Thread(target=threading.Event().wait, daemon=True).start(); SEEN = 0",
             "starts a thread",
@@ -191,24 +191,43 @@ def test_unseeded_generators_differ_between_workers(workers, generator):
     assert float(draws[0]) != float(draws[1])
 
 
-def test_a_variable_that_was_read_ahead_starts_a_new_interpreter(workers):
+@pytest.mark.parametrize(
+    ("line", "is_left_to_workers"),
+    [
+        ("os.environ['VERBOSE'] = str(1)", True),
+        ("os.environ.setdefault('VERBOSE', str(1))", True),
+        ("os.environ.update(VERBOSE='1')", True),
+        ("os.environ.update({'VERBOSE': '1'})", True),
+        ("os.environ['VERBOSE'] = '1'", False),
+    ],
+)
+def test_nothing_is_imported_ahead_of_a_variable_that_it_reads(workers, line, is_left_to_workers):
     workers.install(TORCH)
-    script = """
+    script = f"""
         import os, torch, witness
-        os.environ["VERBOSE"] = str(1)
+        {line}
+        os.mkdir(str(os.getpid()))
         import torch._dynamo
         witness.report()
         exit(torch._dynamo.VERBOSE != "1")
         """
-    code, notes = workers.compare(script, is_preloaded=False)
+    code, notes = workers.compare(script)
     assert code == 0
-    assert "sets VERBOSE" in notes
+    assert ("reads VERBOSE, which the script sets" in notes) == is_left_to_workers
+
+
+def test_a_computed_name_that_was_read_ahead_gives_a_warning(workers):
+    workers.install(TORCH)
+    workers.install({"train": "import os, torch\nos.environ['verbose'.upper()] = '1'"}, ".")
+    code, (line,) = workers.finish(*workers.start())
+    assert code == 0
+    assert line.startswith("shoal warning: VERBOSE is set after")
 
 
 @pytest.mark.parametrize("variables", [{}, {"STARTS_DRIVER": "1"}])
 def test_workers_are_forked_only_if_a_fork_can_use_the_gpu(workers, variables):
     workers.install(TORCH)
-    script = "import torch, witness\nwitness.report()\nprint(torch.ones(1).cuda().item())"
+    script = "import torch, witness\nwitness.report()\ntorch.cuda.init()"
     code, notes = workers.compare(script, is_preloaded=not variables, **variables)
     assert code == 0
     assert ("cannot use the GPU" in notes) == bool(variables)
@@ -274,11 +293,28 @@ def test_a_dead_server_is_replaced_and_its_workers_live_on(workers):
         assert until(process.poll, "the exit") == -signal.SIGTERM
 
 
+HANGING = """
+    import os, signal
+    if not os.path.exists("go"):
+        print("loading")
+        open("waits", "w").close()
+        signal.pause()
+    """
+
+
+def test_a_server_that_hangs_ends_with_the_worker_that_is_killed_for_it(workers):
+    workers.install({"library": HANGING})
+    workers.install({"train": "import witness, library\nwitness.report()"}, ".")
+    process, log = workers.start()
+    until(Path("waits").exists, "the import")
+    process.kill()
+    assert workers.finish(process, log) == (-signal.SIGKILL, ["loading"])
+    Path("go").touch()
+    assert workers.finish(*workers.start()) == (0, ["preloaded: True"])
+
+
 def test_workers_that_wait_for_imports_can_be_ended_and_outlast_the_server(workers):
-    library = (
-        "import os, signal\nif not os.path.exists('go'):\n open('waits', 'w')\n signal.pause()"
-    )
-    workers.install({"library": library})
+    workers.install({"library": HANGING})
     workers.install({"train": "import witness, library\nwitness.report()"}, ".")
     (ended, _), waiting = workers.start(0), workers.start(1)
     until(Path("waits").exists, "the import")

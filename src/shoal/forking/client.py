@@ -91,6 +91,7 @@ class ChildProcess:
         self._code: int | None = None
         self._channel: socket.socket | None = None
         self._server_log = -1
+        self._close_server: Callable[[], None] = lambda: None
         self._owned = contextlib.ExitStack()
 
     def spawn(self) -> None:
@@ -102,8 +103,11 @@ class ChildProcess:
         self.pid = process.pid
         self.on_start(process.pid)
 
-    def request_fork(self, requests: socket.socket, server_log: IO[bytes]) -> None:
+    def request_fork(
+        self, requests: socket.socket, server_log: IO[bytes], close_server: Callable[[], None]
+    ) -> None:
         """Ask a server for the fork, or raise ``OSError``. The caller may then close its descriptors."""
+        self._close_server = close_server
         with contextlib.ExitStack() as owned:
             channel, theirs = socket.socketpair()
             owned.enter_context(channel)
@@ -138,15 +142,17 @@ class ChildProcess:
         with self._owned, contextlib.suppress(OSError):
             if pid := _read_pid(channel):
                 self._adopt(_Child(pid))
-                printed = os.pread(self._server_log, 1 << 20, 0).rpartition(RESTART_MARK)[2]
                 streams = [n for n in (self._output, self.stdin) if n is not None and n >= 0]
                 socket.send_fds(channel, [b"."], streams)
-                request = (self.command, self.environment, self._directory, printed)
+                request = (self.command, self.environment, self._directory, self._read_server_log())
                 channel.sendall(pickle.dumps(request))
             else:
                 self.spawn()
         if self._process is None:
             self._code = 1
+
+    def _read_server_log(self) -> bytes:
+        return os.pread(self._server_log, 1 << 20, 0).rpartition(RESTART_MARK)[2]
 
     def poll(self) -> int | None:
         """Return the exit code (negative for a signal), or None while the process runs.
@@ -182,6 +188,11 @@ class ChildProcess:
                 channel.shutdown(socket.SHUT_RDWR)
                 if pid := _read_pid(channel):
                     _kill(_Child(pid))
+                elif signum == signal.SIGKILL:
+                    # An import may hang, and would hold up every replacement too.
+                    self._close_server()
+                    with contextlib.suppress(OSError):
+                        os.write(self._output, self._read_server_log())
             self._code = -signum
             self.wait()
         elif self._code is None and self.pid is not None:
@@ -249,7 +260,7 @@ class ForkServer:
                 self._ensure_running(process, screen)
                 assert self._requests is not None
                 assert self._log is not None
-                process.request_fork(self._requests, self._log)
+                process.request_fork(self._requests, self._log, self.close)
                 return
         process.spawn()
 

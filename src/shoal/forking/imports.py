@@ -7,6 +7,7 @@ import contextlib
 import os
 import sys
 import sysconfig
+from collections import Counter
 from collections.abc import Generator, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
@@ -36,9 +37,13 @@ class LeadingImports:
 
     Imports of the project's own modules are followed, but never run. Each statement must be executed
     before the next one is requested, because it can change how modules are found.
+
+    Attributes:
+        assignments: How often the rest of these files sets each key, as it would an environment variable.
     """
 
     def __init__(self) -> None:
+        self.assignments: Counter[str] = Counter()
         self._sources: dict[Path, bytes] = {}
 
     def read_script(self, path: str, package: str = "") -> Statements:
@@ -46,8 +51,9 @@ class LeadingImports:
             return True
         try:
             self._sources[file] = file.read_bytes()
-            body = ast.parse(self._sources[file]).body
-            for node in body:
+            tree = ast.parse(self._sources[file])
+            self.assignments.update(_list_assigned_keys(tree))
+            for node in tree.body:
                 if not (yield from self._read_statement(node, package)):
                     return False
         except (OSError, SyntaxError, ValueError, ImportError):
@@ -80,6 +86,7 @@ class LeadingImports:
                     return True
                 imports = {f"{base}.{alias.name}": "" for alias in names}
             case _ if _sets_constant_variable(node):
+                self.assignments.subtract(_list_assigned_keys(node))
                 yield ast.unparse(node)
                 return True
             case _:
@@ -112,6 +119,21 @@ def _sets_constant_variable(node: ast.stmt) -> bool:
             return ast.unparse(function) == "os.environ.setdefault"
         case _:
             return False
+
+
+def _list_assigned_keys(tree: ast.AST) -> Iterator[str]:
+    for node in ast.walk(tree):
+        match node:
+            case (
+                ast.Subscript(slice=ast.Constant(str(key)), ctx=ast.Store() | ast.Del())
+                | ast.Call(ast.Attribute(attr="setdefault" | "pop"), [ast.Constant(str(key)), *_])
+                | ast.keyword(str(key))
+            ):
+                yield key
+            case ast.Dict(keys):
+                yield from (str(each.value) for each in keys if isinstance(each, ast.Constant))
+            case _:
+                pass
 
 
 def _has_no_effect(node: ast.stmt) -> bool:

@@ -5,20 +5,22 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import logging
 import os
 import random
 import signal
 import sys
+import tempfile
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple
 
-from shoal._support.processes import internet_sockets
 from shoal.compat.patches import Patch
 
+_log = logging.getLogger(__name__)
 # jemalloc, which pyarrow uses, stops using its thread in a fork.
 _FORK_SAFE_THREADS = {"jemalloc_bg_thd"}
 # These copy LOCAL_RANK into ``rank_zero_only.rank``, where a fork can correct it. An import by any
@@ -28,11 +30,14 @@ _RANK_HOLDERS = {
     "lightning_fabric.utilities.rank_zero",
     "torchmetrics.utilities.prints",
 }
+# In torch 2.9, its temporary directory serves only RPC's remote modules.
+_UNUSED_DIRECTORY_OWNER = "torch.distributed.nn.jit.instantiator"
 _PROBE_SECONDS = 120
 NEVER = -1
 
 _WATCHES = Patch(
-    "Reads of `os.environ`, the entropy sources of `random`, and `PYTORCH_NVML_BASED_CUDA_CHECK`",
+    "Reads of `os.environ`, the entropy sources of `random`, `tempfile.mkdtemp`, and "
+    "`PYTORCH_NVML_BASED_CUDA_CHECK`",
     active="In a fork server, during its imports",
     purpose="Finds imports whose result differs between workers, and keeps CUDA's driver from starting.",
 )
@@ -46,7 +51,8 @@ _FORK = Patch(
 
 def is_per_process(name: str) -> bool:
     """Return whether a variable may differ between the forks of one server."""
-    return name == "LOCAL_RANK" or (name.startswith("SHOAL_") and name != "SHOAL_START_SEED")
+    is_shoals = name.startswith("SHOAL_") and name != "SHOAL_START_SEED"
+    return is_shoals or name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")
 
 
 class UnsafeImport(Exception):
@@ -61,13 +67,19 @@ class Preload:
     """The imports of a fork server.
 
     A statement is unsafe if it fails, reads a variable that differs between forks, or leaves behind a
-    thread, an open file, a copy of the environment or an unseeded NumPy generator. The forks run it,
-    and all that follow, themselves.
+    thread, an open file, a temporary directory, a copy of the environment or an unseeded NumPy
+    generator. So is one of ``ahead`` that reads a variable with ``assignments``. The forks run it, and
+    all that follow, themselves.
     """
 
     def __init__(
-        self, statements: Iterable[str], ahead: Iterable[str], limit: int = sys.maxsize
+        self,
+        statements: Iterable[str],
+        ahead: Iterable[str],
+        assignments: Mapping[str, int],
+        limit: int = sys.maxsize,
     ) -> None:
+        self._assignments = assignments
         self._statements = statements
         self._ahead = iter(ahead)
         self._limit = limit
@@ -78,6 +90,7 @@ class Preload:
         self._rank_holders: set[str] = set()
         self._unseeded: list[random.Random] = []
         self._entropy: set[int] = set()
+        self._directories: list[str] = []
         self._copying_at: _Caller | None = None
         self._copies: weakref.WeakSet[_CopiedValue] = weakref.WeakSet()
         self._hazard = ""
@@ -101,7 +114,7 @@ class Preload:
             self._is_ahead = True
             yield statement
 
-    def adapt_to_fork(self, start_afresh: Callable[[], NoReturn]) -> None:
+    def adapt_to_fork(self) -> None:
         """Correct what the imports have copied. Call it in a fork that has its own environment."""
         for generator in self._unseeded:
             generator.seed()
@@ -113,12 +126,10 @@ class Preload:
             alias = sys.modules["__mp_main__"] = ModuleType("__mp_main__")
             _FORK.set(alias, "__getattr__", lambda name: getattr(sys.modules["__main__"], name))
         for name in ("putenv", "unsetenv") if self._read_ahead else ():
-            _FORK.set(os, name, self._guard_change(getattr(os, name), start_afresh))
+            _FORK.set(os, name, self._guard_change(getattr(os, name)))
 
-    def _guard_change(
-        self, change: Callable[..., None], start_afresh: Callable[[], NoReturn]
-    ) -> Callable[..., None]:
-        """Start again if the program changes a variable that an import has read too early."""
+    def _guard_change(self, change: Callable[..., None]) -> Callable[..., None]:
+        """Warn if the program changes a variable that an import has read too early."""
         pid = os.getpid()
 
         def guarded(key: Any, *value: Any) -> None:
@@ -131,11 +142,11 @@ class Preload:
                 not in ("torch", "shoal")
             ):
                 self._read_ahead.remove(name)
-                text = f"shoal: The script sets {name}, which the fork server's imports have read. "
-                if not internet_sockets():  # The supervisor does not know this worker yet.
-                    sys.stderr.write(f"{text}Starting it again in a new interpreter.\n")
-                    start_afresh()
-                sys.stderr.write(f"{text}If it has no effect, set it before importing torch.\n")
+                _log.warning(
+                    "%s is set after the fork server's imports have read it. If it has no effect, "
+                    "set it at the top of the script, or pass --no-fork.",
+                    name,
+                )
             change(key, *value)
 
         return guarded
@@ -151,6 +162,8 @@ class Preload:
         if _has_numpy_generator(self._entropy):
             self._hazard = "keeps an unseeded NumPy generator"
         self._entropy.clear()
+        if any(map(os.path.isdir, self._directories)):
+            self._hazard = "keeps a temporary directory"
         if opened := _list_open_files() - files:
             self._hazard = f"leaves {min(opened)} open"
         # OpenBLAS ends its threads when the process forks.
@@ -165,6 +178,7 @@ class Preload:
         read = type(os.environ).__getitem__
         iterate = type(os.environ).__iter__
         seed = random.Random.seed
+        mkdtemp = tempfile.mkdtemp
 
         def list_variables(environment: Any) -> Iterator[Any]:
             self._copying_at = _find_caller(sys._getframe(1))
@@ -181,6 +195,8 @@ class Preload:
                 return value
             if self._is_ahead:
                 self._read_ahead.add(name)
+                if self._assignments.get(name):
+                    self._hazard = f"reads {name}, which the script sets"
             if is_per_process(name) and caller.module in _RANK_HOLDERS:
                 self._rank_holders.add(caller.module)
             elif is_per_process(name):
@@ -199,6 +215,12 @@ class Preload:
             self._entropy.add(int.from_bytes(data))
             return data
 
+        def create_directory(*arguments: Any, **options: Any) -> Any:
+            path = mkdtemp(*arguments, **options)
+            if _find_caller(sys._getframe(1)).module != _UNUSED_DIRECTORY_OWNER:
+                self._directories.append(path)
+            return path
+
         # Otherwise torch.cuda.is_available() starts the driver, which a fork cannot use.
         if (name := "PYTORCH_NVML_BASED_CUDA_CHECK") not in os.environ:
             os.environ[name] = "1"
@@ -206,6 +228,7 @@ class Preload:
         _WATCHES.set(type(os.environ), "__getitem__", read_variable)
         _WATCHES.set(type(os.environ), "__iter__", list_variables)
         _WATCHES.set(random.Random, "seed", seed_generator)
+        _WATCHES.set(tempfile, "mkdtemp", create_directory)
         _WATCHES.set(random, "_urandom", draw_entropy)
         try:
             yield
@@ -270,8 +293,11 @@ def _succeeds_in_fork(function: Callable[[], object]) -> bool:
 
 
 def _can_fork_use_gpu() -> bool:
-    """Try it, because a library can start the driver without torch's knowledge."""
+    """Try it, because a library can start the driver without torch's knowledge.
+
+    No tensor is created, because its context would take memory from a worker that is training.
+    """
     torch = sys.modules.get("torch")
     if torch is None or not torch.backends.cuda.is_built():
         return True
-    return _succeeds_in_fork(lambda: torch.cuda.device_count() and torch.ones(1).cuda().item())
+    return _succeeds_in_fork(lambda: torch.cuda.device_count() and torch.cuda.init())

@@ -24,6 +24,7 @@ from functools import partial
 from typing import NoReturn
 
 from shoal._support.processes import die_with_parent
+from shoal.forking.imports import LeadingImports
 from shoal.forking.preload import NEVER, Preload, UnsafeImport
 
 # The owner's pid, the socket, and after a restart the number of statements that are safe.
@@ -35,7 +36,7 @@ RESTART_MARK = b"\0shoal\0"
 def serve(
     statements: Iterable[str] = (),
     ahead: Iterable[str] = (),
-    is_outdated: Callable[[], bool] = lambda: False,
+    script: LeadingImports | None = None,
 ) -> None:
     """In a fork server, run the statements and then return once in each fork. Otherwise do nothing.
 
@@ -45,7 +46,7 @@ def serve(
         statements: What the program will do first, in order. See :class:`Preload`. It is iterated again
             before each fork, and may then yield more.
         ahead: Imports that it will probably need later.
-        is_outdated: Whether the statements no longer hold, so that a fork must start a new interpreter.
+        script: The source of the statements. Once it is edited, a fork starts a new interpreter.
     """
     if (setting := os.environ.pop(SERVER_VARIABLE, None)) is None:
         return
@@ -53,7 +54,8 @@ def serve(
     die_with_parent(owner)
     original = dict(os.environ)
     directory = os.getcwd()
-    preload = Preload(statements, ahead, *limit)
+    script = script or LeadingImports()
+    preload = Preload(statements, ahead, script.assignments, *limit)
 
     def load() -> None:
         try:
@@ -87,13 +89,13 @@ def serve(
     os.environ.update({k: v for k, v in environment.items() if original.get(k) != v})
     sys.orig_argv = command
     start_afresh = partial(_start_afresh, command, environment, directory)
-    if is_outdated():
+    if script.is_outdated():
         start_afresh()
     with contextlib.suppress(OSError):  # The disk may be full.
         os.write(1, printed)
     if limit == [NEVER]:
         start_afresh()
-    preload.adapt_to_fork(start_afresh)
+    preload.adapt_to_fork()
 
 
 def _start_afresh(command: list[str], environment: dict[str, str], directory: str) -> NoReturn:

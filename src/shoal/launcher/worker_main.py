@@ -238,10 +238,11 @@ class WarningFormatter(logging.Formatter):
 def run_as_main(script: str) -> None:
     """Run a script as ``__main__``, so the interpreter finalizes its globals at exit."""
     module = ModuleType("__main__")
+    path = os.path.abspath(script)
     # The self-reference keeps the module alive until the interpreter finalizes it.
-    vars(module).update(__file__=script, __builtins__=builtins, _shoal_main=module)
+    vars(module).update(__file__=path, __builtins__=builtins, _shoal_main=module)
     sys.modules["__main__"] = module
-    with io.open_code(os.path.abspath(script)) as file:
+    with io.open_code(path) as file:
         code = compile(file.read(), script, "exec", dont_inherit=True)
     exec(code, vars(module))
 
@@ -260,20 +261,25 @@ def skip_final_collections() -> None:
         _FINAL_COLLECTION.track(gc.unfreeze)
 
 
+def find_import_root(script: str) -> str:
+    """Return the first entry of ``sys.path``. The neighbors of shoal's runners must shadow no module."""
+    directory = os.path.dirname(os.path.abspath(script))
+    return os.getcwd() if os.path.dirname(directory) == _PACKAGE else directory
+
+
 def preload_and_fork(command: list[str]) -> None:
     """In a fork server, import what the script will, and return once in each worker."""
     # The runner of `shoal check` takes a command, and that of `-m` a module.
     command = command[command[0] == os.path.join(_PACKAGE, "check", "worker_script.py") :]
     imports = LeadingImports()
+    sys.path[0] = find_import_root(command[0])
     if command[0] == os.path.join(_PACKAGE, "launcher", "module_main.py"):
         sys.argv = ["-m", *command[2:]]
-        sys.path[0] = os.getcwd()
         statements = imports.read_module(f"{command[1]}.__main__")
     else:
         sys.argv = command
-        sys.path[0] = os.path.dirname(os.path.abspath(command[0]))
         statements = imports.read_script(command[0])
-    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports.is_outdated)
+    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports)
 
 
 def prepare() -> None:
@@ -295,7 +301,7 @@ def main(script: str, arguments: list[str]) -> int:
     preload_and_fork([script, *arguments])
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
     sys.argv = [script, *arguments]
-    sys.path[0] = os.path.dirname(os.path.abspath(script))
+    sys.path[0] = find_import_root(script)
     try:
         run_as_main(script)
     except BaseException as error:
