@@ -25,6 +25,8 @@ from torch import Tensor
 from shoal.control.http import listen
 
 _POLL_SECONDS = 0.02
+# Every member's poll examines all its connections, so the interval grows with the square of a larger size.
+_UNSCALED_MEMBERS = 16
 # Unread rows must fit into a socket's buffer, or a send would wait for the peer.
 _MAX_UNREAD_ROUNDS = 16
 _HELLO = struct.Struct("<3q")  # the listener's key in two words, and the caller's rank
@@ -44,6 +46,7 @@ class SocketMesh:
         self._sockets: dict[int, socket.socket] = {}
         self._unread_rounds = 0
         self._deadline = 0.0
+        self._poll_seconds = _POLL_SECONDS
 
     def connect(
         self, hosts: Sequence[str], all_reduce: Callable[[Tensor], None], limit_seconds: float
@@ -53,22 +56,25 @@ class SocketMesh:
         The sum distributes the ports and a key for each, which keeps other programs out.
         """
         self._deadline = monotonic() + limit_seconds
+        self._poll_seconds *= max(1, len(hosts) / _UNSCALED_MEMBERS) ** 2
         with listen(hosts[self._rank]) as server:
-            server.settimeout(_POLL_SECONDS)
+            server.settimeout(self._poll_seconds)
             key = [secrets.randbits(63), secrets.randbits(63)]
             table = torch.zeros(len(hosts), 3, dtype=torch.int64, device="cpu")
             table[self._rank] = table.new_tensor([server.getsockname()[1], *key])
             all_reduce(table)
             for rank, (port, *their_key) in enumerate(table[: self._rank].tolist()):
                 connection = socket.create_connection((hosts[rank], port), limit_seconds)
-                self._sockets[rank] = _configure(connection)
+                self._sockets[rank] = self._configure(connection)
                 connection.sendall(_HELLO.pack(*their_key, self._rank))
             while len(self._sockets) < len(hosts) - 1:
                 # A caller that hangs up may be a port scan. A lost member fails the next accept.
                 with self._poll(server.accept)[0] as connection, suppress(ConnectionError):
-                    *given, rank = _HELLO.unpack(self._read(_configure(connection), _HELLO.size))
+                    *given, rank = _HELLO.unpack(
+                        self._read(self._configure(connection), _HELLO.size)
+                    )
                     if given == key:
-                        self._sockets[rank] = _configure(connection.dup())
+                        self._sockets[rank] = self._configure(connection.dup())
         self._sockets = dict(sorted(self._sockets.items()))
 
     def all_gather(self, row: bytes, limit_seconds: float) -> list[bytes]:
@@ -117,8 +123,7 @@ class SocketMesh:
                 if monotonic() >= self._deadline:
                     raise
 
-
-def _configure(connection: socket.socket) -> socket.socket:
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    connection.settimeout(_POLL_SECONDS)
-    return connection
+    def _configure(self, connection: socket.socket) -> socket.socket:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.settimeout(self._poll_seconds)
+        return connection
