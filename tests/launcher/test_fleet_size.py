@@ -44,16 +44,15 @@ def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     for member in [registry.add() for _ in range(3)][:2]:
         registry.record_connect(member.name, 1, "")
         registry.wait_ready(member.name, 0)
-    registry.record_join_requests("w1", 1)
-    assert registry.state_for("w0")["joins"] == 0
+    registry.record_progress("w0", {"commits": 1}, 0)
+    assert not registry.wait_ready("w1", 0)
     if reason == "arrived":
         registry.wait_ready("w2", 0)
     elif reason == "late":
         now = 3 * JOIN_BATCH_SECONDS
     else:
         registry.timeout_scale = 1
-    registry.record_join_requests("w1", 2)
-    assert registry.state_for("w0")["joins"] == 2
+    assert registry.wait_ready("w1", 0)
 
 
 def test_start_is_refused_with_too_few_open_files(run):

@@ -5,6 +5,7 @@ Each endpoint has its own listener, so large downloads cannot starve liveness ch
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import inspect
 import json
@@ -255,8 +256,6 @@ class HttpServer(ThreadingHTTPServer):
         denied_status: Status of the reply to a wrong token.
     """
 
-    daemon_threads = True
-    block_on_close = False
     identity = ""  # in its proofs, if that is not its address
 
     def __init__(
@@ -304,6 +303,10 @@ class HttpServer(ThreadingHTTPServer):
                 connection, server_side=True, do_handshake_on_connect=False
             )
         return connection, address
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        # ``Thread.start`` waits until the thread runs. On a busy machine, that lets connections time out.
+        _thread.start_new_thread(self.process_request_thread, (request, client_address))
 
     def verify_request(self, request: Any, client_address: object) -> bool:
         self.connections.add(request)

@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 REMOTE_SILENCE_SECONDS = 5.0
 # A large fleet's joiners wait this long, times the timeout scale, for those still starting.
 JOIN_BATCH_SECONDS = 5.0
-MAX_REPORT_SECONDS = 4.0
+MAX_REPORT_SECONDS = 8.0
 # A fleet must stay smaller for this long before its timeouts shrink.
 SHRINK_DELAY_SECONDS = 30.0
 NO_LIMIT = 1_000_000
@@ -494,11 +494,15 @@ class WorkerRegistry:
                 self.notify()
             end = self.clock() + seconds
             group = 0 if member is None else member.group or 0
-            while not (self._is_open(group) or self.stopping or self.is_unneeded(name)):
+
+            def is_open() -> bool:
+                return self._is_open(group) and not (member and self._defers_join(member))
+
+            while not (is_open() or self.stopping or self.is_unneeded(name)):
                 if (left := end - self.clock()) <= 0:
                     break
-                self._changed.wait(min(0.5, left))
-            return self._is_open(group) and not self.is_unneeded(name)
+                self._changed.wait(min(0.5 * self.timeout_scale, left))
+            return is_open() and not self.is_unneeded(name)
 
     def is_unneeded(self, name: str) -> bool:
         """Return whether a worker became unnecessary before it trained."""
@@ -511,17 +515,17 @@ class WorkerRegistry:
         """Record a worker's cumulative number of join requests."""
         with self._changed:
             member = self._members.get(name)
-            if member and join_requests > member.join_requests and not self._defers_join(member):
+            if member and join_requests > member.join_requests:
                 member.join_requests = join_requests
                 self.notify()
 
     def _defers_join(self, member: WorkerRecord) -> bool:
         """Admit a large fleet's joiners together, because each admission reconnects all workers."""
-        if self.timeout_scale == 1 or member.commits > 0 or member.connected_at is None:
+        if self.timeout_scale == 1 or not self.ever_committed or member.connected_at is None:
             return False
         if self.clock() - member.connected_at > JOIN_BATCH_SECONDS * self.timeout_scale:
             return False
-        return not all(other.at_barrier for other in self.active())
+        return member.commits <= 0 and not all(other.at_barrier for other in self.active())
 
     def record_progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
         with self._changed:
@@ -776,7 +780,7 @@ class WorkerRegistry:
                 "timeouts": self.timeouts,
                 "timeout_scale": self.timeout_scale,
                 "report_seconds": min(
-                    (self.timeout_scale - 1) / 2, self.hang_seconds / 4, MAX_REPORT_SECONDS
+                    (self.timeout_scale**2 - 1) / 6, self.hang_seconds / 4, MAX_REPORT_SECONDS
                 ),
             }
 
