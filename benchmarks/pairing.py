@@ -52,6 +52,17 @@ def alternate(
     return results
 
 
+def bootstrap_median(values: Sequence[float]) -> tuple[float, float]:
+    """Return the 95 % interval of the median."""
+    drawn = np.random.default_rng(0).integers(0, len(values), size=(RESAMPLES, len(values)))
+    low, high = np.percentile(np.median(np.asarray(values)[drawn], axis=1), [2.5, 97.5])
+    return float(low), float(high)
+
+
+def _describe_interval(values: Sequence[float]) -> str:
+    return "[{:.4g}, {:.4g}]".format(*bootstrap_median(values))
+
+
 def paired(
     name: str,
     unit: str,
@@ -64,10 +75,6 @@ def paired(
     """Summarize paired costs by their median ratio and its bootstrap interval."""
     assert len(ours) == len(theirs) and ours, "costs come in pairs"
     ratios = np.asarray(ours, dtype=float) / np.asarray(theirs, dtype=float)
-    rng = np.random.default_rng(0)
-    drawn = rng.integers(0, len(ratios), size=(RESAMPLES, len(ratios)))
-    medians = np.median(ratios[drawn], axis=1)
-    low, high = np.percentile(medians, [2.5, 97.5])
     return Row(
         name=name,
         unit=unit,
@@ -75,7 +82,7 @@ def paired(
         theirs=statistics.median(theirs),
         peer=peer,
         ratio=float(np.median(ratios)),
-        interval=(float(low), float(high)),
+        interval=bootstrap_median(ratios.tolist()),
         pairs=len(ratios),
         same_work=True,
         note=note,
@@ -83,8 +90,8 @@ def paired(
 
 
 def measured(name: str, unit: str, values: Sequence[float], note: str = "") -> Row:
-    """Summarize costs without a baseline by their median. The note gives the worst case."""
-    summary = f"worst {max(values):.4g} of {len(values)}"
+    """Summarize costs without a baseline by their median. The note gives its interval and the worst case."""
+    summary = f"{_describe_interval(values)}, worst {max(values):.4g} of {len(values)}"
     return Row(
         name=name,
         unit=unit,
@@ -101,7 +108,8 @@ def bounded(
     ratios = [value / bound for value, bound in zip(values, bounds, strict=True)]
     bound, of_bound = statistics.median(bounds), statistics.median(ratios)
     within = sum(ratio <= 1.0 for ratio in ratios)
-    summary = f"bound {bound:.4g}, ours/bound {of_bound:.3f}, worst {max(ratios):.3f}; "
+    summary = f"{_describe_interval(values)}; "
+    summary += f"bound {bound:.4g}, ours/bound {of_bound:.3f}, worst {max(ratios):.3f}; "
     summary += f"{within} of {len(values)} within; worst {max(values):.4g}"
     return Row(
         name=name,

@@ -135,7 +135,7 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
         if "scale" in groups:
             results += scale_rows(out, large=32 if quick else 128)
         if "start" in groups:
-            results += start_rows(out, workers=8 if quick else 64)
+            results += start_rows(out, workers=8 if quick else 64, times=1 if quick else 3)
         if "takeover" in groups:
             results += takeover_rows(out, pairs=1 if quick else 3)
         if "check" in groups:

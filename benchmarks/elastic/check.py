@@ -8,10 +8,9 @@ import time
 from pathlib import Path
 
 from benchmarks.launch import environment
-from benchmarks.pairing import Row, bounded
+from benchmarks.pairing import Row, measured
 
 README = Path(__file__).parents[2] / "README.md"
-BOUND_SECONDS = 15.0
 
 
 def check_rows(out: Path, *, times: int) -> list[Row]:
@@ -22,4 +21,4 @@ def check_rows(out: Path, *, times: int) -> list[Row]:
         start = time.perf_counter()
         subprocess.run(command, cwd=out, env=environment(), check=True, stdout=subprocess.DEVNULL)
         seconds.append(time.perf_counter() - start)
-    return [bounded("check", "seconds", seconds, [BOUND_SECONDS] * times)]
+    return [measured("check", "seconds", seconds)]

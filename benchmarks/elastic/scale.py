@@ -17,7 +17,7 @@ from safetensors.numpy import load_file
 
 from benchmarks.elastic.shoal_job import JournalCache
 from benchmarks.launch import environment, stop_process
-from benchmarks.pairing import Row
+from benchmarks.pairing import Row, measured
 from shoal._support.journal import read
 from shoal.control.client import ControlClient
 from shoal.launcher.rundir import find_control
@@ -127,9 +127,14 @@ def scale_rows(out: Path, *, small: int = 8, large: int = 128) -> Iterator[Row]:
         yield job.finish("scale_miscounted")
 
 
-def start_rows(out: Path, *, workers: int = 64) -> Iterator[Row]:
+def start_rows(out: Path, *, workers: int = 64, times: int = 3) -> list[Row]:
     """Time ``shoal run --workers N`` to its first step, and measure the memory of all its processes."""
-    with _launch(out / "start", f"--workers={workers}") as job:
-        yield job.measure("start", workers)
-        yield job.measure_memory("start_memory")
-        yield job.finish("start_miscounted")
+    runs = []
+    for index in range(times):
+        with _launch(out / f"start-{index}", f"--workers={workers}") as job:
+            start = job.measure("start", workers)
+            runs.append((start, job.measure_memory("start_memory"), job.finish("start_miscounted")))
+    return [
+        measured(rows[0].name, rows[0].unit, [row.ours for row in rows])
+        for rows in zip(*runs, strict=True)
+    ]

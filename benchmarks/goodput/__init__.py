@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.launch import environment, scratch_directory
-from benchmarks.pairing import Row, alternate, paired
+from benchmarks.pairing import Row, alternate, bootstrap_median, paired
 from benchmarks.ray_isolation import run_isolated
 
 BASELINES = {
@@ -35,7 +35,9 @@ def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list
     rows = []
     for system, runs in results.items():
         median = {key: statistics.median(one[key] for one in runs) for key in runs[0]}
+        low, high = bootstrap_median([one["goodput"] for one in runs])
         note = (
+            f"[{low:.3f}, {high:.3f}]; "
             f"{median['rate']:.0f} samples/s with kills and {median['failure_free_rate']:.0f} "
             f"without; longest stall {median['stall_seconds']:.2f} s; replaced after "
             f"{median['replace_seconds']:.1f} s; {len(runs)} x {kills} kills"
