@@ -83,6 +83,7 @@ def test_aborted_step_is_aborted_for_workers_that_clip() -> None:
 )
 @pytest.mark.slow
 @pytest.mark.timeout(360)
+@pytest.mark.nightly
 def test_joins_retries_and_leaves_agree_on_every_reduction(
     joins: dict[int, int], failures: dict[int, set[int]], leave: int | None
 ) -> None:

@@ -72,6 +72,7 @@ policies = st.one_of(
 )
 @pytest.mark.slow
 @pytest.mark.timeout(360)
+@pytest.mark.nightly
 def test_virtual_scripts(
     samples: int,
     workers: int,

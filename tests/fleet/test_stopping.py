@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 import shoal
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, same_bits, train
+from tests.nightly import keep_in_ci
 
 RULES = [shoal.sync.AllReduce(), shoal.sync.Leader(sync_every=3), shoal.sync.PowerSGD()]
 
@@ -138,7 +139,7 @@ MODES = {
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", keep_in_ci(MODES, 2))
 def test_a_joiner_stops_the_run_and_the_resumed_run_ends_by_break(tmp_path, mode):
     groups = 2 if mode == "groups" else 1
     which = "leader" if mode == "groups" else None

@@ -229,6 +229,7 @@ for epoch in fleet.epochs(2):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.nightly
 def test_leader_trains_each_sample_once_through_a_kill_and_a_join(tmp_path):
     with closing(Run(tmp_path, LEADER, "--workers", "2:2")) as run:
         assert run.wait(240) == 0, run.out + run.err

@@ -73,6 +73,7 @@ def test_collectives_outside_training_equal_those_of_ddp(launch):
     assert results == ddp == [[[0, 1], [0], list("abc")]] * 2
 
 
+@pytest.mark.nightly
 def test_checkpoints_under_sync_rules(launch):
     resumed, *results = launch("lightning_resumes", *LEADER_CASES)
     for case, workers in zip(LEADER_CASES, results, strict=True):

@@ -130,8 +130,15 @@ fleet.save(here / f"saved-{{name}}")
     ("sync", "options"),
     [
         pytest.param("shoal.sync.AllReduce()", (), id="all-reduce"),
-        pytest.param("shoal.sync.Leader(sync_every=2)", (), id="periodic"),
-        pytest.param("shoal.sync.Leader(sync_every=2), trigger='background'", (), id="async"),
+        pytest.param(
+            "shoal.sync.Leader(sync_every=2)", (), id="periodic", marks=pytest.mark.nightly
+        ),
+        pytest.param(
+            "shoal.sync.Leader(sync_every=2), trigger='background'",
+            (),
+            id="async",
+            marks=pytest.mark.nightly,
+        ),
         pytest.param("shoal.sync.Leader(sync_every=2)", ("--groups", "2"), id="groups"),
     ],
 )

@@ -118,6 +118,7 @@ def run(hosts, tmp_path):
         one.close()
 
 
+@pytest.mark.nightly
 def test_training_survives_firewalls_and_partitions(hosts, run, tmp_path):
     first, second, third = hosts
     ports = ("--port", CONTROL, "--coordinator-port", COORDINATOR)

@@ -127,6 +127,7 @@ def test_resize_join_notice_drain_and_resume(run, tmp_path, capsys):
     assert (tmp_path / "model.safetensors").exists()
 
 
+@pytest.mark.nightly
 def test_scripted_events(run, tmp_path):
     # Slow until all three are there, so that the marks below are certain to come after that. The samples
     # are read one by one and ahead, in a process that each change of the membership surprises.

@@ -13,5 +13,6 @@ class OneCycleCase(Case):
 
 @pytest.mark.processes
 @pytest.mark.timeout(400)
+@pytest.mark.nightly
 def test_one_cycle(check_parity):
     check_parity(OneCycleCase("gpt2", "adamw"))

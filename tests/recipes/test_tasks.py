@@ -48,6 +48,7 @@ def smoke_recipe(command):
     ],
     ids=["classification", "multilabel", "detection", "segmentation", "language"],
 )
+@pytest.mark.nightly
 def test_replicas_stay_equal_through_a_resize(command):
     recipe = smoke_recipe(command)
     with open_workload(recipe) as workload:

@@ -39,7 +39,7 @@ def run(rule, **changes):
 
 @pytest.mark.parametrize("trigger", ["fixed", "total-count", "background"])
 @pytest.mark.parametrize("policy", ["own", "leader", "recompute"])
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_leader_statistics_are_copied_and_counted(policy, trigger):
     found = run(Leader(sync_every=16, statistics_policy=policy), trigger=trigger, samples=3200)
     own = run(Leader(sync_every=16), trigger=trigger, samples=3200)

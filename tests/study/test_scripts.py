@@ -265,6 +265,7 @@ def test_step_time_leaves_out_the_scripts_own_evaluation(server):
     assert time_script(inspect_script(server, Path("train.py"), [], None)[0], 8) < 600
 
 
+@pytest.mark.nightly
 def test_study_advise_and_run(capsys):
     Path("train.py").write_text(SCRIPT.replace("local_batch=8", "local_batch=16, micro_batch=8"))
     study = ["study", "run", "train.py", "--goal", "fit>-0.3", "--processes", "1", "--confirm", "1"]

@@ -152,6 +152,7 @@ def test_a_constant_buffer_is_not_sent() -> None:
 )
 @pytest.mark.slow
 @pytest.mark.timeout(360)
+@pytest.mark.nightly
 def test_equal_under_joins_kills_and_failures(
     joins: dict[int, int], failures: dict[int, set[int]], kill: int | None, policy: str
 ) -> None:

@@ -140,6 +140,7 @@ def test_fleet_follows_nodes_without_restarting_survivors(tmp_path):
         assert json.loads((site.shared / "stdout").read_text())["exit_code"] == 0
 
 
+@pytest.mark.nightly
 def test_a_submitted_job_awaits_a_gpu_node_and_leaves_it_when_it_drains(tmp_path, monkeypatch):
     from ray._raylet import GcsClient
     from ray.core.generated import autoscaler_pb2 as autoscaler

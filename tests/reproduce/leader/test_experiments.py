@@ -185,6 +185,7 @@ def test_training_loss_on_fixed_shards_triggers_the_lock_in_alarm() -> None:
     assert isinstance(redrawn, float) and redrawn < 0.6
 
 
+@pytest.mark.nightly
 def test_faulty_and_misreporting_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     chosen = {name: faulty_worker.SCENARIOS[name] for name in ("clean", "flip", "nan")}
     monkeypatch.setattr(faulty_worker, "SCENARIOS", chosen)

@@ -80,6 +80,7 @@ def profiles(terms) -> dict[str, dict[str, tuple[float, float, float]]]:
     return found
 
 
+@pytest.mark.nightly
 def test_profile_intervals(analysis, profiles):
     for curve, fit in analysis.main.fits.items():
         assert fit.is_usable
