@@ -39,12 +39,12 @@ def test_workers_receive_the_timeout_options(run, options, expected):
 @pytest.mark.parametrize("reason", ["arrived", "late", "small"])
 def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     now = 0.0
-    registry = WorkerRegistry(start=3, clock=lambda: now)
+    registry = WorkerRegistry(start=1, clock=lambda: now)
     registry.timeout_scale = 2
-    for member in [registry.add() for _ in range(3)][:2]:
-        registry.record_connect(member.name, 1, "")
-        registry.wait_ready(member.name, 0)
+    assert registry.wait_ready(registry.add().name, 0)
     registry.record_progress("w0", {"commits": 1}, 0)
+    registry.record_connect(registry.add().name, 1, "")
+    registry.add()
     assert not registry.wait_ready("w1", 0)
     if reason == "arrived":
         registry.wait_ready("w2", 0)
