@@ -59,9 +59,8 @@ def run_and_kill(project, script, **variables):
     """Return the directory of the originals."""
     originals = project.parent / "originals"
     originals.mkdir()
-    environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
     command = [sys.executable, "-c", f"{RECORD}{script}\nos.kill(os.getpid(), 9)", str(originals)]
-    assert subprocess.run(command, cwd=project, env=environment | variables).returncode == -9
+    assert subprocess.run(command, cwd=project, env=os.environ | variables).returncode == -9
     return originals
 
 
@@ -131,6 +130,37 @@ def test_a_cache_variable_does_not_exempt_the_project(project):
     assert_undone(project, 'Path("target").write_text("new")', HF_HOME=str(project.parent))
 
 
-def test_a_cache_inside_the_project_is_kept(project):
-    undo_changes(run_and_kill(project, 'Path("moved/c").write_text("new")', HF_HOME="moved"))
-    assert (project / "moved" / "c").read_text() == "new"
+def test_changes_in_the_temporary_directory_are_undone(project):
+    script = 'Path("moved/c").write_text("new"); Path("moved/d").touch()'
+    assert_undone(project, script, TMPDIR=str(project / "moved"))
+
+
+def test_a_cache_keeps_its_downloads_and_gets_its_older_files_back(project):
+    script = """
+Path("best/a/b").write_text("new")
+shutil.rmtree("best/a")
+Path("best/incomplete").write_text("download")
+os.rename("best/incomplete", "best/model")
+"""
+    expected = describe(project) | {project / "best/model": b"download"}
+    undo_changes(run_and_kill(project, script, HF_HOME="best"))
+    assert describe(project) == expected
+
+
+def test_a_large_mapped_file_is_neither_copied_nor_changed(project):
+    os.truncate(project / "target", 2**27)
+    script = """
+import numpy
+for name in ("target", "appended"):
+    data = numpy.memmap(name)
+    data[0] = 0
+    data.flush()
+    assert data[:2].tolist() == [0, ord(name[1])]
+"""
+    originals = run_and_kill(project, script)
+    assert max(file.stat().st_size for file in originals.iterdir()) < 2**10
+    assert (project / "appended").read_bytes() == b"\0ppended"
+    undo_changes(originals)
+    assert (project / "appended").read_text() == "appended"
+    with (project / "target").open("rb") as file:
+        assert file.read(6) == b"target"

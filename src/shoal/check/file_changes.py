@@ -15,7 +15,9 @@ import fcntl
 import functools
 import hashlib
 import json
+import math
 import os
+import re
 import shutil
 import sys
 import threading
@@ -47,16 +49,20 @@ _ENTRY_EVENTS = {
     "os.link": (1, 3),
 }
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME", "TMPDIR")
+_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
+_DATABASE_LOG = re.compile("-(journal|wal|shm)$")
+_LARGE_MAP_BYTES = 2**26
 _WRITES = Patch(
-    "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
+    "An audit hook, `numpy.memmap`, and the save functions of torch, safetensors, tokenizers and OpenCV",
     active="In the processes of `shoal check` and of a study's trials",
     purpose="Keeps a copy of each file that the script changes, and stops uploads after a check.",
 )
 
 
 class FileChangeRecorder:
-    """Keeps the originals of what this process changes. Caches and devices are left alone.
+    """Keeps the originals of what this process changes.
+
+    What it adds to a cache stays, so that a model is downloaded once. A cache's older files are kept.
 
     Args:
         originals: the directory for :func:`undo_changes`.
@@ -69,9 +75,10 @@ class FileChangeRecorder:
         self._scratch = scratch.resolve()
         self._on_write = on_write
         caches = [Path.home() / ".cache", *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
-        ignored = [Path(path).resolve() for path in ("/dev", "/proc", "/sys", *caches)]
+        resolved = [Path(path).resolve() for path in ("/dev/shm", *caches)]
         # With HF_HOME=/workspace or TORCH_HOME=., the cache also holds the user's project.
-        self._ignored = [path for path in ignored if not Path.cwd().is_relative_to(path)]
+        self._caches = [path for path in resolved if not Path.cwd().is_relative_to(path)]
+        self._ignored = [Path("/proc"), Path("/sys"), self._scratch / "tmp"]
         self._written: set[Path] = set()
         self._thread = threading.local()
 
@@ -87,6 +94,29 @@ class FileChangeRecorder:
         _WRITES.track(listeners.clear)  # Python cannot remove the hook itself.
         for module, *function in _NATIVE_WRITERS:
             after_import(module, functools.partial(self._wrap, *function))
+        after_import("numpy", self._wrap_memmap)
+
+    def _wrap_memmap(self, numpy: Any) -> None:
+        """NumPy opens a map for writing by default, which would copy a whole data set."""
+        create = numpy.memmap.__new__
+
+        def map_privately(
+            cls: type,
+            filename: Any,
+            dtype: Any = "uint8",
+            mode: str = "r+",
+            *rest: Any,
+            **options: Any,
+        ) -> Any:
+            if mode in ("r+", "readwrite") and isinstance(filename, str | os.PathLike):
+                path = Path(os.path.realpath(filename))
+                if path.stat().st_size > _LARGE_MAP_BYTES and self._is_original(path):
+                    mode = "r"  # Linux refuses to map more than its memory for copy-on-write.
+                    with contextlib.suppress(OSError):
+                        return create(cls, filename, dtype, "c", *rest, **options)
+            return create(cls, filename, dtype, mode, *rest, **options)
+
+        _WRITES.set(numpy.memmap, "__new__", staticmethod(map_privately))
 
     def _wrap(self, name: str, position: int, keyword: str, module: Any) -> None:
         class_name, _, name = name.rpartition(".")
@@ -144,15 +174,18 @@ class FileChangeRecorder:
     def _keep(self, path: Path, *, is_write: bool = False) -> None:
         if "__pycache__" in path.parts or any(map(path.is_relative_to, self._ignored)):
             return
-        if is_write and path not in self._written:
+        is_cached = any(map(path.is_relative_to, self._caches))
+        if path.is_relative_to("/dev") and not path.is_relative_to("/dev/shm"):
+            return
+        if is_write and not is_cached and path not in self._written:
             self._written.add(path)
             self._on_write(path)
         if path.is_relative_to(self._scratch):
             return
-        copy = self._originals / hashlib.sha256(os.fsencode(path)).hexdigest()
-        with (self._originals / "lock").open("w") as lock:
+        copy = self._name_copy(path)
+        with (self._originals / "lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if copy.with_suffix(".json").exists():
+            if not self._is_original(path):
                 return
             if (kind := _kind(path)) in ("file", "link"):
                 copy.unlink(missing_ok=True)
@@ -161,6 +194,20 @@ class FileChangeRecorder:
             entry = {"path": str(path), "kind": kind, "inode": _inode(path), "time": time.time_ns()}
             draft.write_text(json.dumps(entry))
             draft.rename(copy.with_suffix(".json"))
+
+    def _name_copy(self, path: Path) -> Path:
+        return self._originals / hashlib.sha256(os.fsencode(path)).hexdigest()
+
+    def _is_original(self, path: Path) -> bool:
+        """Whether no recorded process has changed the path. The lock dates from their first change."""
+        if self._name_copy(path).with_suffix(".json").exists():
+            return False
+        if not any(map(path.is_relative_to, self._caches)):
+            return True
+        owner = _DATABASE_LOG.sub("", str(path))  # SQLite's logs go with their database.
+        lock = self._originals / "lock"
+        began = lock.stat().st_mtime if lock.exists() else math.inf
+        return os.path.lexists(owner) and os.lstat(owner).st_ctime < began
 
 
 def undo_changes(originals: Path) -> None:
@@ -184,17 +231,19 @@ def undo_changes(originals: Path) -> None:
             path.unlink()  # a replaced file may be a hard link, so it must not be written to
     for path, _, entry in kept:
         if entry["kind"] == "directory":
-            path.mkdir(exist_ok=True)
+            path.mkdir(parents=True, exist_ok=True)
     # Of several hard links to one file, the one that was kept first has the original content.
     for path, file, entry in sorted(kept, key=lambda row: -row[2]["time"]):
         copy = file.with_suffix("")
         if entry["kind"] == "link" or (
             entry["kind"] == "file" and _version(path) != _version(copy)
         ):
+            path.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(copy, path, follow_symlinks=False)  # copy2 would write into a directory
             shutil.copystat(copy, path, follow_symlinks=False)
         file.unlink()
         copy.unlink(missing_ok=True)
+    (originals / "lock").unlink(missing_ok=True)
 
 
 def _entry(path: Any, dir_fd: int | None) -> Path:

@@ -108,7 +108,6 @@ def _warn_about_killed_command(originals: Path) -> None:
 
 def _restore(originals: Path) -> None:
     undo_changes(originals)  # If this fails, the directory keeps the originals.
-    for name in ("lock", TRAINED_FILES):
-        (originals / name).unlink(missing_ok=True)
+    (originals / TRAINED_FILES).unlink(missing_ok=True)
     with contextlib.suppress(OSError):
         originals.rmdir()
