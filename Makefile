@@ -41,7 +41,7 @@ test-all: install
 	$(PYTEST) -m "$(REGULAR)"
 
 test-install: install test-oldest
-	$(BIN)/python -m pytest tests/install -m "not versions"
+	$(BIN)/python -m pytest tests/install -m "not (versions or nightly)"
 
 # The other torch comes first on the path, and the test dependencies stay those of .venv.
 test-versions: install

@@ -39,6 +39,7 @@ def test_trains_without_extras(wheel_venv, tmp_path):
     assert scores["accuracy"] > 0.75
 
 
+@pytest.mark.nightly
 def test_timm_reloads_the_classifier_with_the_reported_accuracy(wheel_venv, tmp_path):
     import timm
 
@@ -56,6 +57,7 @@ def test_timm_reloads_the_classifier_with_the_reported_accuracy(wheel_venv, tmp_
     assert accuracy > 0.4  # Chance is 0.1; a run this short varies with the CPU.
 
 
+@pytest.mark.nightly
 def test_transformers_reloads_gpt2_with_the_reported_loss(wheel_venv, tmp_path):
     from examples.finetune_gpt2 import load_blocks
     from transformers import AutoModelForCausalLM, AutoTokenizer

@@ -21,13 +21,17 @@ PAIRWISE = [
 ]
 
 
+def is_long(case):
+    """Compiling a timm model takes a minute, and its other convolutional networks a quarter of one."""
+    return "timm" in case.model and (case.compile or case.model not in ("timm-resnet", "timm-vit"))
+
+
 @pytest.mark.processes
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize(
     "case",
     [
-        # Compiling a timm model takes a minute.
-        pytest.param(case, marks=[pytest.mark.nightly] * (case.compile and "timm" in case.model))
+        pytest.param(case, marks=[pytest.mark.nightly] * is_long(case))
         for case in [*map(Case, MODELS), *PAIRWISE]
     ],
     ids=str,

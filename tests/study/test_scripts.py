@@ -294,6 +294,7 @@ def test_study_advise_and_run(capsys):
     assert "Warning: The script has changed" in capsys.readouterr().out
 
 
+@pytest.mark.nightly
 def test_probe_branches_the_script_and_leaves_the_run_untouched(capsys):
     def list_files():
         return {path: path.stat().st_mtime_ns for path in Path().rglob("*") if path.is_file()}

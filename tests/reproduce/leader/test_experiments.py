@@ -56,6 +56,7 @@ def small(rule: object, **changes: object) -> SimulationConfig:
     return SimulationConfig(workload=load_workload("digits_tiny"), rule=rule, **(values | changes))  # type: ignore[arg-type]
 
 
+@pytest.mark.nightly
 def test_analytic_problems_match_known_results() -> None:
     parts = [
         landscapes.run_wells(),
@@ -71,6 +72,7 @@ def test_analytic_problems_match_known_results() -> None:
             assert any(CONTROL in row for row in table.rows)
 
 
+@pytest.mark.nightly
 def test_theorem_2_and_4_bounds_hold() -> None:
     ratios = [theorems.decrease_ratio(*theorems.random_case(seed)) for seed in range(20)]
     assert 0.1 < max(ratios) <= 1
@@ -200,6 +202,7 @@ def test_faulty_and_misreporting_workers(monkeypatch: pytest.MonkeyPatch) -> Non
     assert value["lie, verify, excess"] < 1 < value["lie, self-evaluated probe, excess"]
 
 
+@pytest.mark.nightly
 def test_stragglers_wait_under_the_fixed_trigger_only(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster, "STRAGGLER_ROUNDS", 3)
     part = cluster.run_stragglers(ignore_progress)
