@@ -33,8 +33,10 @@ class ServedRegistry:
 
     def __init__(self, **settings):
         self.registry = WorkerRegistry(**{"start": 2, **settings})
-        handlers = ControlHandlers(self.registry, lambda: {"workers": 2}, lambda: {"resume": False})
-        self.server = ControlServer("127.0.0.1", 0, TOKEN, handlers)
+        self.handlers = ControlHandlers(
+            self.registry, lambda: {"workers": 2}, lambda: {"resume": False}
+        )
+        self.server = ControlServer("127.0.0.1", 0, TOKEN, self.handlers)
         self.server.start()
         self.address = f"127.0.0.1:{self.server.port}"
         self.links = []
@@ -425,6 +427,20 @@ def test_agent_receives_names_and_kill_orders(serve):
     assert served.call("orders", names=["x1", "x2", "x9"])["end"] == []
     served.call("exited", name="x2", code=-9)
     assert not served.registry.get("x2").alive
+
+
+def test_the_supervisor_stays_until_an_agent_confirms_the_result(serve):
+    served = serve(start=0)
+    served.call("join", workers=1, host="far", versions=versions())
+    assert served.call("exited", name="x0", code=0, agent="a")["has_completed"]
+    ending = threading.Thread(target=served.handlers.announce_result, args=(0,))
+    ending.start()
+    until(lambda: served.call("orders", names=[], agent="a")["exit_code"] == 0, "the result")
+    ending.join(0.2)
+    assert ending.is_alive()  # That reply could have been lost.
+    served.call("confirm_result", agent="a")
+    ending.join(5)
+    assert not ending.is_alive()
 
 
 def test_remote_metrics_are_forwarded_once(serve, tmp_path):

@@ -358,6 +358,9 @@ class NodeAgent:
             self._report_exit(name, code)
         if result is None and not self.is_standby:
             result = self._orders.get("exit_code")
+            # The supervisor exits on this, perhaps before it replies.
+            with contextlib.suppress(OSError, RequestRejected):
+                self._call("confirm_result", {"agent": self._id}, 0.0)
         if self._code == RESUMABLE and result is not None and not self.has_unsent_files:
             self._code = result
         if self.has_given_up and not self.is_standby:

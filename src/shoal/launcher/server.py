@@ -23,7 +23,7 @@ Reply = dict[str, Any]
 
 IDLE_SECONDS = 60.0
 ORDERS_SECONDS = 0.2  # between an agent's polls, in a small fleet
-_RESULT_SECONDS = 2.0
+_RESULT_SECONDS = 10.0
 _NO_COPY: Reply = {}
 
 
@@ -64,7 +64,10 @@ class ControlHandlers:
         self._informed = threading.Condition()
 
     def announce_result(self, exit_code: int) -> None:
-        """Give the agents that cannot read the lease a moment to learn how the run has ended."""
+        """Wait until the agents that cannot read the lease confirm that they know how the run has ended.
+
+        Only their confirmation counts: closing the server would cut off a reply that is on its way.
+        """
         with self._informed:
             self._exit_code = exit_code
             self._informed.wait_for(lambda: not self._uninformed, _RESULT_SECONDS)
@@ -199,14 +202,21 @@ class ControlHandlers:
             raise UsageError("Only exits of remote workers can be reported.")
         if error:
             self._registry.events.put(name, {"kind": "repeated_error", "error": error})
-        self._registry.record_exit(name, code)
+        with self._informed:  # This exit may end the run, whose result must then wait for the agent.
+            self._registry.record_exit(name, code)
+            is_unasked = code == 0 and member.leave_requested_at is None
+            has_completed = self._registry.finished or is_unasked
+            if has_completed and agent:
+                self._uninformed.add(agent)
         rejoin = member.rebalancing or (
             code == DIVERGED and self._registry.another_group_trains(member)
         )
-        has_completed = self._registry.finished or (code == 0 and member.leave_requested_at is None)
-        if has_completed and agent:
-            self._uninformed.add(agent)
         return {"rejoin": rejoin and not self._registry.stopping, "has_completed": has_completed}
+
+    def on_confirm_result(self, agent: str) -> None:
+        with self._informed:
+            self._uninformed.discard(agent)
+            self._informed.notify_all()
 
     def on_orders(
         self, names: list[str], host: str = "", agent: str = "", copy: Reply = _NO_COPY
@@ -223,11 +233,7 @@ class ControlHandlers:
             self.standby_polled_at = time.monotonic()
             reply["table"] = registry.describe(copy["version"])
             reply["setup"] = self.setup.describe(copy["generation"], copy["results"])
-        with self._informed:
-            if self._exit_code is not None:
-                self._uninformed.discard(agent)
-                self._informed.notify_all()
-            return reply | {"exit_code": self._exit_code}
+        return reply | {"exit_code": self._exit_code}
 
     def _live(self, name: str) -> str:
         if not self._registry.is_alive(name):
