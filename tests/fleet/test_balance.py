@@ -48,6 +48,43 @@ class Worker:
         return self.fleet.step()
 
 
+CALLS = 0
+
+
+def count_globally():
+    global CALLS
+    CALLS += 1
+
+
+def make_decay(weight=1.0):
+    def decay():
+        nonlocal weight
+        weight *= 0.9
+
+    return decay
+
+
+class Annealer:
+    def __init__(self):
+        self.temperature = 1.0
+
+    def cool(self):
+        self.temperature /= 2
+
+
+def make_counter():
+    state = {"calls": 0}
+    return lambda: state.update(calls=state["calls"] + 1)
+
+
+HIDDEN_STATE = {
+    "global in a function": lambda: count_globally,
+    "closure": make_decay,
+    "object": lambda: Annealer().cool,
+    "dict": make_counter,
+}
+
+
 def shorten_windows(monkeypatch):
     """Two workers finish a window after 4 steps, and make the trial in the fifth."""
     clock = SimpleNamespace(monotonic=lambda: Worker.now, time=time.time)
@@ -185,6 +222,10 @@ class TestRuns:
             ("scheduler", "each micro-batch changes"),
             ("buffer", "each micro-batch changes"),
             ("attribute", "each micro-batch changes"),
+            ("global in a function", "each micro-batch changes `CALLS`"),
+            ("closure", "each micro-batch changes `weight`"),
+            ("object", "each micro-batch changes `temperature`"),
+            ("dict", "each micro-batch changes `calls`"),
             ("sampler", "its own data"),
             ("shard", "its own data"),
             ("sync", "may communicate"),
@@ -225,6 +266,11 @@ class TestRuns:
                 unlabeled = iter(range(100))
                 for batch in fleet.steps(classes(200), max_steps=7, **options):
                     next(unlabeled)
+                    worker.train(batch)
+            elif kind in HIDDEN_STATE:
+                advance = HIDDEN_STATE[kind]()
+                for batch in fleet.steps(classes(200), max_steps=7, **options):
+                    advance()
                     worker.train(batch)
             elif kind == "step API":
                 source = fleet.source(classes(112), **options)

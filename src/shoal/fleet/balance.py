@@ -21,14 +21,16 @@ import logging
 from collections.abc import Callable, Sequence
 from itertools import islice
 from statistics import median
-from types import CodeType
+from types import CodeType, FunctionType, SimpleNamespace
+from typing import Any
 
 import torch
 
 from shoal.data.shares import shares
+from shoal.fleet.script_stack import ScriptStack, list_attributes, read_closure
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.plan import StepPlan
-from shoal.fleet.variable_use import list_loop_variables
+from shoal.fleet.variable_use import list_assigned_globals, list_loop_variables
 
 _log = logging.getLogger(__name__)
 SIGNALS = 2
@@ -41,6 +43,7 @@ _MIN_GAIN = 0.1
 _MIN_ROWS_WON = 0.9
 _REPORTED_SLOWDOWN = 1.5
 _ADVISED_PARTS = 4
+_MAX_ENTRIES = 256
 
 Shares = tuple[int, ...]
 """The number of micro-batches of each rank."""
@@ -98,6 +101,7 @@ class SpeedBalancer:
         self._first_signal = first_signal
         self._summarize_state = summarize_state
         self._state: object = None
+        self._numbers: dict[tuple[int, object], float] = {}
         self._objection = ""
         self._has_reported = False
         self._events: list[torch.cuda.Event] = []
@@ -141,11 +145,17 @@ class SpeedBalancer:
         Args:
             call: the code that asked for the batches, and the offset of that call.
         """
+        script = self._session.executor.rates.script
         if index == 0:
             self._objection = _find_objection(self._session, *call)
             self._state = None if self._objection else self._summarize_state()
-        elif index == 1 and not self._objection and self._state != self._summarize_state():
-            self._objection = "each micro-batch changes a buffer, a rate or a registered object"
+            self._numbers = {} if self._objection else _read_numbers(script)
+        elif index == 1 and not self._objection:
+            numbers = _read_numbers(script)
+            if self._state != self._summarize_state():
+                self._objection = "each micro-batch changes a buffer, a rate or a registered object"
+            elif changed := [k for k, v in self._numbers.items() if numbers.get(k, v) != v]:
+                self._objection = f"each micro-batch changes `{changed[0][1]}`"
         self._session.executor.signals[self._first_signal + 1] = float(not self._objection)
 
     def end_step(self, plan: StepPlan) -> None:
@@ -215,6 +225,36 @@ class SpeedBalancer:
         if self._objection or (advice and is_accepted):
             self._has_reported = True
             _log.warning("%s %s", finding, advice)
+
+
+def _read_numbers(script: ScriptStack) -> dict[tuple[int, object], float]:
+    """Return the numbers that a function could keep between its calls, by their holder's id and name.
+
+    They are in globals, closures, dicts and the script's own objects.
+    """
+    namespaces = script.list_namespaces()
+    holders: dict[int, dict[str, Any]] = {
+        id(each): {name: each.get(name) for name in list_assigned_globals(each["__file__"])}
+        for each in namespaces
+    }
+    roots = [
+        *script.list_values(),
+        *(v for each in namespaces for k, v in each.copy().items() if k[:2] != "__"),
+    ]
+    for value in script.reach(roots, 0, map(id, namespaces), follows_own=True):
+        kind = type(value)
+        if kind is FunctionType:
+            holders[id(value)] = read_closure(value)
+        elif issubclass(kind, dict):
+            holders[id(value)] = dict(islice(dict.items(value), _MAX_ENTRIES))
+        elif kind is SimpleNamespace or script.defines(kind):
+            holders[id(value)] = list_attributes(value)
+    return {
+        (holder, name): value
+        for holder, values in holders.items()
+        for name, value in values.items()
+        if type(value) in (int, float) and value == value
+    }
 
 
 def _find_objection(session: WorkerSession, code: CodeType, offset: int) -> str:

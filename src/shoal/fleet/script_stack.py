@@ -129,6 +129,11 @@ class ScriptStack:
         """Return the values of all the script's variables."""
         return [value for scope in self.list_scopes() for value in self.read(scope).values()]
 
+    def list_namespaces(self) -> list[dict[str, Any]]:
+        """Return the globals of all the script's modules."""
+        namespaces = map(list_attributes, sys.modules.copy().values())
+        return [each for each in namespaces if each.get("__file__") and self._owns(each)]
+
     def reach(
         self,
         roots: Iterable[Any],
@@ -169,7 +174,7 @@ class ScriptStack:
             items: Any = dict.values(value) if base is dict else base.__iter__(value)
             return list(itertools.islice(items, _MAX_ITEMS))
         if kind is FunctionType:
-            return [_read_cell(cell) for cell in value.__closure__ or ()]
+            return read_closure(value).values()
         if kind is MethodType:
             return [value.__self__]
         if kind is functools.partial:
@@ -196,6 +201,12 @@ def list_attributes(value: object) -> dict[str, Any]:
     except (AttributeError, TypeError):
         return {}
     return attributes if type(attributes) is dict else {}
+
+
+def read_closure(function: FunctionType) -> dict[str, Any]:
+    """Return the variables that a function shares with the one that defined it."""
+    cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+    return {name: _read_cell(cell) for name, cell in cells}
 
 
 def _read_cell(cell: Any) -> object:

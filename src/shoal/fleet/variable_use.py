@@ -113,6 +113,12 @@ def _list_loop_variables(tree: ast.Module, line: int) -> list[str]:
     ]
 
 
+def list_assigned_globals(file: str) -> list[str]:
+    """Return the globals that a file's functions can assign."""
+    nodes = ast.walk(_parse(file) or ast.Pass())
+    return [name for node in nodes if isinstance(node, ast.Global) for name in node.names]
+
+
 def is_read_in(scope: Scope, name: str) -> bool:
     """Whether the scope's file reads a name, such as ``stopper.best_state``."""
     nodes = ast.walk(_parse(scope.file) or ast.Pass())

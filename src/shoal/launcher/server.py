@@ -202,7 +202,9 @@ class ControlHandlers:
             raise UsageError("Only exits of remote workers can be reported.")
         if error:
             self._registry.events.put(name, {"kind": "repeated_error", "error": error})
-        with self._informed:  # This exit may end the run, whose result must then wait for the agent.
+        with (
+            self._informed
+        ):  # This exit may end the run, whose result must then wait for the agent.
             self._registry.record_exit(name, code)
             is_unasked = code == 0 and member.leave_requested_at is None
             has_completed = self._registry.finished or is_unasked
