@@ -66,7 +66,10 @@ class FaultScript:
         mode = list(MODES)[seed % len(MODES)]
         self.faults = self.choose_faults()
         options = OPTIONS + ("--groups=2", "--group-by=machine") * ("groups" in mode)
-        self.cluster = self.create_cluster(directory, mode, *options, epochs=4, hosts=hosts)
+        data = ["uneven"] * (mode == "all-reduce" and seed % 2)
+        self.cluster = self.create_cluster(
+            directory, mode, *options, epochs=4, hosts=hosts, data=data
+        )
         self.result = {"seed": seed, "mode": mode, "shared": self.cluster.shared, "faults": []}
 
     def choose_faults(self):
@@ -303,6 +306,7 @@ class FaultScript:
         discarded = summary.get("samples_discarded", 0)
         self.result |= {"missed": missed, "repeated": repeated, "discarded": discarded}
         self.result["takeovers"] = len(cluster.events("takeover"))
+        self.result["unequal_shares"] = (cluster.directory / "uneven").exists()
         assert summary["exit_code"] == 0
         assert summary["samples_used"] == summary["samples_expected"] == cluster.samples
         assert missed == discarded == 0

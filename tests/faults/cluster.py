@@ -189,8 +189,8 @@ class Cluster:
 class BucketCluster(Cluster):
     """Every start is a new machine with an empty disk. Each reaches the bucket through its proxy."""
 
-    def __init__(self, directory, mode, *options, url, proxies, epochs, hosts=None):
-        super().__init__(directory, mode, *options, epochs=epochs, hosts=hosts)
+    def __init__(self, directory, mode, *options, url, proxies, epochs, hosts=None, data=()):
+        super().__init__(directory, mode, *options, epochs=epochs, hosts=hosts, data=data)
         self.run_dir = url
         self.bucket = Bucket(url)
         self.proxies = proxies

@@ -2,7 +2,8 @@
 
 Usage: ``counting_worker.py DIRECTORY MODE EPOCHS [DATA [STEP_SECONDS]]``.
 Steps are slow until ``DIRECTORY/hurry`` exists. ``DIRECTORY/stop`` stops the run, at once or in the epoch
-that it names.
+that it names. With the data ``uneven``, workers differ in speed, and those that take more than an equal
+share of a step create ``DIRECTORY/uneven``.
 
 A leader's weights lack its followers' updates, so each worker also lists its samples in
 ``DIRECTORY/reported`` just before it reports them to its peers or copies its state for a checkpoint or a
@@ -23,6 +24,7 @@ from shoal import sync
 from shoal.control.coordination_client import CoordinationClient
 from shoal.control.supervisor_client import HttpSupervisorClient
 from shoal.data.reading import SpanReader
+from shoal.fleet import balance
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
 
@@ -156,16 +158,31 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     log_before(Replica, "snapshot", unreported, directory / "reported")
     log_before(CoordinationClient, "record_trained", unreported, directory / "reported")
     read_epochs = watch_epochs()
+    seconds = float(step_seconds)
+
+    def train(batch):
+        time.sleep(0.0 if (directory / "hurry").exists() else seconds)
+        if stop.exists() and fleet.is_primary and fleet.epoch >= int(stop.read_text() or 0):
+            fleet.stop()
+        epoch = read_epochs[0] if read_epochs else fleet.epoch
+        fleet.backward(model(batch + epoch * SAMPLES))
+        if fleet.step():
+            log.write(f"{os.getppid()} {os.getpid()}\n")
+
+    if data == "uneven":
+        balance.ROW_STEPS, balance.WINDOW_ROWS, balance.WINDOW_SECONDS = 1, 1, 0.0
+        seconds *= (0.1, 0.3, 0.2)[int(os.environ["SHOAL_WORKER"][1:]) % 3]
     with (directory / "steps").open("a", buffering=1) as log:
         for _ in fleet.epochs(epochs):
-            for batch in list_batches(fleet, data):
-                time.sleep(0.0 if (directory / "hurry").exists() else float(step_seconds))
-                if stop.exists() and fleet.is_primary and fleet.epoch >= int(stop.read_text() or 0):
-                    fleet.stop()
-                epoch = read_epochs[0] if read_epochs else fleet.epoch
-                fleet.backward(model(batch + epoch * SAMPLES))
-                if fleet.step():
-                    log.write(f"{os.getppid()} {os.getpid()}\n")
+            if data != "uneven":
+                for batch in list_batches(fleet, data):
+                    train(batch)
+                continue
+            numbers = torch.arange(SAMPLES)
+            for batch in fleet.batches(numbers, local_batch=LOCAL_BATCH, micro_batch=1):
+                if len(fleet._session.plan.micro_batches) > LOCAL_BATCH:
+                    (directory / "uneven").touch()
+                train(batch)
     if fleet.is_primary:
         with (directory / "final").open("a") as log:
             log.write(f"{os.getpid()}\n")

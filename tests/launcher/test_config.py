@@ -50,7 +50,8 @@ def test_worker_environment(tmp_path, monkeypatch):
     join = parse("[[event]]\nat_step = 1\njoin = 2")
     given = settings(tmp_path, start=2, events=join, resume=True, checkpoint_seconds=5.0)
     environment = worker_environment(given, "w7", 1, "127.0.0.1:5", "secret")
-    assert environment["LOCAL_RANK"] == "1"
+    assert (environment["LOCAL_RANK"], environment["LOCAL_WORLD_SIZE"]) == ("1", "2")
+    assert worker_environment(given, "w8", 3, "127.0.0.1:5", "secret")["LOCAL_WORLD_SIZE"] == "4"
     assert environment["OMP_NUM_THREADS"] == "2"
     assert environment["SHOAL_CONTROL"] == "127.0.0.1:5"
     assert environment["SHOAL_TOKEN"] == "secret"
