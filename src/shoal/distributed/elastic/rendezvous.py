@@ -84,6 +84,7 @@ class Rendezvous:
         self._busy_peer = ""
         self._announce_at = 0.0
         self._min_workers = min_workers
+        self._has_own_minimum = min_workers > getattr(link, "min_workers", 0)
         self.is_below_minimum = False
         self._coordinator = QuorumClient(link, timing)
         self.server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
@@ -128,6 +129,8 @@ class Rendezvous:
     @property
     def required_workers(self) -> int:
         """The minimum, which the supervisor lowers for a worker that has left by ``break`` for good."""
+        if self._has_own_minimum:
+            return self._min_workers
         return min(self._min_workers, getattr(self._link, "min_workers", self._min_workers))
 
     @property
