@@ -8,12 +8,14 @@ import hashlib
 import json
 import os
 import sys
+import zlib
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 from shoal.control.connection import AuthenticationFailed, Connection
+from shoal.control.http import is_worth_compressing
 from shoal.control.security import SUPERVISOR
 from shoal.errors import ShoalError, UsageError
 
@@ -128,8 +130,12 @@ class JsonClient:
         self._while_waiting = while_waiting
         try:
             connection = self._connect(self._timeout_seconds + wait_seconds)
-            head = connection.request("POST", f"/{route}", body=[payload], on_sent=on_sent)
-            reply = json.loads(connection.body(head))
+            headers = {"Accept-Encoding": "deflate"}
+            if is_worth_compressing(payload, connection.socket):
+                payload, headers["Content-Encoding"] = zlib.compress(payload), "deflate"
+            head = connection.request("POST", f"/{route}", headers, [payload], on_sent)
+            raw = connection.body(head)
+            reply = json.loads(zlib.decompress(raw) if "content-encoding" in head.headers else raw)
         except AuthenticationFailed as error:
             raise RequestRejected(401, str(error)) from None
         except BaseException:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import _thread
 import contextlib
 import inspect
+import ipaddress
 import json
 import logging
 import os
@@ -16,6 +17,7 @@ import socket
 import ssl
 import sys
 import threading
+import zlib
 from collections.abc import Callable, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
@@ -30,6 +32,7 @@ REQUEST_SECONDS = 10.0
 MAX_CONNECTIONS = 4096
 MAX_BODY_BYTES = 1 << 20
 MAX_STRING_LENGTH = 256
+_MIN_COMPRESSED_BYTES = 256
 _USE_TLS = b"HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\n\r\n"
 
 Text = Annotated[str, "any length"]
@@ -73,6 +76,13 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def is_worth_compressing(body: bytes, connection: socket.socket) -> bool:
+    """Return whether a JSON body is long enough to gain, and goes to another machine."""
+    if len(body) < _MIN_COMPRESSED_BYTES:
+        return False
+    return not ipaddress.ip_address(connection.getpeername()[0]).is_loopback
+
+
 class HttpRequest(BaseHTTPRequestHandler):
     """An authenticated request, as passed to a route.
 
@@ -82,7 +92,6 @@ class HttpRequest(BaseHTTPRequestHandler):
     """
 
     protocol_version = "HTTP/1.1"
-    server_version, sys_version = "shoal", ""
     # Headers and body are separate writes, and Nagle's algorithm would delay the second.
     disable_nagle_algorithm = True
     server: HttpServer  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -105,8 +114,10 @@ class HttpRequest(BaseHTTPRequestHandler):
         raw = bytearray(self._unread_bytes)
         self.read_into(memoryview(raw))
         try:
+            if self.headers.get("Content-Encoding") == "deflate":
+                raw = zlib.decompressobj().decompress(raw, MAX_BODY_BYTES)
             body = json.loads(raw)
-        except (ValueError, RecursionError):
+        except (ValueError, RecursionError, zlib.error):
             raise HttpError(400, "The request body is not JSON.") from None
         if not isinstance(body, dict):
             raise HttpError(400, "The request body is not a JSON object.")
@@ -119,7 +130,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         else:
             # Closing with unread bytes would reset the connection and discard the reply.
             self.rfile.read(self._unread_bytes)
-        self.send_response(status)
+        self.send_response_only(status)
         self.send_header("Content-Length", str(length))
         for name, value in headers.items():
             self.send_header(name, value)
@@ -132,6 +143,9 @@ class HttpRequest(BaseHTTPRequestHandler):
         headers = {}
         if not isinstance(body, bytes):
             body, headers = json.dumps(body).encode(), {"Content-Type": "application/json"}
+        is_accepted = "deflate" in self.headers.get("Accept-Encoding", "")
+        if is_accepted and is_worth_compressing(body, self.connection):
+            body, headers["Content-Encoding"] = zlib.compress(body), "deflate"
         self.start_reply(status, len(body), headers)
         self.wfile.write(body)
 

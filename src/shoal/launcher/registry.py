@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from shoal._support.open_files import require_open_files
-from shoal.distributed.elastic.timeouts import ElasticTimeouts, fleet_scale
+from shoal.distributed.elastic.timeouts import MAX_POLL_SECONDS, ElasticTimeouts, fleet_scale
 from shoal.errors import UsageError
 from shoal.launcher import grouping
 from shoal.launcher.coordination_store import CoordinationStore
@@ -249,6 +249,15 @@ class WorkerRegistry:
     def timing(self) -> ElasticTimeouts:
         """The run's timeouts at the fleet's current size."""
         return ElasticTimeouts().with_options(self.timeouts).for_fleet(self)
+
+    @property
+    def slow_poll_seconds(self) -> float:
+        """The least interval between polls and reports, if ``--timeout heartbeat`` has raised it."""
+        if "heartbeat" not in self.timeouts:
+            return 0.0
+        return min(
+            ElasticTimeouts().with_options(self.timeouts).heartbeat_seconds, MAX_POLL_SECONDS
+        )
 
     def live_workers(self) -> set[str] | None:
         """Return the workers that a quorum waits for, or None once no quorum may form.
@@ -780,7 +789,9 @@ class WorkerRegistry:
                 "timeouts": self.timeouts,
                 "timeout_scale": self.timeout_scale,
                 "report_seconds": min(
-                    (self.timeout_scale**2 - 1) / 6, self.hang_seconds / 4, MAX_REPORT_SECONDS
+                    max((self.timeout_scale**2 - 1) / 6, self.slow_poll_seconds),
+                    self.hang_seconds / 4,
+                    MAX_REPORT_SECONDS,
                 ),
             }
 

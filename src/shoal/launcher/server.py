@@ -228,7 +228,11 @@ class ControlHandlers:
         kill, end = registry.remote_orders(names, host)
         reply: Reply = {"kill": kill, "end": end, "stopping": registry.stopping}
         reply |= {"launch": self.launch, "hand_over": registry.is_handing_over}
-        reply |= {"fleet": registry.fleet, "seconds": ORDERS_SECONDS * registry.timeout_scale}
+        # An agent that could take over must hear from the supervisor several times per lease.
+        seconds = max(
+            ORDERS_SECONDS * registry.timeout_scale, 0 if copy else registry.slow_poll_seconds
+        )
+        reply |= {"fleet": registry.fleet, "seconds": seconds}
         if registry.final_step is not None:
             reply["valid_seconds"] = self._count_valid_seconds()
         if copy:

@@ -19,6 +19,8 @@ _MIN_STEPS = 4
 _UNSCALED_WORKERS = 16
 _MAX_BACKOFF = 16
 _HEARTBEATS_PER_TIMEOUT = 6
+# Polls and reports follow a longer heartbeat interval up to this one, which spares a slow link.
+MAX_POLL_SECONDS = 2.0
 # A state transfer may be as slow as a link of 100 Mbit/s.
 _TRANSFER_BYTES_PER_SECOND = 1e7
 # The names of ``shoal run --timeout``.
@@ -142,7 +144,8 @@ class ElasticTimeouts:
         """Apply the run's ``--timeout`` options, and its ``--join-timeout`` under the name ``join``."""
         changes = {OPTIONS[name]: options[name] for name in OPTIONS if name in options}
         if "heartbeat" in options:
-            changes["heartbeat_seconds"] = options["heartbeat"] / _HEARTBEATS_PER_TIMEOUT
+            interval = changes["heartbeat_seconds"] = options["heartbeat"] / _HEARTBEATS_PER_TIMEOUT
+            changes["probe_seconds"] = max(self.probe_seconds, min(interval, MAX_POLL_SECONDS))
         if "exchange" in options:
             changes["first_exchange_seconds"] = 2 * options["exchange"]
         if "join" in options:
