@@ -42,6 +42,7 @@ RULES: Mapping[str, Callable[[int], sync.SyncRule[Any]]] = {
     "slowmo": lambda period: sync.SlowMo(sync_every=period),
     "bmuf": lambda period: sync.BMUF(sync_every=period),
     "diloco": lambda period: sync.DiLoCo(sync_every=period),
+    "sparse_loco": lambda period: sync.SparseLoCo(sync_every=period),
     "easgd": lambda period: sync.EASGD(sync_every=period),
     "easgd_synchronous": lambda period: sync.EASGD(sync_every=period, synchronous=True),
     "eamsgd": lambda period: sync.EAMSGD(sync_every=period),

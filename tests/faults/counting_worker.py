@@ -29,6 +29,26 @@ from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
 
 SAMPLES, LOCAL_BATCH, PERIOD = 200, 4, 4
+
+
+class LosslessCodec:
+    """Rounded updates would not show which samples they come from."""
+
+    def __init__(self, size):
+        self.message_bytes = 4 * size
+
+    def encode(self, vector):
+        return vector.clone().view(torch.uint8)
+
+    def add_to(self, total, message, factor=1.0):
+        total += message.view(torch.float32) * factor
+
+
+class LosslessSparseLoCo(sync.SparseLoCo):
+    create_codec = LosslessCodec
+
+
+SPARSE = {"sync_every": PERIOD, "outer_lr": 1.0, "outer_momentum": 0.0, "decay": 1.0}
 MODES = {
     "all-reduce": {},
     "powersgd": {"sync": sync.PowerSGD()},
@@ -39,9 +59,12 @@ MODES = {
     "parameter-server": {"sync": sync.Downpour(sync_every=PERIOD), "trigger": "background"},
     "groups": {"sync": sync.LocalSGD(sync_every=PERIOD)},
     "leader-groups": {"sync": sync.Leader(sync_every=PERIOD)},
+    "sparse-overlap": {"sync": LosslessSparseLoCo(**SPARSE, overlap=True)},
+    "sparse-groups": {"sync": LosslessSparseLoCo(**SPARSE, overlap=True)},
 }
 # Further modes, which the campaign leaves out.
 VARIANTS = {
+    "sparse": {"sync": LosslessSparseLoCo(**SPARSE)},
     "leader-background-leaders": {
         "sync": sync.Leader(sync_every=PERIOD, groups=2),
         "trigger": "background",

@@ -13,7 +13,7 @@ from shoal.distributed.base import DONE, SyncPoint
 from shoal.errors import ExchangeFailed
 from shoal.testing.thread_coordinator import Over
 from shoal.testing.threads import ThreadScript, run_workers
-from tests.faults.counting_worker import Counter, CountingOptimizer
+from tests.faults.counting_worker import SPARSE, Counter, CountingOptimizer, LosslessSparseLoCo
 from tests.survivors import survivors
 
 SAMPLES, EPOCHS, WORKERS = 44, 2, 5
@@ -23,6 +23,8 @@ RULES = {
     "diloco": sync.DiLoCo(sync_every=3),
     "downpour": sync.Downpour(sync_every=3),
     "leader": sync.Leader(sync_every=3),
+    "sparse": LosslessSparseLoCo(**SPARSE),
+    "sparse-overlap": LosslessSparseLoCo(**SPARSE, overlap=True),
 }
 
 
@@ -49,6 +51,16 @@ class SyncPointThreadWorld:
         self._leavers = [sent[name][1] for name in membership.names]
         leaving = frozenset(name for name in membership.names if sent[name][1])
         return SyncPoint(membership, {name: sent[name][0] for name in membership.names}, leaving)
+
+    @property
+    def connections(self):
+        """Any failure gives all workers new ones."""
+        return self._shared.get("failures", 0)
+
+    def finish_step(self, flags):
+        if flags is None:
+            self._shared["failures"] = self.connections + 1
+        self._world.finish_step(flags)
 
     def finish_sync_point(self):
         self.finish_step(torch.tensor(self._leavers))
@@ -156,7 +168,53 @@ def train_linear(rule, loop, script=None, workers=2, **options):
     return run_workers(workers, worker, script)
 
 
-@pytest.mark.parametrize("name", ["local-sgd", "diloco", "downpour"])
+@pytest.mark.parametrize(
+    "rule",
+    [*(RULES[name] for name in ("local-sgd", "diloco", "downpour", "leader")), sync.SGP()],
+    ids=lambda rule: rule.name,
+)
+def test_a_bf16_wire_keeps_small_updates_in_the_final_model(rule):
+    def loop(fleet, model, _):
+        start = model.weight.detach().clone()
+        for x in fleet.steps(torch.arange(160.0).view(40, 4) / 160, local_batch=2, max_steps=10):
+            fleet.backward(1e-3 * model(x).sum())
+            fleet.step()
+        return model.weight.detach() - start
+
+    exact, rounded = (train_linear(rule, loop, wire=wire)[0] for wire in ("full", "bf16"))
+    torch.testing.assert_close(rounded, exact, rtol=0.02, atol=0)
+
+
+def test_an_overlapped_round_sends_its_message_a_period_early(monkeypatch):
+    sends = []
+    fleets = {}
+    send = SyncPointThreadWorld.send
+
+    def record(world, tensor, rank):
+        if world.number == 0 and tensor.dtype == torch.uint8:
+            sends.append(fleets[0].step_count)
+        return send(world, tensor, rank)
+
+    def loop(fleet, model, number):
+        data = torch.arange(256.0).view(64, 4) / 256
+        start = model.weight.detach().clone()
+        centers, fleets[number] = [], fleet
+        for _ in fleet.epochs(1):
+            for x in fleet.batches(data, local_batch=2):
+                fleet.backward(model(x).square().mean())
+                fleet.step()
+                if fleet.step_count in (4, 8, 12):
+                    centers.append(fleet.predict(data[:1], lambda m, _: m.weight[None].clone()))
+        return [torch.equal(center[0], start) for center in centers]
+
+    monkeypatch.setattr(SyncPointThreadWorld, "send", record)
+    # The first round has nothing to apply, and evaluation uses the center.
+    results = train_linear(sync.SparseLoCo(sync_every=4, density=1.0, overlap=True), loop)
+    assert results == [[True, False, False]] * 2
+    assert sends == [4, 4, 8, 12, 16]
+
+
+@pytest.mark.parametrize("name", ["local-sgd", "diloco", "downpour", "sparse-overlap"])
 def test_resuming_a_run_that_ended_between_rounds_keeps_its_results(tmp_path, name):
     data = torch.arange(64.0).view(16, 4) / 64
 

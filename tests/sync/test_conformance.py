@@ -43,6 +43,9 @@ CASES: list[tuple[str, dict[str, Any]]] = [
         "diloco",
         {"sync_every": 6, "fragments": 3, "delay": 1, "mixing": 0.25, "outer_momentum": 0.5},
     ),
+    ("sparse_loco", {"sync_every": 2, "density": 0.5, "outer_momentum": 0.5, "decay": 0.5}),
+    ("sparse_loco", {"sync_every": 3, "density": 0.3, "outer_momentum": 0.0, "residual": "buffer"}),
+    ("sparse_loco", {"sync_every": 2, "density": 0.5, "outer_momentum": 0.25, "overlap": True}),
     ("lookahead", {}),
     ("sgp", {}),
     ("sgp", {"sync_every": 3, "peers": 2}),
@@ -75,7 +78,7 @@ def test_every_shipped_rule_has_a_row_and_a_formula() -> None:
 def test_whole_suite(case: tuple[str, dict[str, Any]], workers: int) -> None:
     # A product of one row and that of several round differently.
     tolerance = 1e-5 if case[0] == "powersgd" else 0.0
-    suite.check_rule(make(case), workers=workers, tolerance=tolerance)
+    suite.check_rule(make(case), workers=workers, tolerance=tolerance, wire="bf16")
 
 
 def test_integer_traces_are_the_stored_ones() -> None:

@@ -300,7 +300,7 @@ def test_bf16_on_the_wire_halves_the_bytes_and_leaves_the_leader_exact() -> None
     exchange = Stacked(2, wire="bf16")
     outcome = once(Leader(sync_every=1, pull=1.0), x, [0.1, 0.2], exchange)
     assert outcome.x[0].item() == x[0].item()
-    assert outcome.x[1].item() == 1.0
+    assert outcome.x[1].item() == pytest.approx(1.001, abs=2**-8)  # of its distance from the mean
     assert exchange.traffic.sent_bytes["broadcast"] == 2
 
 

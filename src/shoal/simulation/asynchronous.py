@@ -409,8 +409,8 @@ class AsyncLeaderScheduler(AsyncScheduler):
         outcome = self.rule.exchange_round(self.states[member.number], own_row, view, signals)
         score = float("nan") if view.score is None else view.score
         self.published[member.number] = weights[0]
-        if cluster.setup.wire == "bf16":
-            weights = weights.to(torch.bfloat16).to(weights.dtype)
+        if (origin := getattr(self.states[member.number], "origin", None)) is not None:
+            weights = origin + (weights - origin).to(torch.bfloat16).to(weights.dtype)
         self.snapshots[member.number] = SimulatedSnapshot(
             weights=weights,
             buffers={name: rows[row].clone() for name, rows in cluster.stack.buffers.items()},

@@ -172,7 +172,7 @@ def cost_transfer(
 ) -> TransferCost:
     """Cost a transfer that a sync rule recorded."""
     workers, size = transfer.workers, transfer.size
-    if transfer.kind == "scores":
+    if transfer.kind in ("scores", "gather"):
         return cost_all_gather(network, workers, size)
     if transfer.kind in ("mean", "largest"):
         return cost_ring(network, workers, size)

@@ -18,7 +18,7 @@ from shoal.simulation.training import OptimizerConfig
 from shoal.simulation.triggers import TRIGGERS, TriggerName
 from shoal.sync.base import SyncRule
 from shoal.sync.groups import even_groups
-from shoal.sync.stacked import Wire
+from shoal.sync.wire import Wire
 from shoal.workloads.study_workload import Workload
 
 ModeName = Literal["auto", "vectorised", "loop"]

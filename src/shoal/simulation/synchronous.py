@@ -41,6 +41,7 @@ class SynchronousScheduler:
         self.state: Any = self.rule.init(cluster.x, self.exchange, cluster.stack.shapes)
         # All workers know the initial state, so initialization costs no traffic.
         self._renew_exchange(count=False)
+        self._messages_arrive_at = 0.0
         self._periods = PeriodPlanner(cluster)
         self._last: Tensor | None = None
         self._slow: Mapping[str, Tensor] = {}
@@ -260,9 +261,17 @@ class SynchronousScheduler:
         auxiliary: AuxiliaryState | None,
     ) -> None:
         cluster = self.cluster
+        overlaps = self.rule.capabilities.overlaps
         if self._periods.delay:
             self._periods.arrivals = dict(timing.ends)
-        for member in cluster.members if not self._periods.delay else ():
+        elif overlaps and outcome is not None:
+            # The round waits for the slowest worker, and for the messages of the round before.
+            end = max(self._messages_arrive_at, *cluster.ready.values())
+            self._messages_arrive_at = max(timing.ends.values())
+            for member in cluster.members:
+                member.record.waiting += end - member.ready
+                member.ready = end
+        for member in cluster.members if not (self._periods.delay or overlaps) else ():
             member.record.waiting += timing.waiting[member.number]
             member.record.exchanging += timing.exchanging[member.number]
             member.ready = timing.ends[member.number]
@@ -369,7 +378,7 @@ class SynchronousScheduler:
 
 def _is_broken_by(transfer: TransferRecord, dead: set[int]) -> bool:
     """Return whether a reduction lost a participant or a broadcast lost its source."""
-    if transfer.kind == "mean":
+    if transfer.kind in ("mean", "gather"):
         return not dead.isdisjoint(transfer.workers)
     return transfer.kind == "broadcast" and transfer.source in dead
 

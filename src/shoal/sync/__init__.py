@@ -17,6 +17,7 @@ from shoal.sync.pulling import pull_scalings
 from shoal.sync.registry import RULES, ShippedRule, by_name
 from shoal.sync.sgp import SGP
 from shoal.sync.slowmo import SlowMo
+from shoal.sync.sparse_loco import SparseLoCo
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import remap_rows, reseat
 
@@ -43,6 +44,7 @@ __all__ = [
     "ShippedRule",
     "Signals",
     "SlowMo",
+    "SparseLoCo",
     "Stacked",
     "SyncRule",
     "by_name",

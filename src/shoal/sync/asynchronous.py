@@ -47,6 +47,10 @@ class AsyncExchange:
         """Raise UsageError."""
         raise _unsupported("a maximum over all workers")
 
+    def gather(self, messages: Tensor) -> Tensor:
+        """Raise UsageError."""
+        raise _unsupported("all workers' messages")
+
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
         """Raise UsageError."""
         raise _unsupported("messages between pairs")

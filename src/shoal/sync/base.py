@@ -77,6 +77,10 @@ class Exchange(Protocol):
         """Reduce ``[rows, d]`` to its elementwise maximum ``[1, d]`` over all workers."""
         ...
 
+    def gather(self, messages: Tensor) -> Tensor:
+        """All-gather ``[rows, n]`` CPU bytes into ``[workers, n]``, in rank order."""
+        ...
+
     def scores(self, own: Sequence[float]) -> list[float]:
         """All-gather one number per local row into a list indexed by rank."""
         ...
@@ -227,6 +231,9 @@ class RuleCapabilities:
         fragments: Number of rounds it takes to exchange the whole model.
         delay: Steps between a round and the use of its result.
         anchored: Between rounds, workers keep moving toward the last leader they received.
+        evaluates_center: Until training has ended, the default output model is the center.
+        overlaps: A round applies the messages that the round before it has prepared. The rule must
+            implement ``next_messages``.
         pulls: Pull fractions to log at the start of a run, by name.
     """
 
@@ -242,6 +249,8 @@ class RuleCapabilities:
     fragments: int = 1
     delay: int = 0
     anchored: bool = False
+    evaluates_center: bool = False
+    overlaps: bool = False
     pulls: Mapping[str, float] = field(default_factory=dict[str, float])
 
     @property
@@ -372,6 +381,10 @@ class SyncRule(ABC, Generic[StateT]):
         The driver sends them with the sync point's metadata, which saves a collective. ``exchange_round``
         then receives the same state and signals.
         """
+        return None
+
+    def next_messages(self, state: StateT) -> Tensor | None:
+        """Return what the next round will pass to ``exchange.gather``, so that it can travel before."""
         return None
 
     def rest(self, state: StateT, x: Tensor, exchange: Exchange) -> Outcome[StateT]:

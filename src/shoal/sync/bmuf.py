@@ -11,6 +11,7 @@ from torch import Size, Tensor
 from shoal.scaling.checks import flag, number_in, whole_number
 from shoal.sync.base import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.states import Counters
+from shoal.sync.wire import average_weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -83,7 +84,7 @@ class BMUF(SyncRule[BMUFState]):
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> BMUFState:
         """Start at the mean of the initial weights, with zero momentum."""
-        start = exchange.mean(x).clone()
+        start = average_weights(x, exchange).clone()
         return BMUFState(weights=start, start=start, change=torch.zeros_like(start))
 
     def center(self, state: BMUFState) -> Tensor:
@@ -94,7 +95,7 @@ class BMUF(SyncRule[BMUFState]):
         self, state: BMUFState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[BMUFState]:
         """Average the weights and filter the update."""
-        moved = exchange.mean(x) - state.start
+        moved = average_weights(x, exchange, state.start) - state.start
         change = state.change * self.block_momentum + moved * self.block_lr
         weights = state.weights + change
         start = weights + change * self.block_momentum if self.nesterov else weights

@@ -29,7 +29,7 @@ class Feature(enum.Enum):
     LOCKSTEP_RULE = "a rule that acts between rounds"
     EVERY_STEP_RULE = "a rule that communicates between rounds or looks ahead"
     SERVER_RULE = "a parameter server in the background"
-    PARTITIONED_RULE = "PowerSGD or DiLoCo fragments"
+    PARTITIONED_RULE = "PowerSGD, DiLoCo fragments or overlapped rounds"
     MEAN_STATISTICS = "statistics_policy='mean'"
     DETERMINISTIC = "deterministic=True"
     SYNC_BATCH_NORM = "batch_norm='sync'"
@@ -121,7 +121,7 @@ CONFLICTS = (
         _F.EVERY_STEP_RULE,
         (_F.GROUPS,),
         "groups communicate only in rounds",
-        "Use Leader, LocalSGD, SlowMo, EASGD, or DiLoCo without fragments and delay.",
+        "Use SparseLoCo, Leader, LocalSGD, SlowMo, EASGD, or DiLoCo without fragments and delay.",
         is_inherent=False,
     ),
     Conflict(
@@ -191,7 +191,7 @@ def list_features(rule: SyncRule[Any], trigger: str = "fixed") -> set[Feature]:
         _F.LOCKSTEP_RULE: rule.needs_lockstep,
         _F.EVERY_STEP_RULE: rule.exchanges_between_rounds or not declared.supports_groups,
         _F.SERVER_RULE: has_server and trigger == "background",
-        _F.PARTITIONED_RULE: rule.name == "powersgd" or declared.fragments > 1,
+        _F.PARTITIONED_RULE: rule.name == "powersgd" or declared.fragments > 1 or declared.overlaps,
         _F.MEAN_STATISTICS: rule.statistics_policy == "mean",
     }
     return {*_TRIGGERS[trigger], *(feature for feature, is_used in found.items() if is_used)}

@@ -14,6 +14,7 @@ from shoal.sync.base import CenterPlace, Exchange, Outcome, Pull, Signals, SyncR
 from shoal.sync.checks import check_multiple
 from shoal.sync.pulling import interpolate
 from shoal.sync.states import Counters
+from shoal.sync.wire import average_weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -128,7 +129,7 @@ class DiLoCo(SyncRule[DiLoCoState]):
                 f"Cannot split {x.shape[1]} parameters into {self.fragments} fragments. Use fewer "
                 "fragments."
             )
-        center = exchange.mean(x).clone()
+        center = average_weights(x, exchange).clone()
         return DiLoCoState(center=center, buffer=torch.zeros_like(center))
 
     def rest(self, state: DiLoCoState, x: Tensor, exchange: Exchange) -> Outcome[DiLoCoState]:
@@ -148,7 +149,8 @@ class DiLoCo(SyncRule[DiLoCoState]):
         fragment = state.rounds % self.fragments
         piece = self._piece(fragment, x)
         center, buffer = state.center.clone(), state.buffer.clone()
-        moved = center[:, piece] - exchange.mean(x[:, piece].contiguous())
+        mean = average_weights(x[:, piece].contiguous(), exchange, center[:, piece])
+        moved = center[:, piece] - mean
         velocity = buffer[:, piece] * self.outer_momentum + moved
         ahead = moved + velocity * self.outer_momentum if self.nesterov else velocity
         buffer[:, piece] = velocity

@@ -11,6 +11,7 @@ from torch import Size, Tensor
 from shoal.scaling.checks import whole_number
 from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import PER_ROW, Counters
+from shoal.sync.wire import average_weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -72,7 +73,7 @@ class Downpour(SyncRule[DownpourState]):
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> DownpourState:
         """Start the server at the mean of the initial weights."""
-        exchange.place(exchange.mean(x).clone())
+        exchange.place(average_weights(x, exchange).clone())
         return DownpourState(fetched=x.clone())
 
     def welcome(

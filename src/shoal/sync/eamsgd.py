@@ -12,6 +12,7 @@ from shoal.scaling.checks import number_in, whole_number
 from shoal.sync.base import CenterPlace, Exchange, Outcome, RuleCapabilities, Signals, SyncRule
 from shoal.sync.easgd import pull_elastic_async
 from shoal.sync.states import PER_ROW, Counters
+from shoal.sync.wire import average_weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -84,7 +85,7 @@ class EAMSGD(SyncRule[EAMSGDState]):
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> EAMSGDState:
         """Start the center at the mean of the initial weights, with zero velocity."""
-        exchange.place(exchange.mean(x).clone())
+        exchange.place(average_weights(x, exchange).clone())
         return EAMSGDState(velocity=torch.zeros_like(x))
 
     def before_step(self, state: EAMSGDState, x: Tensor) -> tuple[Tensor, EAMSGDState]:

@@ -11,6 +11,7 @@ from torch import Size, Tensor
 from shoal.scaling.checks import flag, number_in, whole_number
 from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import PER_ROW, Counters
+from shoal.sync.wire import average_weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -91,7 +92,7 @@ class EASGD(SyncRule[EASGDState]):
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> EASGDState:
         """Start the center at the mean of the initial weights."""
-        start = exchange.mean(x).clone()
+        start = average_weights(x, exchange).clone()
         if self.synchronous:
             return EASGDState(center=start)
         exchange.place(start)
@@ -126,7 +127,7 @@ def pull_elastic_sync(
     """Return the weights and center after a synchronous elastic update."""
     assert state.center is not None
     center = state.center
-    mean = exchange.mean(before)
+    mean = average_weights(before, exchange, center)
     return x - (before - center) * alpha, center + (mean - center) * beta
 
 

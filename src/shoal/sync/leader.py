@@ -39,6 +39,7 @@ from shoal.sync.scoring import (
     score_rows,
 )
 from shoal.sync.states import PER_ROW, PER_ROW_FROM_ZERO, Counters
+from shoal.sync.wire import find_origin, sending_changes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -52,6 +53,7 @@ class LeaderState(Counters):
         led, leader, switches: See :class:`~shoal.sync.scoring.LeaderHistory`.
         local_anchor, global_anchor: ``[rows, d]`` leaders last received, if ``anchor`` is set.
         leads_group, leads_fleet: ``[rows]`` masks of the latest local and global leaders.
+        origin: The ``[1, d]`` initial weights, from which a bfloat16 wire sends differences.
     """
 
     rounds: int = 0
@@ -64,6 +66,7 @@ class LeaderState(Counters):
     global_anchor: Tensor | None = field(default=None, metadata=PER_ROW)
     leads_group: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
     leads_fleet: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
+    origin: Tensor | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -198,6 +201,7 @@ class Leader(SyncRule[LeaderState]):
             windows=torch.zeros((rows, self.window), dtype=torch.float64),
             filled=torch.zeros(rows, dtype=torch.int64),
             led=empty_lead_counts(),
+            origin=find_origin(x, exchange),
         )
 
     def observe(self, state: LeaderState, signals: Signals) -> LeaderState:
@@ -232,15 +236,16 @@ class Leader(SyncRule[LeaderState]):
         is_grouped = len(set(exchange.group_of)) > 1
         # With groups, the global broadcast can still fail after the local pull.
         gives_x = signals.gives_x and not is_grouped
-        tried, left = accepted(
-            x, scores, exchange.group_of, self.pull, sound=signals.sound, gives_x=gives_x
-        )
-        moves = [tried[-1]]
         is_global = is_grouped and state.rounds % self._rounds_per_global == 0
-        if is_global:
-            fleet = (0,) * exchange.workers
-            more, left = accepted(moves[0].x, left, fleet, self.global_pull)
-            moves, tried = [*moves, more[-1]], [*tried, *more]
+        with sending_changes(exchange, state.origin):
+            tried, left = accepted(
+                x, scores, exchange.group_of, self.pull, sound=signals.sound, gives_x=gives_x
+            )
+            moves = [tried[-1]]
+            if is_global:
+                fleet = (0,) * exchange.workers
+                more, left = accepted(moves[0].x, left, fleet, self.global_pull)
+                moves, tried = [*moves, more[-1]], [*tried, *more]
         state, events = self._record(state, scores, left, moves[0].sources, exchange)
         for move in tried:
             events += move.events(state.steps, exchange, is_applied=move in moves)

@@ -26,6 +26,7 @@ from shoal.sync.checks import check_choice
 from shoal.sync.pulling import interpolate
 from shoal.sync.scoring import UNKNOWN, choose_leader, record_losses, score_rows
 from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
+from shoal.sync.wire import average_weights, sending_changes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -131,7 +132,7 @@ class LeaderGated(SyncRule[LeaderGatedState]):
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> LeaderGatedState:
         """Start the outer weights at the mean of the initial weights."""
-        center = exchange.mean(x).clone()
+        center = average_weights(x, exchange).clone()
         return LeaderGatedState(
             center=center,
             buffer=torch.zeros_like(center),
@@ -168,7 +169,8 @@ class LeaderGated(SyncRule[LeaderGatedState]):
         admitted = [isfinite(score) and score <= scores[leader] + self.margin for score in scores]
 
         weights = x.new_tensor([admitted[rank] for rank in exchange.ranks])
-        moved = state.center - exchange.mean(x, weights=weights)
+        with sending_changes(exchange, state.center):
+            moved = state.center - exchange.mean(x, weights=weights)
         buffer = state.buffer * self.outer_momentum + moved
         center = state.center - (moved + buffer * self.outer_momentum) * self.outer_lr
 
@@ -225,7 +227,8 @@ def _verify_scores(
     votes = torch.full((len(x), workers, min(3, workers)), -inf, dtype=torch.float64)
     for shift in range(votes.shape[2]):
         targets = [(rank + shift) % workers for rank in range(workers)]
-        losses = judge(exchange.send(x, targets) if shift else x)
+        with sending_changes(exchange, center):
+            losses = judge(exchange.send(x, targets) if shift else x)
         for row, rank in enumerate(exchange.ranks):
             if isfinite(baselines[row]):
                 change = losses[row] - baselines[row]

@@ -19,10 +19,18 @@ from shoal.sync.base import (
 )
 from shoal.sync.checks import check_mean_statistics_policy, check_momentum_policy
 from shoal.sync.states import Counters
+from shoal.sync.wire import average_weights, is_rounding
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LocalSGDState(Counters):
+    """The last round's ``[1, d]`` mean, which is kept only for a bfloat16 wire."""
+
+    mean: Tensor | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
-class LocalSGD(SyncRule[Counters]):
+class LocalSGD(SyncRule[LocalSGDState]):
     """Replace all weights by their mean every ``sync_every`` optimizer steps.
 
     Use it for equal, reliable workers on slow links. One bad worker corrupts the mean.
@@ -56,7 +64,7 @@ class LocalSGD(SyncRule[Counters]):
 
     name = "local_sgd"
     alone = "plain SGD: the mean over one worker is itself"
-    state_type = Counters
+    state_type = LocalSGDState
 
     def __post_init__(self) -> None:
         whole_number("LocalSGD", "sync_every", self.sync_every, at_least=1)
@@ -69,35 +77,38 @@ class LocalSGD(SyncRule[Counters]):
         """``sync_every``."""
         return self.sync_every
 
-    def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> Counters:
+    def init(
+        self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
+    ) -> LocalSGDState:
         """Start the step counters."""
-        return Counters()
+        return LocalSGDState()
 
     def reduce_gradients(
-        self, state: Counters, gradients: Tensor, exchange: Exchange, signals: Signals
-    ) -> tuple[Tensor, Counters]:
+        self, state: LocalSGDState, gradients: Tensor, exchange: Exchange, signals: Signals
+    ) -> tuple[Tensor, LocalSGDState]:
         """Average the gradients during the warmup only."""
         if state.steps >= self.warmup_steps or exchange.workers == 1:
             return gradients, state
         mean = exchange.mean(gradients, weights=signals.counts)
         return mean.expand_as(gradients), state
 
-    def observe(self, state: Counters, signals: Signals) -> Counters:
+    def observe(self, state: LocalSGDState, signals: Signals) -> LocalSGDState:
         """Count the step. Warmup steps do not count toward the period."""
         state = super().observe(state, signals)
         return replace(state, since=0) if state.steps <= self.warmup_steps else state
 
     def exchange_round(
-        self, state: Counters, x: Tensor, exchange: Exchange, signals: Signals
-    ) -> Outcome[Counters]:
+        self, state: LocalSGDState, x: Tensor, exchange: Exchange, signals: Signals
+    ) -> Outcome[LocalSGDState]:
         """Average the weights."""
         state = replace(state, since=0)
         if exchange.workers == 1:
-            return Outcome(x=x, state=state)
+            return Outcome(x=x, state=replace(state, mean=None))
         rows = tuple(range(x.shape[0]))
+        mean = average_weights(x, exchange, state.mean)
         return Outcome(
-            x=exchange.mean(x).repeat(len(rows), 1),
-            state=state,
+            x=mean.repeat(len(rows), 1),
+            state=replace(state, mean=mean if is_rounding(exchange) else None),
             pulls=(Pull(toward="mean", fraction=1.0, rows=rows),),
             is_round=True,
         )

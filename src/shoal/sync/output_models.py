@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf, isfinite, nan
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -55,6 +56,29 @@ def compute_output_weights(
         (1.0, 31.0, 1.5)
     """
     number_in("compute_output_weights", "margin", margin, low=0, high=inf)
+    shares = weigh_outputs(x, own_scores, exchange, margin=margin, step=step)
+    return OutputWeights(
+        leader=exchange.from_workers(x, (shares.leader_rank,) * exchange.workers)[:1].clone(),
+        mean=exchange.mean(x, weights=shares.mean),
+        near=exchange.mean(x, weights=shares.near),
+        leader_rank=shares.leader_rank,
+        near_ranks=shares.near_ranks,
+    )
+
+
+class OutputShares(NamedTuple):
+    """The local rows' weights in the two means of :class:`OutputWeights`, and its ranks."""
+
+    mean: Tensor
+    near: Tensor
+    leader_rank: int
+    near_ranks: tuple[int, ...]
+
+
+def weigh_outputs(
+    x: Tensor, own_scores: Sequence[float], exchange: Exchange, *, margin: float = 0.1, step: int
+) -> OutputShares:
+    """Decide as :func:`compute_output_weights` does, but exchange only the scores."""
     is_finite: list[bool] = finite_rows(x).tolist()
     # Peers tell non-finite weights (inf) from a non-finite loss (NaN) by the score.
     reported = [
@@ -71,10 +95,4 @@ def compute_output_weights(
     row_scores = [scores[rank] for rank in exchange.ranks]
     finite = torch.tensor([score != inf for score in row_scores], dtype=torch.float64)
     close = torch.tensor([rank in near for rank in exchange.ranks], dtype=torch.float64)
-    return OutputWeights(
-        leader=exchange.from_workers(x, (leader,) * exchange.workers)[:1].clone(),
-        mean=exchange.mean(x, weights=finite.to(x.device)),
-        near=exchange.mean(x, weights=close.to(x.device)),
-        leader_rank=leader,
-        near_ranks=near,
-    )
+    return OutputShares(finite.to(x.device), close.to(x.device), leader, near)

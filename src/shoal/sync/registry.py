@@ -21,6 +21,7 @@ from shoal.sync.lookahead import Lookahead
 from shoal.sync.powersgd import PowerSGD
 from shoal.sync.sgp import SGP
 from shoal.sync.slowmo import SlowMo
+from shoal.sync.sparse_loco import SparseLoCo
 
 ShippedRule = (
     AllReduce
@@ -33,6 +34,7 @@ ShippedRule = (
     | SlowMo
     | BMUF
     | DiLoCo
+    | SparseLoCo
     | Lookahead
     | SGP
     | PowerSGD
@@ -52,6 +54,7 @@ RULES: dict[str, type[ShippedRule]] = {
         SlowMo,
         BMUF,
         DiLoCo,
+        SparseLoCo,
         Lookahead,
         SGP,
         PowerSGD,

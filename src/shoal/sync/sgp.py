@@ -11,15 +11,20 @@ from torch import Size, Tensor
 from shoal.scaling.checks import whole_number
 from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import ON_WEIGHTS_DEVICE, PER_ROW, PER_ROW_FROM_ZERO, Counters
+from shoal.sync.wire import find_origin, sending_changes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SGPState(Counters):
-    """Push-sum state: the ``[rows, 1]`` weight w minus 1, and the weights after the last round."""
+    """Push-sum state: the ``[rows, 1]`` weight w minus 1, and the weights after the last round.
+
+    ``origin`` holds the ``[1, d]`` initial weights, from which a bfloat16 wire sends differences.
+    """
 
     rounds: int = 0
     surplus: Tensor = field(metadata=PER_ROW_FROM_ZERO | ON_WEIGHTS_DEVICE)
     mixed: Tensor = field(metadata=PER_ROW)
+    origin: Tensor | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +76,8 @@ class SGP(SyncRule[SGPState]):
 
     def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> SGPState:
         """Start every push-sum weight at 1."""
-        return SGPState(surplus=torch.zeros_like(x[:, :1]), mixed=x.clone())
+        origin = find_origin(x, exchange)
+        return SGPState(surplus=torch.zeros_like(x[:, :1]), mixed=x.clone(), origin=origin)
 
     def offsets(self, workers: int, exchange: int) -> list[int]:
         """Return the rank offsets of the recipients in round number ``exchange``.
@@ -94,10 +100,13 @@ class SGP(SyncRule[SGPState]):
         pushed = x + state.mixed * state.surplus
         offsets = self.offsets(workers, state.rounds - 1)
         share = torch.cat([pushed, state.surplus + 1], dim=1) / (len(offsets) + 1)
-        total = share
+        total, reference = share, state.origin
+        if reference is not None:
+            reference = torch.nn.functional.pad(reference, (0, 1), value=1) / (len(offsets) + 1)
         for offset in offsets:
             targets = [(rank + offset) % workers for rank in range(workers)]
-            total = total + exchange.send(share, targets)
+            with sending_changes(exchange, reference):
+                total = total + exchange.send(share, targets)
         weight = total[:, -1:]
         mixed = total[:, :-1] / weight
         state = replace(state, surplus=weight - 1, mixed=mixed.clone())

@@ -21,6 +21,7 @@ from shoal.sync.base import (
 )
 from shoal.sync.checks import check_mean_statistics_policy, check_momentum_policy
 from shoal.sync.states import Counters
+from shoal.sync.wire import average_weights
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -100,7 +101,7 @@ class SlowMo(SyncRule[SlowMoState]):
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
     ) -> SlowMoState:
         """Start at the mean of the initial weights, with zero momentum."""
-        start = exchange.mean(x).clone()
+        start = average_weights(x, exchange).clone()
         return SlowMoState(previous=start, slow=torch.zeros_like(start))
 
     def center(self, state: SlowMoState) -> Tensor:
@@ -111,7 +112,7 @@ class SlowMo(SyncRule[SlowMoState]):
         self, state: SlowMoState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[SlowMoState]:
         """Average the weights and take the slow momentum step."""
-        moved = state.previous - exchange.mean(x)
+        moved = state.previous - average_weights(x, exchange, state.previous)
         slow = state.slow
         momentum = slow * (self.slow_momentum * signals.lr)
         new = state.previous - (momentum + moved) * self.slow_lr

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from copy import copy
-from typing import Literal
 
 import torch
 from torch import Tensor
@@ -12,8 +11,7 @@ from torch import Tensor
 from shoal.errors import UsageError
 from shoal.sync.groups import even_groups
 from shoal.sync.traffic import SCORE_BYTES, SERVER, TrafficLog, TransferKind, TransferRecord
-
-Wire = Literal["full", "bf16"]
+from shoal.sync.wire import Wire
 
 
 class Stacked:
@@ -27,7 +25,8 @@ class Stacked:
         group_of: Each rank's group, instead of ``groups``.
         nodes: Each rank's node, for counting bytes. Defaults to its group.
         members: Each rank's worker number. Defaults to the rank.
-        wire: ``"bf16"`` rounds messages to bfloat16, but never a worker's own weights.
+        wire: ``"bf16"`` rounds messages to bfloat16, but never a worker's own weights or
+            the server's value. See :func:`~shoal.sync.wire.sending_changes`.
 
     Raises:
         UsageError: An argument is out of range, or a list does not have one entry per rank.
@@ -73,6 +72,7 @@ class Stacked:
                     f"{label} needs one entry per rank for {workers} workers, got {value}."
                 )
         self.wire = wire
+        self.reference: Tensor | None = None
         self.traffic = TrafficLog(nodes=dict(zip(self.members, places, strict=True)))
         self.lost: Collection[tuple[int, int]] = ()
         """The (sender, receiver) rank pairs whose messages are dropped."""
@@ -100,7 +100,8 @@ class Stacked:
         if self.workers == 1 and (weights is None or bool(weights[0] != 0)):
             return x
         self._collective("mean", self._size(x) + (0 if weights is None else self._item(x)))
-        sent = self._quantize(x).double()
+        reference = self.reference
+        sent = self._round(x if reference is None else x - reference).double()
         if weights is None:
             mean = sent.sum(dim=0, keepdim=True) / self.workers
         else:
@@ -108,13 +109,20 @@ class Stacked:
             weighted = torch.where(share > 0, sent * share, torch.zeros_like(sent))
             total = share.sum()
             mean = weighted.sum(dim=0, keepdim=True) / torch.where(total > 0, total, 1.0)
-        return self._quantize(mean.to(x.dtype))
+        mean = self._round(mean.to(x.dtype))
+        return mean if reference is None else reference + mean
 
     def largest(self, x: Tensor) -> Tensor:
         """Return the elementwise maximum, counted as a ring all-reduce."""
         self._need_all_rows(x, "largest")
         self._collective("largest", x[0].numel() * x.element_size())
         return x.amax(dim=0, keepdim=True)
+
+    def gather(self, messages: Tensor) -> Tensor:
+        """Return the messages, counted as an all-gather."""
+        self._need_all_rows(messages, "gather")
+        self._collective("gather", self._size(messages))
+        return messages
 
     def scores(self, own: Sequence[float]) -> list[float]:
         """Return the scores, counted as an all-gather."""
@@ -175,14 +183,16 @@ class Stacked:
     def fetch(self, row: int) -> Tensor:
         """Return the server's ``[1, d]`` value."""
         value = self.server
-        self._message("fetch", (SERVER, self.members[self.ranks[row]]), value)
-        return self._quantize(value)
+        ends = (SERVER, self.members[self.ranks[row]])
+        self.traffic.add(TransferRecord(kind="fetch", workers=ends, size=value.nbytes))
+        return value
 
     def push(self, row: int, change: Tensor) -> None:
         """Add ``change`` to the server variable."""
         value = self.server
-        self._message("push", (self.members[self.ranks[row]], SERVER), change)
-        self._server[0] = value + self._quantize(change)
+        ends = (self.members[self.ranks[row]], SERVER)
+        self.traffic.add(TransferRecord(kind="push", workers=ends, size=self._size(change)))
+        self._server[0] = value + self._round(change)
 
     @property
     def server(self) -> Tensor:
@@ -207,12 +217,17 @@ class Stacked:
             )
 
     def _quantize(self, x: Tensor) -> Tensor:
-        if self.wire == "full" or self.workers == 1:
+        """Return what a peer receives for ``x``."""
+        reference = self.reference
+        return self._round(x) if reference is None else reference + self._round(x - reference)
+
+    def _round(self, x: Tensor) -> Tensor:
+        if self.wire == "full" or self.workers == 1 or not x.is_floating_point():
             return x
         return x.to(torch.bfloat16).to(x.dtype)
 
     def _item(self, x: Tensor) -> int:
-        return x.element_size() if self.wire == "full" else 2
+        return 2 if self.wire == "bf16" and x.is_floating_point() else x.element_size()
 
     def _size(self, x: Tensor) -> int:
         return x[0].numel() * self._item(x)
@@ -220,6 +235,3 @@ class Stacked:
     def _collective(self, kind: TransferKind, size: int) -> None:
         if self.workers > 1:
             self.traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))
-
-    def _message(self, kind: TransferKind, ends: tuple[int, int], x: Tensor) -> None:
-        self.traffic.add(TransferRecord(kind=kind, workers=ends, size=self._size(x)))

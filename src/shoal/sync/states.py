@@ -104,7 +104,9 @@ def from_values(
         )
     expected = {entry.name for entry in fields(kind)}
     found = set(values) - {"format", "rule"}
-    if found != expected:
+    # A field that defaults to None may be newer than the stored state.
+    optional = {entry.name for entry in fields(kind) if entry.default is None}
+    if not expected - optional <= found <= expected:
         raise UsageError(
             f"The sync state has the fields {sorted(found)}, but the rule {rule!r} expects "
             f"{sorted(expected)}. Resume with the version of the rule that wrote it."

@@ -2,11 +2,11 @@
 
 With p workers and messages of N bytes::
 
-    scores        p (p - 1) N    all-gather
-    broadcast     (p - 1) N      chain through the receivers, node by node
-    mean, largest 2 (p - 1) N    ring all-reduce, node by node
-    fetch, push   N              between a worker and the parameter server
-    send          N              point to point
+    scores, gather  p (p - 1) N    all-gather
+    broadcast       (p - 1) N      chain through the receivers, node by node
+    mean, largest   2 (p - 1) N    ring all-reduce, node by node
+    fetch, push     N              between a worker and the parameter server
+    send            N              point to point
 
 The simulator computes transfer times from the same records.
 """
@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal
 
-TransferKind = Literal["scores", "broadcast", "mean", "largest", "fetch", "push", "send"]
+TransferKind = Literal["scores", "gather", "broadcast", "mean", "largest", "fetch", "push", "send"]
 LinkClass = Literal["intra", "inter"]
 
 SERVER = -1
@@ -56,7 +56,7 @@ def hops(transfer: TransferRecord, nodes: dict[int, int]) -> list[Hop]:
     if transfer.kind in ("fetch", "push", "send"):
         source, target = everyone
         return [(source, target, size)] if source != target else []
-    if transfer.kind == "scores":
+    if transfer.kind in ("scores", "gather"):
         return [(a, b, size) for a in everyone for b in everyone if a != b]
     if transfer.kind == "broadcast":
         assert transfer.source is not None
@@ -93,7 +93,7 @@ def _ring(line: list[int], size: int) -> list[Hop]:
 def link_bytes(transfer: TransferRecord, nodes: dict[int, int]) -> dict[LinkClass, int]:
     """Sum a transfer's hops by link class."""
     counted: dict[LinkClass, int] = {"intra": 0, "inter": 0}
-    if transfer.kind == "scores":
+    if transfer.kind in ("scores", "gather"):
         # Count the pairs instead of listing them, which is too slow for hundreds of workers.
         workers = len(transfer.workers)
         sizes = Counter(nodes[worker] for worker in transfer.workers)

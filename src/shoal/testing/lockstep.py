@@ -58,6 +58,10 @@ class OneRow:
     def largest(self, x: Tensor) -> Tensor:
         return self._collective(x, lambda given: self._shared.stacked.largest(torch.cat(given)))
 
+    def gather(self, messages: Tensor) -> Tensor:
+        stacked = self._shared.stacked
+        return self._collective(messages, lambda given: stacked.gather(torch.cat(given)))
+
     def scores(self, own: Sequence[float]) -> list[float]:
         (score,) = own
         return self._collective(score, self._shared.stacked.scores)

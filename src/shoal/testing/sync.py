@@ -25,6 +25,7 @@ from shoal.errors import UsageError
 from shoal.sync.base import Exchange, SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import remap_rows
+from shoal.sync.wire import Wire
 from shoal.testing.lockstep import in_lockstep
 from shoal.testing.sync_formulas import FORMULAS
 from shoal.testing.sync_task import (
@@ -329,8 +330,33 @@ def check_bytes(
     )
 
 
-def check_rule(rule: SyncRule[Any], *, workers: int, tolerance: float = 0.0) -> None:
-    """Run all conformance checks. ``tolerance`` is passed to :func:`check_one_row_each`.
+def check_small_updates(rule: SyncRule[Any], workers: int) -> None:
+    """Check that a bfloat16 wire keeps updates that are far below its resolution of the weights."""
+    task, start = Task(dtype=torch.float64), Task(dtype=torch.float64).start(1)
+    moved: list[Tensor] = []
+    for exchange in (Stacked(workers), Stacked(workers, wire="bf16")):
+        x = start.repeat(workers, 1)
+        place = Place(x=x, state=rule.init(x, exchange, LAYOUT))
+        for _ in range(span(rule)):
+            place, _ = step(rule, task, exchange, place, lr=1e-6)
+        moved.append(place.x - start)
+    error = float((moved[1] - moved[0]).norm() / moved[0].norm())
+    _require(
+        error < 0.02,
+        rule,
+        f"wire='bf16' changes small updates by {error:.0%}. Send weights inside "
+        "shoal.sync.wire.sending_changes().",
+    )
+
+
+def check_rule(
+    rule: SyncRule[Any], *, workers: int, tolerance: float = 0.0, wire: Wire = "full"
+) -> None:
+    """Run all conformance checks.
+
+    Args:
+        tolerance: Passed to :func:`check_one_row_each`.
+        wire: With ``"bf16"``, also run :func:`check_small_updates`.
 
     Raises:
         AssertionError: A check failed.
@@ -349,6 +375,8 @@ def check_rule(rule: SyncRule[Any], *, workers: int, tolerance: float = 0.0) -> 
     check_joins(rule, workers)
     check_bytes(rule, workers)
     check_one_row_each(rule, workers, tolerance=tolerance)
+    if wire == "bf16":
+        check_small_updates(rule, workers)
 
 
 def check_trace(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -38,6 +39,9 @@ FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
     "slowmo": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * (p - 1) * size,
     "bmuf": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * (p - 1) * size,
     "diloco": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * (p - 1) * size,
+    "sparse_loco": lambda rule, p, size, steps: (
+        (steps // rule.sync_every) * p * (p - 1) * _count_top_k_bytes(rule.density)
+    ),
     "sgp": lambda rule, p, size, steps: (
         (steps // rule.sync_every)
         * p
@@ -54,6 +58,13 @@ FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
     ),
 }
 """Payload for (rule, workers, model bytes, steps), assuming one group and whole periods."""
+
+
+def _count_top_k_bytes(density: float) -> int:
+    """Count the bytes of one message for ``LAYOUT``, which fits in one chunk."""
+    kept = max(1, round(density * NUMBERS))
+    low = int(math.log2(NUMBERS / kept))
+    return 4 + math.ceil((kept * (low + 3) + (NUMBERS - 1) // 2**low) / 8)
 
 
 def _count_powersgd_elements(rule: Any) -> int:

@@ -162,9 +162,9 @@ class ParameterServerConnection:
         """Pull the variable, with the shape, dtype and device of ``like``."""
 
         def receive(connection: Connection) -> ParameterServerState:
-            head = connection.request("GET", PATH, {"Shoal-Wire": self._wire})
+            head = connection.request("GET", PATH, {"Shoal-Wire": "fp32"})
             self._require(connection, head)
-            received = allocate_wire_buffer(like, self._wire)
+            received = allocate_wire_buffer(like, "fp32")
             flat = TensorBytes([received])
             if head.length != flat.length_bytes:
                 raise TransferError(

@@ -392,13 +392,13 @@ def test_nobody_covers_the_samples_of_a_nonfinite_update(fleet: Any, overflows: 
 
 
 @pytest.mark.parametrize(("wire", "item"), [("full", 4), ("bf16", 2)])
-def test_round_costs_one_model_each_way(fleet: Any, wire: Wire, item: int) -> None:
+def test_round_costs_one_exact_pull_and_one_push(fleet: Any, wire: Wire, item: int) -> None:
     first, second, _ = fleet(3, wire=wire)
     second.sync_with_server(1.0)
-    size = item * second.flat.flat.numel()
-    assert second.rounds.traffic.sent_bytes == {"push": size, "fetch": size}
-    assert second.transport.sent_bytes == second.transport.received_bytes == size
-    until(lambda: first.transport.sent_bytes == size, "the server's count")
+    pushed, pulled = item * second.flat.flat.numel(), second.flat.flat.nbytes
+    assert second.rounds.traffic.sent_bytes == {"push": pushed, "fetch": pulled}
+    assert (second.transport.sent_bytes, second.transport.received_bytes) == (pushed, pulled)
+    until(lambda: first.transport.sent_bytes == pulled, "the server's count")
     first.sync_with_server(1.0)
     assert not first.rounds.traffic.sent_bytes, "the primary syncs locally"
 

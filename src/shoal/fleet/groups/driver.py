@@ -13,6 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
+from shoal.data.coverage import Coverage
 from shoal.distributed.base import SyncPointWorld
 from shoal.fleet.groups.link import group_number
 from shoal.fleet.rounds.driver import SyncDriver
@@ -55,6 +56,7 @@ class GroupSyncDriver(SyncDriver):
         staged._initial_indices = self._initial_indices
         staged._initial_size = self._initial_size
         staged.coverage = self.coverage
+        staged.prepared = self.prepared
         staged.shards = self.shards
         staged.score.signals = self.score.signals
         staged.score.losses.extend(self.score.losses)
@@ -99,6 +101,7 @@ class GroupSyncDriver(SyncDriver):
             **super().state_dict(),
             "state": state,
             "coverage": self.coverage.encode(),
+            "prepared": self.prepared.encode(),
             "losses": list(self.score.losses),
             "traffic": self._counted(),
         }
@@ -108,6 +111,7 @@ class GroupSyncDriver(SyncDriver):
         super().load_state_dict(values)
         if values["state"] is not None:
             self._state = self.rule.load_state_dict(values["state"])
+        self.prepared = Coverage.decode(values.get("prepared", ""))
         self.score.losses.extend(float(loss) for loss in values["losses"])
         # Older checkpoints have no traffic counts.
         if "traffic" in values:

@@ -51,6 +51,7 @@ from shoal.fleet.rounds.driver import broadcast_leader, load_leader
 from shoal.fleet.rounds.events import resolve_names
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
+from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.output_model import build_output_model, list_outputs
 from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
 from shoal.fleet.socket_meter import SocketMeter
@@ -118,6 +119,7 @@ class InterGroupConnection:
         self.meter = ConnectionMeter(self.world, self.transport, sent)
         self.groups: list[int] = []  # at its last sync
         self.follower: AsyncLeaderFollower | None = None
+        self.early: MessageGather | None = None
 
     def close(self) -> None:
         """Disconnect permanently."""
@@ -346,6 +348,7 @@ class GroupRepresentative:
         self._holder.tree = None
         if self._store is not None and connection.groups:
             own.coverage |= self._store.trained  # of the snapshots that this group may download
+        own.early = connection.early
         replica = own.report()
         if report.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
             replica = replace(replica, score=inf)
@@ -389,7 +392,9 @@ class GroupRepresentative:
         # Verification temporarily loads other weights into the model.
         with self._replica.lock if own.verifies else contextlib.nullcontext():
             if plan.has_round:
+                own.early = connection.early
                 events = own.round(exchange)
+                connection.early = own.early
             elif (
                 joiners
                 and not plan.is_last

@@ -216,6 +216,8 @@ class AsyncLeaderFollower:
         if len(set(self._round.group_of)) > 1:
             # The fetcher reuses these buffers for the next download, which may be another leader's.
             parts = {name: part.clone() for name, part in parts.items()}
+        if (origin := self.rounds.origin) is not None:
+            parts = {**parts, "x": origin[0] + parts["x"].to(origin)}
         self._round.arrived[rank] = parts
         return self._continue_round()
 
@@ -229,12 +231,14 @@ class AsyncLeaderFollower:
 
     def _publish(self) -> str:
         rounds = self.rounds
-        parts = {"x": rounds.flat.flat.detach().to("cpu", copy=True)}
+        row, origin = rounds.flat.flat.detach(), rounds.origin
+        parts = {"x": row.to("cpu", copy=True) if origin is None else (row - origin[0]).cpu()}
         auxiliary = rounds.auxiliary.packed(momentum=rounds.sends_momentum)
         parts |= {name: part.to("cpu", copy=True) for name, part in auxiliary.items()}
         self._published += 1
         key = f"{self._name}.{self._published}"
-        self._server.publish(key, parts, keep=_KEPT, wire=rounds.wire_name, shared=True)
+        wire = "fp32" if origin is None else rounds.wire_name
+        self._server.publish(key, parts, keep=_KEPT, wire=wire, shared=True)
         return key
 
 

@@ -23,6 +23,7 @@ from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
+from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import WorkerScore
@@ -32,9 +33,10 @@ from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.policies import AuxiliaryState, apply_policies, merge_statistics
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
-from shoal.sync.stacked import Stacked, Wire
+from shoal.sync.stacked import Stacked
 from shoal.sync.states import ON_WEIGHTS_DEVICE, remap_rows
 from shoal.sync.traffic import TrafficLog
+from shoal.sync.wire import Wire, sending_changes
 
 _LEADERS_TRIED = 2
 
@@ -57,6 +59,12 @@ class SyncDriver:
         self.transport = transport
         self.coverage = EMPTY
         """The positions that this replica accounts for."""
+        self.prepared = EMPTY
+        """Under a rule that overlaps, the coverage when it prepared its messages for the next round."""
+        self.early: MessageGather | None = None
+        """The transfer of those messages."""
+        self.has_ended = False
+        """Whether the workers have exchanged the run's final models."""
         self.dropped = EMPTY
         """The positions whose updates were not finite, until a sync point has discarded them."""
         self.score = WorkerScore(rule, flat, auxiliary)
@@ -94,14 +102,17 @@ class SyncDriver:
         return self._state.since if self._state is not None else 0
 
     @property
-    def default_output(self) -> Literal["leader", "mean"]:
-        """The default output model."""
-        return self.rule.capabilities.default_output
+    def default_output(self) -> Literal["leader", "mean", "center"]:
+        """The default output model. A final center would lack the steps since the last round."""
+        declared = self.rule.capabilities
+        # A group evaluates its own model, and saves the mean that the groups exchange at the end.
+        is_center = declared.evaluates_center and Feature.GROUPS not in self.features
+        return "center" if is_center and not self.has_ended else declared.default_output
 
     @property
     def averages(self) -> bool:
         """Whether a worker's updates reach the output model only through later rounds."""
-        return self.rule.period is not None and self.default_output == "mean"
+        return self.rule.period is not None and self.default_output != "leader"
 
     @property
     def is_due(self) -> bool:
@@ -148,6 +159,7 @@ class SyncDriver:
 
     def observe(self, *, lr: float, loss: float, samples: int) -> None:
         """Count one optimizer step, which may have had no samples."""
+        self.has_ended = False
         signals = self.score.observe(lr=lr, loss=loss, samples=samples)
         self._state = self.rule.observe(self._state, signals)
 
@@ -206,8 +218,12 @@ class SyncDriver:
 
     def report(self) -> ReplicaReport:
         """Score this replica and describe it for a sync point."""
+        early = self.early
+        is_sent = early and self._state and early.holds(self.rule.next_messages(self._state))
         return ReplicaReport(
             coverage=self.coverage,
+            prepared=self.prepared,
+            early=early.key if early and is_sent else "",
             score=self.score.report(self._state, shards=self.shards),
             since=self.since,
             lr=self.score.signals.lr,
@@ -282,6 +298,7 @@ class SyncDriver:
             lr=exchange.common_lr(signals.lr),
             gives_x=self._can_overwrite_weights(exchange),
         )
+        exchange.early = self.early
         outcome, aux_state = self._attempt(exchange, signals)
         exchange.confirm()
         if not self.rule.capabilities.recovers_nonfinite and not bool(finite_rows(outcome.x).all()):
@@ -294,11 +311,20 @@ class SyncDriver:
         self._merge_coverage(exchange)
         _record_leader(self, outcome, exchange)
         self._apply_outcome(outcome, aux_state)
+        if self.rule.capabilities.overlaps:
+            self.prepared = self.coverage
+            self.early = exchange.send_early(self.rule.next_messages(self._state))
         return outcome.events
+
+    def list_merged(self, exchange: FleetExchange) -> Coverage:
+        """Return the positions that survive any departure after a round."""
+        if self.rule.capabilities.overlaps:
+            return Coverage.union(report.prepared for report in exchange.known.values())
+        return exchange.coverage
 
     def _merge_coverage(self, exchange: FleetExchange) -> None:
         if self.rule.center_at != "server":
-            self.coverage |= exchange.coverage
+            self.coverage |= self.list_merged(exchange)
             return
         # Rank 0 serves the ranks in turn, so each of the others pulls only the pushes before its own.
         (rank,) = exchange.ranks
@@ -323,6 +349,11 @@ class SyncDriver:
     def wire_name(self) -> str:
         """The wire format as the weight server names it."""
         return "bf16" if self._wire == "bf16" else "fp32"
+
+    @property
+    def origin(self) -> Tensor | None:
+        """The ``[1, d]`` weights that snapshots are sent relative to. Without them, they are not rounded."""
+        return getattr(self._state, "origin", None)
 
     @property
     def sends_momentum(self) -> bool:
@@ -373,6 +404,11 @@ class SyncDriver:
         """Return the rule's ``[1, d]`` center variable. This is a collective call."""
         if self.rule.center_at == "server":
             return (self.server_variable or FleetExchange.server_variable)(exchange)
+        return self.local_center
+
+    @property
+    def local_center(self) -> Tensor:
+        """The center of a rule whose state holds it."""
         center = self.rule.center(self._state)
         assert center is not None, "the rule says that its state has one"
         return center
@@ -423,7 +459,7 @@ class SyncDriver:
             self.flat.select(indices)
         self.leader_snapshot = None
         self.coverage = Coverage.decode(values.get("coverage", ""))
-        self.dropped = EMPTY
+        self.dropped = self.prepared = EMPTY
         self._awaits_admission = True
         self._state = None
         if values["state"] is not None:
@@ -535,13 +571,14 @@ def broadcast_leader(rounds: SyncDriver, exchange: FleetExchange, *, step: int) 
         ExchangeFailed: A peer failed.
     """
     found = rounds.leader_from(exchange)
-    if not _is_common(found, exchange) or found is None:
-        found = _elect_and_broadcast(rounds, exchange, step=step)
-    if found.statistics is None:
-        sources = (exchange.members.index(found.worker),) * exchange.workers
-        pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
-        own = rounds.auxiliary.read().statistics
-        found = replace(found, statistics=merge_statistics("leader", own, pull, exchange))
+    with sending_changes(exchange, None):
+        if not _is_common(found, exchange) or found is None:
+            found = _elect_and_broadcast(rounds, exchange, step=step)
+        if found.statistics is None:
+            sources = (exchange.members.index(found.worker),) * exchange.workers
+            pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
+            own = rounds.auxiliary.read().statistics
+            found = replace(found, statistics=merge_statistics("leader", own, pull, exchange))
     rounds.set_leader(found, exchange)
     return rounds.leader_snapshot or found
 
@@ -565,7 +602,7 @@ def _record_leader(rounds: SyncDriver, outcome: Outcome[Any], exchange: FleetExc
     exchange.received.clear()
     if (center := rounds.rule.center(outcome.state)) is not None:
         row = center[0]
-    elif is_own:
+    elif is_own and row is None:
         row = _published_row(rounds)
     leader_snapshot = None if row is None else LeaderSnapshot(worker=worker, is_own=is_own, row=row)
     rounds.set_leader(leader_snapshot, exchange)
@@ -573,7 +610,8 @@ def _record_leader(rounds: SyncDriver, outcome: Outcome[Any], exchange: FleetExc
 
 def _published_row(rounds: SyncDriver) -> Tensor:
     held = rounds.transport.passed
-    return rounds.flat.flat.clone() if held is None else held.to(rounds.flat.flat)
+    own = rounds.flat.flat
+    return own.clone() if held is None or held.dtype != own.dtype else held.to(own)
 
 
 def _is_common(found: LeaderSnapshot | None, exchange: FleetExchange) -> bool:

@@ -24,14 +24,15 @@ from shoal.distributed.election import rank_order
 from shoal.errors import UsageError
 from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.rounds.bf16_mean import bf16_mean
+from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer, SynchronousServerRound
 from shoal.fleet.rounds.score import UNKNOWN
 from shoal.fleet.rounds.transport import BroadcastTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.groups import group_by_node
-from shoal.sync.stacked import Wire
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferKind, TransferRecord, order_by_node
+from shoal.sync.wire import Wire
 
 _FAMILY = 1_000_000
 
@@ -105,8 +106,13 @@ class FleetExchange:
         self.lost: set[int] = set()
         """Ranks whose broadcast failed. Their scores are ignored."""
         self.is_admitting = False
+        self.early: MessageGather | None = None
+        """A transfer that the last round has started."""
         self.received: dict[int, Tensor] = {}
-        """The first row received from each worker number, which holds its weights."""
+        """The first row received from each worker number, which holds its weights.
+
+        If the wire rounds, this includes the worker's own row as its followers have it.
+        """
         self.sync_point = sync_point
         self.joiners = joiners
         self.reports = ReplicaReport.read_all(sync_point)
@@ -115,7 +121,9 @@ class FleetExchange:
         """What merging the replicas yields. A joiner's is a copy of one of the others."""
         self._world = world
         self._transport = transport
-        self._wire = wire
+        self.wire = wire
+        self.reference: Tensor | None = None
+        """See :func:`~shoal.sync.wire.sending_changes`."""
         self._traffic = traffic
         self._key = key
         self._broadcasts = 0
@@ -130,7 +138,10 @@ class FleetExchange:
         """Average all workers' rows."""
         if self.workers == 1:
             return x if weights is None or bool(weights[0] != 0) else torch.zeros_like(x)
-        item = 2 if self._wire == "bf16" else x.element_size()
+        return self._add_reference(self._average(self._subtract_reference(x), weights))
+
+    def _average(self, x: Tensor, weights: Tensor | None) -> Tensor:
+        item = 2 if self.wire == "bf16" else x.element_size()
         self._record_collective("mean", (x.shape[1] + (weights is not None)) * item)
         # An all-reduce of two rows rounds only once, so it is as accurate as bf16_mean.
         if self._uses_bf16(x) and (self.workers > 2 or weights is not None):
@@ -152,6 +163,30 @@ class FleetExchange:
         table[self._rank] = x[0].to(kind)
         self._all_reduce(table)
         return table.amax(dim=0, keepdim=True).to(x.dtype)
+
+    def gather(self, messages: Tensor) -> Tensor:
+        """Return every worker's message.
+
+        It needs no confirmation, which would cost as much as a small message. If a peer dies after only
+        some workers have all messages, the next quorum heals the others from them.
+        """
+        if self.workers == 1:
+            return messages
+        self._record_collective("gather", messages.nbytes)
+        early, membership = self.early, self.sync_point.membership
+        if early is not None and early.is_open_in(self._world, membership.names):
+            rows = early.wait()
+            keys = {one.early for one in self.reports.values()}
+            if early.key and keys == {early.key} and not self.joiners:
+                return rows
+        return MessageGather(self._world, membership, messages).wait()
+
+    def send_early(self, messages: Tensor | None) -> MessageGather | None:
+        """Start the next round's :meth:`gather`, unless the members are about to change."""
+        if messages is None or self.workers == 1 or self.sync_point.leaving:
+            return None
+        key = f"{crc32(self._key.encode()):x}"
+        return MessageGather(self._world, self.sync_point.membership, messages, key)
 
     def scores(self, own: Sequence[float]) -> list[float]:
         """Return the scores from the metadata, or all-gather them if any is missing."""
@@ -186,10 +221,13 @@ class FleetExchange:
             if self._rank not in line:
                 continue
             key = f"{self._key}.{self._broadcasts}.{source}"
-            row = self._transport.broadcast(self._to_wire(x[0]), line, self.sync_point, key)
-            if source == sources[self._rank] and source != self._rank:
-                received = row.to(x.dtype).unsqueeze(0)
-                self.received.setdefault(self.members[source], received[0])
+            sent = self._to_wire(self._subtract_reference(x)[0])
+            row = self._transport.broadcast(sent, line, self.sync_point, key)
+            is_follower = source == sources[self._rank] and source != self._rank
+            if is_follower or (source == self._rank and row.dtype != x.dtype):
+                arrived = self._add_reference(row.to(x.dtype).unsqueeze(0))
+                self.received.setdefault(self.members[source], arrived[0])
+                received = arrived if is_follower else received
         return received
 
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
@@ -206,12 +244,12 @@ class FleetExchange:
         if target == self._rank:
             return x
         self.needs_confirmation = True
-        out = self._to_wire(x[0])
+        out = self._to_wire(self._subtract_reference(x)[0])
         into = torch.empty_like(out)
         works = [self._world.send(out, target), self._world.receive(into, source)]
         for work in works:
             work.wait()
-        return into.to(x.dtype).unsqueeze(0)
+        return self._add_reference(into.to(x.dtype).unsqueeze(0))
 
     def place(self, value: Tensor) -> None:
         """Initialize the server with a value that all workers know."""
@@ -224,13 +262,13 @@ class FleetExchange:
             return self._server_state.value.clone()
         value = self._server.fetch()
         for worker in self.members[1:]:
-            self._record_message("fetch", (self.members[0], worker), value)
+            self._record_message("fetch", (self.members[0], worker), value.nbytes)
         return value
 
     def push(self, row: int, change: Tensor) -> None:
         """Add to the server variable."""
         for worker in self.members[1:]:
-            self._record_message("push", (worker, self.members[0]), change)
+            self._record_message("push", (worker, self.members[0]), self._wired_size(change))
         self._server.push(change)
 
     def common_lr(self, own: float) -> float:
@@ -302,6 +340,12 @@ class FleetExchange:
         self.needs_confirmation = True
         self._world.all_reduce(tensor).wait()
 
+    def _subtract_reference(self, x: Tensor) -> Tensor:
+        return x if self.reference is None else x - self.reference
+
+    def _add_reference(self, x: Tensor) -> Tensor:
+        return x if self.reference is None else x + self.reference
+
     def _to_wire(self, row: Tensor) -> Tensor:
         row = row.detach()
         return (row.to(torch.bfloat16) if self._uses_bf16(row) else row).contiguous()
@@ -310,7 +354,7 @@ class FleetExchange:
         return x.to(torch.bfloat16).to(x.dtype) if self._uses_bf16(x) and self.workers > 1 else x
 
     def _uses_bf16(self, x: Tensor) -> bool:
-        return self._wire == "bf16" and x.is_floating_point()
+        return self.wire == "bf16" and x.is_floating_point()
 
     def _wired_size(self, x: Tensor) -> int:
         return x[0].numel() * (2 if self._uses_bf16(x) else x.element_size())
@@ -319,8 +363,8 @@ class FleetExchange:
         if self.workers > 1:
             self._traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))
 
-    def _record_message(self, kind: TransferKind, ends: tuple[int, int], x: Tensor) -> None:
-        self._traffic.add(TransferRecord(kind=kind, workers=ends, size=self._wired_size(x)))
+    def _record_message(self, kind: TransferKind, ends: tuple[int, int], size: int) -> None:
+        self._traffic.add(TransferRecord(kind=kind, workers=ends, size=size))
 
 
 class SnapshotExchange(AsyncExchange):

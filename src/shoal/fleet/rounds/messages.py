@@ -50,6 +50,8 @@ class ReplicaReport(Message):
 
     Attributes:
         coverage: The positions that its weights account for.
+        prepared: Under a rule that overlaps, those of them that its message for this round accounts for.
+        early: The key of the transfer by which it has already sent that message.
         score: Its score, or None if the rule uses none.
         since: Its steps since the last round.
         lr: The learning rate of its last step.
@@ -62,6 +64,8 @@ class ReplicaReport(Message):
     """
 
     coverage: Coverage = EMPTY
+    prepared: Coverage = EMPTY
+    early: str = ""
     score: float | None = None
     since: int = 0
     lr: float | None = None

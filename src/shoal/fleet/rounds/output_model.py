@@ -20,8 +20,9 @@ from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.sync.base import Pull, SyncRule
-from shoal.sync.output_models import compute_output_weights
+from shoal.sync.output_models import weigh_outputs
 from shoal.sync.policies import merge_statistics
+from shoal.sync.wire import sending_changes
 
 _log = logging.getLogger(__name__)
 
@@ -84,13 +85,15 @@ class LocalModelSelector:
         return output.model
 
     def latest(self, which: Which) -> nn.Module:
-        """Return the latest round's leader if it is wanted and known, and otherwise this worker's model."""
+        """Return the latest round's leader or center if it is wanted and known, or else this worker's model."""
         rounds = self._rounds
         leader = self._rounds.leader_snapshot
         if rounds.reduces:
             return self._own  # replicas are equal
         if leader is None and self._tracks(which):
             return self._own
+        if which == "center" and rounds.rule.center_at == "state":
+            return rounds.flat.copy_model(self._own, rounds.local_center[0])
         if which != "leader" or leader is None:
             self._warn_once(
                 f"Using this worker's own model, because it has no current copy of the {which} model. "
@@ -150,16 +153,19 @@ def build_output_model(
         model = rounds.flat.copy_model(executor.model, leader_snapshot.row)
         put_statistics(model, leader_snapshot.statistics)
     else:
-        if which == "center":
-            row = rounds.center(exchange)
-        else:
-            found = compute_output_weights(rounds.flat.x, [rounds.own_score()], exchange, step=step)
-            row = found.mean if which == "mean" else found.near
-        # Always filter out non-finite statistics, since workers do not know whether a peer has any.
-        pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
-        statistics = merge_statistics("mean", rounds.auxiliary.read().statistics, pull, exchange)
-        model = rounds.flat.copy_model(executor.model, row[0])
-        put_statistics(model, {**statistics, **_first_buffers(statistics, exchange)})
+        with sending_changes(exchange, None):
+            if which == "center":
+                row = rounds.center(exchange)
+            else:
+                x = rounds.flat.x
+                shares = weigh_outputs(x, [rounds.own_score()], exchange, step=step)
+                row = exchange.mean(x, weights=shares.mean if which == "mean" else shares.near)
+            # Always filter out non-finite statistics, since workers do not know whether a peer has any.
+            pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
+            own = rounds.auxiliary.read().statistics
+            statistics = merge_statistics("mean", own, pull, exchange)
+            model = rounds.flat.copy_model(executor.model, row[0])
+            put_statistics(model, {**statistics, **_first_buffers(statistics, exchange)})
     if rounds.rule.statistics_policy == "recompute" and rounds.auxiliary.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
         rounds.score.probe.recompute_statistics(model)
@@ -236,6 +242,7 @@ class OutputModelCache:
 
     def show(self) -> None:
         """Load the output model into the user's module, for code such as ``save_pretrained``."""
+        self._rounds.has_ended = self.current_model("mean") is not self._executor.model
         output = self.current_model(self._rounds.default_output)
         if output is not self._executor.model:
             self._overlay.apply(output)

@@ -143,7 +143,8 @@ class ParameterServer:
 class SynchronousServerRound:
     """One synchronous round, in which rank 0 serves each rank's pull and push in turn.
 
-    Changes are staged until :meth:`commit`.
+    Changes are staged until :meth:`commit`. ``wired`` rounds a push. Pulls are exact, because a pulled
+    copy may replace the server.
     """
 
     def __init__(
@@ -192,7 +193,7 @@ class SynchronousServerRound:
         """Wait for this rank's turn and pull."""
         if self._rank == 0:
             assert self._value is not None, "a rule places its variable in init"
-            found = self._wired(self._value)
+            found = self._value
             self._record_local_call(_FETCH)
             return found
         assert self._value is not None
@@ -244,7 +245,7 @@ class SynchronousServerRound:
             asked = torch.zeros(1, dtype=torch.int64)
             self._world.receive(asked, rank).wait()
             if int(asked) == _FETCH:
-                self._world.send(self._wired(value).contiguous(), rank).wait()
+                self._world.send(value.contiguous(), rank).wait()
                 self._world.send(torch.tensor([self._version]), rank).wait()
             else:
                 change = torch.empty_like(value)

@@ -110,6 +110,7 @@ class PeriodicStrategy(SyncStrategy):
         self._global_batch = 1
         self._leased = EMPTY  # to all workers, in this period
         self._merged = EMPTY  # by a round or a step, in this attempt at a sync point
+        self._has_run_round = False  # in that attempt
         self._period_began_at = time.monotonic()
         self._round_workers = 0  # in the last round
         self._reported_workers = 0
@@ -403,6 +404,7 @@ class PeriodicStrategy(SyncStrategy):
     def _on_quorum(self, exchange: FleetExchange) -> None:
         """Called in every sync point, once all members have arrived."""
         self._merged = EMPTY
+        self._has_run_round = False
         is_leaving = self.session.lifecycle is Lifecycle.LEAVING
         if is_leaving and any(report.kind == "output" for report in self._reports):
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
@@ -432,7 +434,8 @@ class PeriodicStrategy(SyncStrategy):
             return
         before = dict(rounds.traffic.payload_bytes)
         events = rounds.round(exchange)
-        self._merged |= exchange.coverage
+        self._merged |= rounds.list_merged(exchange)
+        self._has_run_round = True
         self._round_workers = exchange.workers
         self._meter.look()
         log_round(
@@ -613,7 +616,7 @@ class PeriodicStrategy(SyncStrategy):
         )
 
         reports = self.exchange.reports
-        has_run = bool(self._merged)
+        has_run = self._has_run_round or bool(self._merged)
         since = {name: 0 if has_run else reports[name].since for name in quorum.staying}
         self._trigger.begin(rounds, self.progress.lineage, since)
         self._period_began_at = time.monotonic()

@@ -1,0 +1,182 @@
+"""SparseLoCo: DiLoCo on the largest entries of each worker's update, at 2 bits each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from math import inf
+from typing import Literal
+
+import torch
+from torch import Size, Tensor
+
+from shoal.scaling.checks import flag, number_in, whole_number
+from shoal.sync.base import (
+    CenterPlace,
+    Exchange,
+    Outcome,
+    RuleCapabilities,
+    Signals,
+    SyncRule,
+)
+from shoal.sync.checks import check_choice
+from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
+from shoal.sync.top_k import TopKCodec
+from shoal.sync.wire import average_weights
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class SparseLoCoState(Counters):
+    """State of SparseLoCo.
+
+    Attributes:
+        center, buffer: ``[1, d]`` outer weights and momentum.
+        error: ``[rows, d]`` unsent updates, with ``residual="buffer"``.
+        outbox: ``[rows, bytes]`` messages that the next round applies, with ``overlap``.
+    """
+
+    center: Tensor
+    buffer: Tensor
+    error: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
+    outbox: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SparseLoCo(SyncRule[SparseLoCoState]):
+    """Every ``sync_every`` steps, apply Nesterov SGD to the mean of the workers' compressed updates.
+
+    Use it with AdamW on the slowest links. Each worker sends one message to every other, of about
+    9 bits per kept entry at the default density. With the codec C and outer weights c::
+
+        u = x - c + decay e;   m = C(u)
+        D = mean m;   b <- mu b + D;   c <- c + outer_lr (D + mu b)
+        x <- c + decay (u - m),  e = 0            with residual="replica"
+        x <- c,                  e <- u - m       with residual="buffer"
+
+    With ``overlap``, the next round applies m. Until then it travels, and x and u include and exclude it.
+
+    Args:
+        sync_every: Optimizer steps between rounds, >= 1.
+        density: Share of the entries that a message holds, in (0, 1].
+        outer_lr: Outer learning rate, > 0.
+        outer_momentum: mu, in [0, 1).
+        decay: Share of the unsent update that each round keeps, in [0, 1].
+        residual: Whether the unsent update stays in the worker's weights, ``"replica"``, or in an error
+            ``"buffer"`` of the model's size.
+        overlap: Train on while the messages travel.
+
+    Raises:
+        UsageError: An argument is out of range.
+
+    Source: Sarfi et al. 2025 (arXiv 2508.15706), which has ``residual="buffer"``, no outer momentum and
+        no overlap.
+
+    Deviates: Chunks are slices of the flat vector rather than tiles of each matrix.
+
+    Example:
+        >>> from shoal.sync.stacked import Stacked
+        >>> rule = SparseLoCo(sync_every=1, density=0.5, outer_lr=1.0, outer_momentum=0.0, decay=1.0)
+        >>> state = rule.init(torch.zeros(2, 2), Stacked(2))
+        >>> x = torch.tensor([[4.0, 1.0], [-1.0, 8.0]])
+        >>> outcome = rule.after_step(state, x, Stacked(2), Signals())
+        >>> outcome.state.center.tolist(), outcome.x.tolist()
+        ([[2.0, 4.0]], [[2.0, 5.0], [1.0, 4.0]])
+    """
+
+    sync_every: int = 16
+    density: float = 1 / 32
+    outer_lr: float = 1.0
+    outer_momentum: float = 0.5
+    decay: float = 0.95
+    residual: Literal["replica", "buffer"] = "replica"
+    overlap: bool = False
+
+    name = "sparse_loco"
+    alone = "the inner optimizer, with an outer Nesterov step on its own compressed updates"
+    is_plain_alone = False
+    state_type = SparseLoCoState
+
+    def __post_init__(self) -> None:
+        owner = "SparseLoCo"
+        whole_number(owner, "sync_every", self.sync_every, at_least=1)
+        number_in(owner, "density", self.density, low=0, high=1, open_low=True)
+        number_in(owner, "outer_lr", self.outer_lr, low=0, high=inf, open_low=True)
+        number_in(owner, "outer_momentum", self.outer_momentum, low=0, high=1 - 1e-9)
+        number_in(owner, "decay", self.decay, low=0, high=1)
+        check_choice(owner, "residual", self.residual, ("replica", "buffer"))
+        flag(owner, "overlap", self.overlap)
+
+    @property
+    def period(self) -> int:
+        """``sync_every``."""
+        return self.sync_every
+
+    @property
+    def center_at(self) -> CenterPlace:
+        """Every worker holds the center."""
+        return "state"
+
+    @property
+    def capabilities(self) -> RuleCapabilities:
+        """Evaluates the center during training, because a mean would send the dense model."""
+        return RuleCapabilities(evaluates_center=True, overlaps=self.overlap)
+
+    def create_codec(self, size: int) -> TopKCodec:
+        """Return the codec for a model of ``size`` numbers."""
+        return TopKCodec(size, self.density)
+
+    def init(
+        self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
+    ) -> SparseLoCoState:
+        """Start the outer weights at the mean of the initial weights."""
+        center = average_weights(x, exchange).clone()
+        empty = torch.zeros(
+            (len(x), self.create_codec(x.shape[1]).message_bytes), dtype=torch.uint8
+        )
+        return SparseLoCoState(
+            center=center,
+            buffer=torch.zeros_like(center),
+            error=torch.zeros_like(x) if self.residual == "buffer" else None,
+            outbox=empty if self.overlap else None,
+        )
+
+    def center(self, state: SparseLoCoState) -> Tensor:
+        """Return the outer weights."""
+        return state.center
+
+    def next_messages(self, state: SparseLoCoState) -> Tensor | None:
+        """Return the outbox."""
+        return state.outbox
+
+    def exchange_round(
+        self, state: SparseLoCoState, x: Tensor, exchange: Exchange, signals: Signals
+    ) -> Outcome[SparseLoCoState]:
+        """Compress each row's update, and take an outer step on the messages that are due."""
+        codec = self.create_codec(x.shape[1])
+
+        def add_own(rows: Tensor, messages: Tensor | None, factor: float) -> Tensor:
+            for row, message in zip(rows, messages, strict=True) if messages is not None else ():
+                codec.add_to(row, message, factor)
+            return rows
+
+        update = add_own(x - state.center, state.outbox, -1)
+        if state.error is not None:
+            update += state.error * self.decay
+        messages = torch.stack([codec.encode(row) for row in update])
+        unsent = add_own(update, messages, -1)
+
+        center, buffer = state.center, state.buffer
+        due = exchange.gather(messages if state.outbox is None else state.outbox)
+        # A worker that has just joined or resumed has an empty outbox.
+        if filled := [message for message in due if message.any()]:
+            mean = torch.zeros_like(center)
+            for message in filled:
+                codec.add_to(mean[0], message, 1 / len(filled))
+            buffer = buffer * self.outer_momentum + mean
+            center = center + (mean + buffer * self.outer_momentum) * self.outer_lr
+
+        outbox = messages if self.overlap else None
+        error = None if state.error is None else unsent
+        x = center + unsent * self.decay if error is None else center.repeat(len(x), 1)
+        state = replace(state, since=0, center=center, buffer=buffer, error=error, outbox=outbox)
+        return Outcome(x=add_own(x, outbox, 1), state=state, is_round=True)
