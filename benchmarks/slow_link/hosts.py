@@ -7,6 +7,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 
 ADDRESSES = tuple(f"198.18.0.{number}" for number in range(1, 5))
 INTERFACE = "eth0"
@@ -14,16 +15,39 @@ INTERFACE = "eth0"
 _PRIVATE_SHM = ("sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
 
 
+@dataclass(frozen=True)
+class Hosts:
+    """The namespaces of the hosts, and of their switch."""
+
+    switch: str
+    names: list[str]
+
+    @property
+    def prefixes(self) -> list[list[str]]:
+        """What starts a command on each host."""
+        return [["ip", "netns", "exec", name, *_PRIVATE_SHM] for name in self.names]
+
+    def limit(self, bits_per_second: int) -> None:
+        """Limit each direction of every link."""
+        # A larger burst would let compressed messages pass without delay. The queue holds at least
+        # ten packets, since TCP stalls for seconds on a shorter one.
+        burst = 4096 if bits_per_second > 1e6 else 1600
+        queue = max(bits_per_second // 160 + burst, 10 * 1514)
+        limit = f"rate {bits_per_second}bit burst {burst} limit {queue}"
+        for rank, name in enumerate(self.names):
+            _run(f"tc -n {name} qdisc add dev {INTERFACE} root tbf {limit}")
+            if len(self.names) > 2:  # with one sender, its limit is also the receiver's
+                _run(f"tc -n {self.switch} qdisc add dev port{rank} root tbf {limit}")
+
+
 @contextmanager
-def linked_hosts(count: int, megabits_per_second: int) -> Iterator[list[list[str]]]:
-    """Yield a command prefix for each host. The limit applies to each direction."""
+def linked_hosts(count: int) -> Iterator[Hosts]:
+    """Create hosts whose links have no limit yet."""
     if os.geteuid() != 0 or not (shutil.which("ip") and shutil.which("tc")):
         raise SystemExit(
             "This benchmark creates network namespaces. Run it as root, with iproute2."
         )
     switch, *names = [f"shoal-bench-{os.getpid()}-{number}" for number in range(count + 1)]
-    # A larger burst would let compressed gradients pass without delay.
-    limit = f"rate {megabits_per_second}mbit burst 4kb latency 50ms"
     with ExitStack() as cleanup:
         for name in (switch, *names):
             _run(f"ip netns add {name}")
@@ -36,10 +60,7 @@ def linked_hosts(count: int, megabits_per_second: int) -> Iterator[list[list[str
             _run(f"ip -n {name} address add {ADDRESSES[rank]}/24 dev {INTERFACE}")
             _run(f"ip -n {name} link set lo up")
             _run(f"ip -n {name} link set {INTERFACE} up")
-            _run(f"tc -n {name} qdisc add dev {INTERFACE} root tbf {limit}")
-            if count > 2:  # with one sender, its limit is also the receiver's
-                _run(f"tc -n {switch} qdisc add dev {port} root tbf {limit}")
-        yield [["ip", "netns", "exec", name, *_PRIVATE_SHM] for name in names]
+        yield Hosts(switch, names)
 
 
 def _run(command: str) -> None:

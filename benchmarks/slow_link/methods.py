@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal
 
+from benchmarks.slow_link import text
 from shoal import sync
 
 
@@ -17,14 +18,15 @@ class Method:
     method of shoal's that this one is compared with.
     """
 
-    system: Literal["shoal", "ddp", "torchft"]
+    system: Literal["shoal", "ddp", "torchft", "plain"]
     rule: sync.SyncRule[Any]
     wire: str = "full"
     local_batch: int = 128
     lr: float = 1e-3
     evaluate_every: int = 100
     workers: int = 2
-    megabits_per_second: int = 100
+    trains_text: bool = False
+    options: tuple[str, ...] = ()  # of `shoal run`
     reference: str = "diloco_bf16"  # shoal's fastest in the pilot runs
 
 
@@ -43,15 +45,20 @@ METHODS = {
     "ddp_powersgd": Method("ddp", _POWERSGD, local_batch=512, lr=2e-3, evaluate_every=12),
     "ddp": Method("ddp", sync.AllReduce(), local_batch=1024, lr=4e-3, evaluate_every=4),
 }
-# Four workers at 10 Mbit/s, where a round takes as long as hundreds of steps.
-_SLOWER = partial(Method, workers=4, megabits_per_second=10, reference="leader_bf16_10mbit")
+_on_text = partial(
+    Method,
+    workers=text.WORKERS,
+    local_batch=text.LOCAL_BATCH,
+    trains_text=True,
+    options=("--timeout=heartbeat=12",),
+    reference="text_sparse_overlap",
+)
+# `python -m benchmarks.slow_link.tuning` has chosen these.
 METHODS |= {
-    "leader_bf16_10mbit": _SLOWER(
-        "shoal", sync.Leader(sync_every=200, pull=0.5), wire="bf16", evaluate_every=200
-    ),
-    "torchft_overlap_10mbit": _SLOWER(
-        "torchft",
-        sync.DiLoCo(sync_every=300, outer_lr=1.0, outer_momentum=0.2, delay=30, mixing=0.5),
-        evaluate_every=300,
+    "text_sparse_overlap": _on_text(
+        "shoal",
+        sync.SparseLoCo(sync_every=24, outer_lr=1.4, overlap=True),
+        lr=0.0035,
+        evaluate_every=48,
     ),
 }

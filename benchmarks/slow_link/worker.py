@@ -33,7 +33,7 @@ MAX_SAMPLES = 1_100_000
 
 def train_shoal(
     method: Method, model: nn.Module, optimizer: torch.optim.Optimizer, train: Samples, seed: int
-) -> Iterator[None]:
+) -> Iterator[dict[str, Tensor] | None]:
     # The default world would start training before the other hosts have joined.
     world = ElasticWorld(connect(), min_workers=method.workers)
     fleet = shoal.init(model, optimizer, sync=method.rule, wire=method.wire, seed=seed, world=world)
@@ -47,7 +47,13 @@ def train_shoal(
             yield
         fleet.backward(cross_entropy(model(x), y))
         fleet.step()
-        yield
+        rounds = fleet._session.rounds
+        if method.rule.center_at != "state":
+            yield
+            continue
+        sizes = [parameter.numel() for parameter in model.parameters()]
+        parts = zip(model.named_parameters(), rounds.local_center[0].split(sizes), strict=True)
+        yield {name: part.view_as(parameter) for (name, parameter), part in parts}
 
 
 def train_ddp(
@@ -115,7 +121,7 @@ def _plain_loop(
         yield
 
 
-TRAINERS = {"shoal": train_shoal, "ddp": train_ddp, "torchft": train_torchft}
+TRAINERS = {"shoal": train_shoal, "ddp": train_ddp, "plain": _plain_loop, "torchft": train_torchft}
 
 
 @torch.no_grad()
