@@ -5,7 +5,7 @@ import json
 import pytest
 
 from shoal.errors import UsageError
-from shoal.storage.user_results import STEP_DOUBT, import_results
+from shoal.storage.user_results import BATCH_DOUBT, STEP_DOUBT, import_results
 from shoal.study.summary import parse_goal, summarize_archive
 
 TABLE = "curve,global_batch,steps\nsgd,8,900\nsgd,64,200\n"
@@ -90,10 +90,69 @@ def test_empty_batch_and_unknown_metric(load, batch, message):
         load({"evaluations.csv": f"{HEADER}val/loss\n{batch},0,1,2\n"}, "val/los<1")
 
 
-def trainer_state(batch, losses):
+def trainer_state(batch, losses, summary=None, **values):
     history = [{"step": 5, "loss": 0.1, "learning_rate": 0.01}]
     history += [{"step": 10 * i, "eval_loss": loss} for i, loss in enumerate(losses, start=1)]
-    return json.dumps({"log_history": history, "train_batch_size": batch})
+    history += [summary] if summary else []
+    return json.dumps({"log_history": history, "train_batch_size": batch, **values})
+
+
+def summarize_training(samples, steps, epochs, seconds):
+    """The last entry of a Trainer's log, rounded as it is there."""
+    speeds = {"train_samples_per_second": samples, "train_steps_per_second": steps}
+    rounded = {name: round(count / seconds, 3) for name, count in speeds.items()}
+    return {"step": steps, "epoch": epochs, "train_runtime": seconds, **rounded}
+
+
+@pytest.mark.parametrize(
+    ("device_batch", "summary", "batch", "is_certain"),
+    [
+        (8, summarize_training(6400, 100, 1, 100), 64, True),
+        (8, summarize_training(3 * 1000, 3 * 16, 3, 77.7), 64, True),
+        (8, summarize_training(3 * 1000, 3 * 15, 3, 77.7), 64, True),
+        (1, summarize_training(1000 * 96, 1000, 0.4, 290_000), 96, True),
+        (1, summarize_training(6300, 50, 1, 1000), 126, False),
+        (1, summarize_training(6310, 50, 1, 1000), 128, False),
+        (None, summarize_training(4800, 100, 1, 100), 48, True),
+    ],
+    ids=["exact", "partial step", "uncounted step", "slow", "odd", "range", "old version"],
+)
+def test_trainer_state_named_directly_has_its_global_batch(
+    load, device_batch, summary, batch, is_certain
+):
+    text = trainer_state(device_batch, [2, 0.5], summary, max_steps=summary["step"])
+    (row,), notes = load({"a/trainer_state.json": text}, "val/loss<1")
+    assert (row.global_batch, row.steps) == (batch, 20)
+    assert ("--runs" not in notes) == is_certain
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+def test_unfinished_trainer_run_warns_until_its_batch_is_given(load, tmp_path, is_given):
+    files = {
+        "a/trainer_state.json": trainer_state(8, [2, 0.5], summarize_training(320, 20, 1, 9)),
+        "b/checkpoint-20/trainer_state.json": trainer_state(8, [2, 0.5]),
+        "runs.csv": f"run,global_batch,lr\na,n/a,N/A\nb,{32 if is_given else 'NA'},0.5\n",
+    }
+    rows, notes = load(files, "val/loss<1", runs=tmp_path / "runs.csv")
+    assert {r.global_batch: r.lr for r in rows} == {16: 0.01, 32 if is_given else 8: 0.5}
+    warnings = summarize_archive(tmp_path / "out", goals=[parse_goal("val/loss<1")]).warnings
+    assert ("in the runs b\n" in notes) == (BATCH_DOUBT[1:] in str(warnings)) == (not is_given)
+
+
+def test_not_available_is_an_empty_cell_of_exported_files(load):
+    files = {
+        "evaluations.csv": f"curve,repeat,{HEADER}val/loss\nnone,n/a,8,0,5,N/A\nnone,,8,0,10,.5\n",
+        "trials.csv": "curve,global_batch,trial,end_step,p_lr,p_momentum\nnone,8,0,n/a,0.1,#N/A\n",
+    }
+    (row,), _ = load(files, "val/loss<1")
+    assert (row.curve, row.steps, row.lr) == ("none", 10, 0.1)
+
+
+def test_huge_json_is_refused_unread(tmp_path):
+    with (tmp_path / "trainer_state.json").open("wb") as file:
+        file.truncate(3 << 30)
+    with pytest.raises(UsageError, match=r"trainer_state\.json: has 3,072 MiB"):
+        import_results(tmp_path, tmp_path / "out")
 
 
 def test_trainer_states_use_each_runs_newest_checkpoint(load):

@@ -25,6 +25,7 @@ from shoal.errors import UsageError
 COMPLETE, INFEASIBLE, INCOMPLETE = "COMPLETE", "INFEASIBLE", "INCOMPLETE"
 STATUSES = (COMPLETE, INFEASIBLE, INCOMPLETE)
 EXTENSION_KEY = "_shoal"
+_MAX_JSON_BYTES = 256 << 20
 
 _PARAMETERS: dict[str, str] = {
     "learning_rate": "lr",
@@ -164,12 +165,21 @@ def describe_error(error: Exception) -> str:
     return str(error)
 
 
+def check_json_size(path: Path) -> Path:
+    """Return the path, or raise ``UsageError`` if parsing the file could exhaust the memory."""
+    if path.is_file() and (size := path.stat().st_size) > _MAX_JSON_BYTES:
+        raise UsageError(
+            f"has {size / 2**20:,.0f} MiB, and a JSON file may have {_MAX_JSON_BYTES >> 20} MiB"
+        )
+    return path
+
+
 def _study_json(path: Path, problems: list[ImportProblem]) -> dict[str, object]:
     try:
-        content = json.loads(path.read_bytes())
+        content = json.loads(check_json_size(path).read_bytes())
         if not isinstance(content, dict):
             raise ValueError(f"holds a {type(content).__name__}")
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         problems.append(
             ImportProblem(str(path), f"{describe_error(error)}; names taken from the path")
         )

@@ -19,6 +19,9 @@ _BYTE_ORDER_MARKS = {b"\xff\xfe": "utf-16", b"\xfe\xff": "utf-16", b"\xef\xbb\xb
 _SEPARATORS = ",;\t|"
 _MAX_TITLE_LINES = 20
 _MAX_LINE_CHARACTERS = 2**24
+_NO_NAME = ("", "n/a", "#n/a", "<na>")
+_NO_VALUE = (*_NO_NAME, "na", "null", "none", "~")  # A curve may be called "none".
+_NAME_COLUMNS = ("study", "curve", "optimizer", "trial", "run_id", "run", "name")
 _METRIC = re.compile(r"(train|val|test|eval)(?:ing|id|idation)?[/_.-](.+)")
 
 
@@ -36,6 +39,11 @@ class CsvFormat:
 def fold_name(name: str) -> str:
     """Normalize a column name's case and spaces."""
     return "_".join(name.lower().split())
+
+
+def list_empty_cells(column: str) -> tuple[str, ...]:
+    """Return the lower-case cells that stand for no value in a column."""
+    return _NO_NAME if column in _NAME_COLUMNS else _NO_VALUE
 
 
 def name_metrics(names: Sequence[str]) -> dict[str, str]:

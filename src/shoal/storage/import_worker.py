@@ -20,6 +20,7 @@ from shoal.storage.archive_layout import (
     ImportProblem,
     MeasurementsFile,
     TrialMetadata,
+    check_json_size,
     describe_error,
     is_metric,
     normalize_lines,
@@ -102,7 +103,7 @@ class ShardImporter:
     def _read(self, search: int, path: Path, trial: int, place: int) -> _ParsedTrial | None:
         at = path / "metadata.json"
         try:
-            metadata = read_metadata(at.read_bytes(), trial)
+            metadata = read_metadata(check_json_size(at).read_bytes(), trial)
             if metadata.warning:
                 self.problems.append(ImportProblem(str(at), metadata.warning))
             at = path / "measurements.csv"
@@ -115,7 +116,7 @@ class ShardImporter:
                 bounds, is_complete = _read_bounds(at)
                 if not is_complete:
                     self.problems.append(ImportProblem(str(at), CUT_OFF))
-        except (OSError, ValueError, TypeError) as error:
+        except (OSError, ValueError, TypeError, RecursionError) as error:
             self.problems.append(ImportProblem(str(at), f"{describe_error(error)}; trial skipped"))
             return None
         return _ParsedTrial(place, search, trial, path, metadata, table, bounds)

@@ -31,6 +31,7 @@ from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, Impor
 from shoal.storage.csv_rows import (
     detect_format,
     ends_with_newline,
+    list_empty_cells,
     name_metrics,
     read_rows,
     write_plain,
@@ -273,6 +274,12 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
         columns = connection.execute("DESCRIBE given").fetchall()
         if "global_batch" not in [name for name, *_ in columns]:  # DuckDB skipped the header.
             raise UsageError(f"{path}: the rows and the header differ in their number of cells.")
+        cleared = (
+            f"{cell} = CASE WHEN lower(trim({cell})) NOT IN "
+            f"({', '.join(map(sql_string, list_empty_cells(name)))}) THEN {cell} END"
+            for name, cell in ((name, sql_identifier(name)) for name, *_ in columns)
+        )
+        connection.execute(f"UPDATE given SET {', '.join(cleared)}")
         is_empty = " AND ".join(f"{sql_identifier(name)} IS NULL" for name, *_ in columns)
         connection.execute(f"DELETE FROM given WHERE {is_empty}")
 
@@ -348,7 +355,10 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
     )
     is_complete = ends_with_newline(path)
     for number, cells in read_rows(path, form):
-        row = dict(zip(form.columns, cells, strict=False))
+        row = {
+            name: "" if cell.lower() in list_empty_cells(name) else cell
+            for name, cell in zip(form.columns, cells, strict=False)
+        }
         try:
             if len(cells) < len(form.columns) and not is_complete:
                 raise ValueError(f"cut off after {len(cells)} of {len(form.columns)} cells")

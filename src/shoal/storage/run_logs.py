@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import sqlite3
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 from shoal._support.config import ConfigTable, error_context, read_utf8
 from shoal.errors import UsageError
+from shoal.storage.archive_layout import check_json_size
 from shoal.storage.csv_rows import detect_format, is_total_row, read_rows
 
 Row = tuple[str, dict[str, str]]
@@ -21,15 +23,18 @@ Row = tuple[str, dict[str, str]]
 
 EVENTS = "*.tfevents.*"
 _TRAINER_STATE = "trainer_state.json"
+_CHECKPOINT = re.compile(r"checkpoint-\d+")
+_SPEED_ROUNDING = 5e-4  # A Trainer rounds its speeds to three decimals.
 
 
 @dataclass(frozen=True)
 class RunLog:
-    """One run's settings and the rows that it logged."""
+    """One run's settings and logged rows. ``is_batch_per_device`` casts doubt on its batch size."""
 
     name: str
     settings: dict[str, str]
     rows: list[Row]
+    is_batch_per_device: bool = False
 
 
 def read_table(path: Path, known: Sequence[str], notes: list[str]) -> Iterator[Row]:
@@ -64,19 +69,21 @@ def is_database(path: Path) -> bool:
 
 
 def read_runs(source: Path, known: Sequence[str], notes: list[str]) -> list[RunLog]:
-    """Read every run below a directory, or in an MLflow database."""
+    """Read every run below a directory or in an MLflow database, or one Trainer's state."""
     if source.is_file():
+        if source.suffix == ".json":
+            folder = source.resolve().parent
+            run = folder.parent if _CHECKPOINT.fullmatch(folder.name) else folder
+            return [_read_trainer_state(source, run.name, notes)]
         if not is_database(source):
             raise UsageError(f"{source} holds one run. Pass the directory that contains all runs.")
         return _name_mlflow_runs(list(_read_mlflow_database(source)))
     # A Trainer's directory may also hold the same values as TensorBoard logs.
     trainers = _find_trainer_states(source)
-    runs = [_read_trainer_state(path, run, source) for run, path in trainers.items()]
-    if runs:
-        notes.append(
-            "train_batch_size omits gradient accumulation and other processes. If the runs used "
-            "them, give each run's global_batch with --runs"
-        )
+    runs = [
+        _read_trainer_state(path, str(run.relative_to(source)), notes)
+        for run, path in trainers.items()
+    ]
     tracked = list(_read_mlflow_files(source))
     if not tracked and (source / "mlflow.db").is_file():
         tracked = list(_read_mlflow_database(source / "mlflow.db"))
@@ -119,7 +126,7 @@ def _find_trainer_states(source: Path) -> dict[Path, Path]:
     """Map each output directory to its newest state, which holds the whole history."""
     states: dict[Path, list[Path]] = defaultdict(list)
     for path in sorted(source.rglob(_TRAINER_STATE)):
-        is_checkpoint = path.parent != source and re.fullmatch(r"checkpoint-\d+", path.parent.name)
+        is_checkpoint = path.parent != source and _CHECKPOINT.fullmatch(path.parent.name)
         states[path.parents[1] if is_checkpoint else path.parent].append(path)
 
     def count_steps(path: Path) -> float:
@@ -128,7 +135,11 @@ def _find_trainer_states(source: Path) -> dict[Path, Path]:
     return {run: max(paths, key=count_steps) for run, paths in states.items()}
 
 
-def _read_trainer_state(path: Path, run: Path, root: Path) -> RunLog:
+def _read_trainer_state(path: Path, name: str, notes: list[str]) -> RunLog:
+    try:
+        check_json_size(path)
+    except UsageError as error:
+        raise UsageError(f"{path}: {error}. Import its evaluations as a CSV file.") from None
     with error_context(path):
         try:
             state = ConfigTable(json.loads(read_utf8(path, _TRAINER_STATE)))
@@ -139,14 +150,47 @@ def _read_trainer_state(path: Path, run: Path, root: Path) -> RunLog:
         state.require("log_history", list)
         entries = state.tables("log_history")
     rows: list[Row] = []
+    batches: Sequence[int] = ()
     for entry in entries:
-        if "train_runtime" not in entry:  # The last entry averages the whole run.
+        if "train_runtime" in entry:  # This entry summarizes the whole run.
+            batches = _list_global_batches(state.values | entry.values)
+        else:
             cells = {"train/loss" if k == "loss" else k: str(v) for k, v in entry.values.items()}
             if "step" in cells:
                 cells["global_step"] = cells.pop("step")
             rows.append((f"{path}, {entry.path}", cells))
-    settings = {"train_batch_size": str(state.values.get("train_batch_size"))}
-    return RunLog(str(run.relative_to(root)), settings, rows)
+    if not batches:
+        batch = str(state.values.get("train_batch_size"))
+        return RunLog(name, {"train_batch_size": batch}, rows, is_batch_per_device=True)
+    batch = batches[0]
+    notes.append("a finished Trainer run's batch is its samples per second over its steps per second")
+    if len(batches) > 1:
+        notes.append(
+            f"run {name} has a global batch from {min(batches)} to {max(batches)}; took {batch}. If "
+            "that is wrong, give it with --runs"
+        )
+    return RunLog(name, {"train_batch_size": str(batch)}, rows)
+
+
+def _list_global_batches(summary: Mapping[str, Any]) -> Sequence[int]:
+    """Return the multiples of the device's batch that fit a Trainer's speeds, the likeliest first."""
+    known = {k: v for k, v in summary.items() if type(v) in (int, float) and 1e-9 < v < 1e12}
+    samples, steps = (known.get(f"train_{unit}_per_second", 0) for unit in ("samples", "steps"))
+    error = _SPEED_ROUNDING
+    for total in (known.get("max_steps", 0), known.get("step", 0)):
+        exact = total / known.get("train_runtime", math.inf)
+        if exact and abs(exact - steps) <= error:  # A slow run's rounded speed has few digits.
+            steps, error = exact, exact * _SPEED_ROUNDING / known["train_runtime"]
+    if not samples or steps <= error:
+        return ()
+    unit = math.ceil(known.get("train_batch_size", 1))
+    low = (samples - _SPEED_ROUNDING) / (steps + error)
+    high = (samples + _SPEED_ROUNDING) / (steps - error)
+    # The ratio is exact under max_steps. Otherwise an epoch's last step is partial or uncounted.
+    slack = 1 / max(known.get("step", 0) / known.get("epoch", math.inf), 2)
+    least = max(math.ceil(low / (1 + slack) / unit), 1) * unit
+    batches = range(least, math.floor(min(high / (1 - slack), 1e15)) + 1, unit)[: 10**5]
+    return sorted(batches, key=lambda size: (low <= size <= high, size & -size), reverse=True)
 
 
 def _read_mlflow_files(source: Path) -> Iterator[tuple[str, RunLog]]:

@@ -18,7 +18,7 @@ from typing import Any
 from shoal.errors import UsageError
 from shoal.storage.archive import ImportReport, import_archive
 from shoal.storage.archive_layout import ImportProblem
-from shoal.storage.csv_rows import detect_format, fold_name, name_metrics
+from shoal.storage.csv_rows import detect_format, fold_name, list_empty_cells, name_metrics
 from shoal.storage.plain_csv import import_csv
 from shoal.storage.run_logs import EVENTS, Row, RunLog, is_database, read_runs, read_table
 from shoal.trials.records import TABLE_GOAL
@@ -26,6 +26,12 @@ from shoal.trials.records import TABLE_GOAL
 STEP_DOUBT = (
     "the steps may count log calls or epochs rather than optimizer steps. If so, import again with "
     "--step-scale or --epoch-samples; if not, --step-scale 1 removes this warning"
+)
+
+BATCH_DOUBT = (
+    "some Trainer logs lack the final summary, so their batch is train_batch_size, which omits "
+    "gradient accumulation and other processes. If those runs used them, import again with each "
+    "run's global_batch in --runs"
 )
 
 # In order of preference. W&B's own step counts calls to log(), so a trainer's step comes first.
@@ -48,7 +54,6 @@ _ALIASES = {
     "step_scale": ("step_scale",),
 }
 _KNOWN = [name for names in _ALIASES.values() for name in names]
-_EMPTY = ("", "null", "none", "~", "n/a")
 _NUMBER_LIKE = re.compile(r"(?i)[-+\u2212]?([\d.,'\s]*\d[.,]?(e[-+]?\d+)?\s?%?|nan|inf(inity)?)")
 
 
@@ -84,8 +89,9 @@ def import_results(
     if (source / "evaluations.csv").is_file():
         source /= "evaluations.csv"
     notes: list[str] = []
+    logs: list[RunLog] = []
     known = [*_KNOWN, *mapping.values()]
-    is_log = source.match(EVENTS) or source.name == "trainer_state.json"
+    is_log = source.match(EVENTS) or source.suffix == ".json"
     if source.is_file() and not is_log and not is_database(source):
         header = detect_format(source, (), ("metric", "value")).columns
         is_ours = source.name == "evaluations.csv" or {"metric", "value"} <= set(header)
@@ -116,6 +122,13 @@ def import_results(
     ):
         mapping["step"] = "epoch"
     rows, chosen = _rename_columns(rows, mapping, given, notes)
+    doubted = [
+        log.name
+        for log in logs
+        if log.is_batch_per_device and "global_batch" not in given.get(log.name, ())
+    ]
+    if doubted and chosen.get("global_batch") == "train_batch_size":
+        notes += [f"no final summary in the runs {', '.join(doubted)}", BATCH_DOUBT]
     if "steps" in chosen:
         _convert_steps(rows, "steps", step_scale, epoch_samples, notes)
         trials, evaluations = _convert_table(rows, notes)
@@ -193,10 +206,9 @@ def _drop_cells(rows: Sequence[Row], patterns: Sequence[str]) -> None:
         if not found:
             raise UsageError(f"--drop-column {pattern}: no such column. {_list_columns(names)}")
         dropped |= found
-    labels = {*_ALIASES["trial"], *_ALIASES["curve"], "study"}
     for _, cells in rows:
         for name, cell in list(cells.items()):
-            if name in dropped or (cell.lower() in _EMPTY and name not in labels):
+            if name in dropped or cell.lower() in list_empty_cells(name):
                 del cells[name]
 
 
@@ -243,7 +255,9 @@ def _read_run_settings(
         raise UsageError(f"--runs {path}: no such file.")
     logged = {name: 0 for _, cells in rows for name in _list_run_names(cells, mapping)}
     found: dict[str, dict[str, str]] = {}
-    for where, cells in read_table(path, _KNOWN, notes):
+    table = list(read_table(path, _KNOWN, notes))
+    _drop_cells(table, ())
+    for where, cells in table:
         settings = {
             name: cells[alias]
             for name, aliases in _ALIASES.items()
@@ -251,10 +265,8 @@ def _read_run_settings(
             if alias in cells and name not in ("step", "steps", "trial")
         }
         names = _list_run_names(cells, {})
-        if not names or not settings:
-            raise UsageError(
-                f"{where}: expected a run and a setting, in columns such as run and global_batch."
-            )
+        if not names:
+            raise UsageError(f"{where}: expected a run's name, in a column such as run.")
         if unused := [name for name in cells if name not in _KNOWN]:
             notes.append(f"left out the columns {', '.join(unused)} of {path}")
         if (name := next((n for n in names if n in logged), None)) is None:
@@ -270,6 +282,8 @@ def _read_run_settings(
         raise UsageError(
             f"{path} names none of the runs, which are {', '.join(list(logged)[:20])}."
         )
+    if not any(found.values()):
+        raise UsageError(f"{path} has no setting. Add a column such as global_batch or lr.")
     return found
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.storage.user_results import STEP_DOUBT
+from shoal.storage.user_results import BATCH_DOUBT, STEP_DOUBT
 from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.analysis.fit import RESAMPLES, FitEstimate, TradeoffFit
 from shoal.study.analysis.noise_scale import NoiseScale
@@ -231,8 +231,8 @@ def summarize_archive(
             "same number everywhere with --trials."
         )
     report = json.loads((directory / "tables" / "import.json").read_bytes())
-    if any(problem["reason"] == STEP_DOUBT for problem in report.get("problems", ())):
-        short.append(f"{STEP_DOUBT[0].upper()}{STEP_DOUBT[1:]}.")
+    reasons = {problem["reason"] for problem in report.get("problems", ())}
+    short += [f"{d[0].upper()}{d[1:]}." for d in (STEP_DOUBT, BATCH_DOUBT) if d in reasons]
     return StudySummary(
         directory=directory,
         analysis=analysis,
