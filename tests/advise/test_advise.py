@@ -92,6 +92,22 @@ def test_free_communication_advises_the_critical_batch(analysis):
     assert [o.global_batch for o in advice.options if o.is_extrapolated] == [8192, 16384]
 
 
+def test_headline_names_its_baseline_and_model(analysis):
+    advice = advise_workers(select_curve(analysis), StepTime(compute_seconds=0.5), 16)
+    assert advice.headline.startswith("64 workers reach the goal 32.5x sooner than 1, for 2.0x")
+    assert "2.0x the samples" in advice.headline
+    assert "modeled from one worker's step of 0.5 s" in advice.headline
+    assert advice.chosen.samples.value == pytest.approx(200 * 1024, rel=1e-3)
+
+
+def test_nothing_is_predicted_below_the_measured_batches(analysis):
+    predictor, time = select_curve(analysis), StepTime(compute_seconds=1)
+    advice = advise_workers(predictor, time, 3)
+    assert [option.workers for option in advice.options[:2]] == [6, 8]
+    assert "sooner than 6," in advice.headline and "--local-batch 16" in " ".join(advice.notes)
+    assert advise_workers(predictor, time, 3, deadline_seconds=1e9).workers == 6
+
+
 def test_confirmed_steps_replace_the_search_minimum(analysis):
     confirmed = [SimpleNamespace(curve="imported", global_batch=1024, steps=300)]
     study = replace(analysis, goals=(replace(analysis.main, confirmed=confirmed),))

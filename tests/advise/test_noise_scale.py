@@ -3,6 +3,7 @@
 import copy
 import json
 import math
+import re
 
 import pytest
 import torch
@@ -43,9 +44,11 @@ def read_rows(run):
     return [row for path in run.glob("metrics/*.jsonl") for row in read(path)]
 
 
-def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys):
+@pytest.mark.parametrize("micro_batch", [8, 32])
+def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys, micro_batch):
     model = create_line()
-    train(model, torch.optim.SGD(model.parameters(), lr=0.0), 128, run_dir=tmp_path)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    train(model, optimizer, 128, micro_batch=micro_batch, run_dir=tmp_path)
     gradients = -2 * Y[:, None] * X
     expected = float(gradients.var(0).sum() / gradients.mean(0).square().sum())
     assert main(["advise", str(tmp_path), "--json"]) == 0
@@ -61,21 +64,48 @@ def test_estimate_is_that_of_the_per_sample_gradients(tmp_path, capsys):
 @pytest.mark.slow
 def test_page_and_command_describe_the_estimate(tmp_path, capsys):
     model = create_line()
-    train(model, torch.optim.SGD(model.parameters(), lr=0.1), 63, run_dir=tmp_path)
+    train(model, torch.optim.SGD(model.parameters(), lr=0.1), 127, run_dir=tmp_path)
     assert main(["advise", str(tmp_path)]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert "2 workers at global batch 64" in lines[0] and "During training" in lines[2]
+    assert re.search("2 workers at global batch 64 .* same loss .* steps .* retuning", lines[0])
+    assert "During training" in lines[2] and "modeled time" in lines[3]
     assert lines[0] in write_run_report(tmp_path).read_text()
     assert main(["advise", str(tmp_path), "--budget=1"]) == 2
 
 
-@pytest.mark.parametrize("options", [{"noise_scale": False}, {"micro_batch": 32}])
-def test_run_without_measurements_says_how_to_get_them(tmp_path, capsys, options):
+def test_run_without_measurements_says_how_to_get_them(tmp_path, capsys):
     model = create_line()
-    train(model, torch.optim.SGD(model.parameters(), lr=0.1), 20, run_dir=tmp_path, **options)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    train(model, optimizer, 20, run_dir=tmp_path, noise_scale=False)
     assert not any("noise" in row for row in read_rows(tmp_path))
     assert main(["advise", str(tmp_path)]) == 3
-    assert "two workers or a micro_batch" in capsys.readouterr().err
+    assert "noise_scale=True" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("create", [torch.optim.SGD, torch.optim.Adam])
+def test_comparing_consecutive_steps_leaves_training_unchanged(tmp_path, create):
+    def run(name, **options):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(40, 1000), nn.Dropout(), nn.Linear(1000, 1))
+        optimizer = create(model.parameters(), lr=0.01)
+        train(model, optimizer, 12, micro_batch=32, run_dir=tmp_path / name, **options)
+        return [*model.parameters(), torch.get_rng_state()]
+
+    assert all(map(torch.equal, run("on"), run("off", noise_scale=False)))
+    assert [row["step"] for row in read_rows(tmp_path / "on") if "noise" in row] == [4, 6, 8, 10, 12]
+
+
+def test_consecutive_steps_of_plain_sgd_are_corrected_for_curvature(tmp_path):
+    """At the optimum, a = 2 lr gives the noise scale B (2 - a) / a, and a negative product."""
+    model = create_line()
+    with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.2), run_dir=tmp_path) as fleet:
+        for x, y in fleet.steps((X, Y), max_steps=256, local_batch=128):
+            fleet.backward(compute_loss(model, x, y))
+            fleet.step()
+    noise = read_rows(tmp_path)[-15]["noise"]
+    assert noise["rate"] == pytest.approx(0.2, rel=1e-3)
+    last_third = build_summary(tmp_path, 0)["noise_scale"]["periods"][-1]
+    assert last_third["samples"][0] == pytest.approx(128 * 1.6 / 0.4, rel=0.3)
 
 
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])
@@ -164,6 +194,18 @@ def test_prediction_follows_the_noise_through_training_from_one_workers_rows():
     steps = [(1 + scale / 128) / (1 + scale / 64) for scale in (5 * value, value / 5)]
     ends = [steps[0] * (0.8 + 0.2 * 7 / 6), steps[1] * (0.8 + 0.2 * 7 / 3)]
     assert twice["time"][1:] == pytest.approx(ends)
+
+
+@pytest.mark.parametrize(("steps", "swing", "is_told"), [(99, 0, 0), (100, 0, 1), (100, 9, 0)])
+def test_short_or_erratic_run_gets_no_prediction(steps, swing, is_told):
+    rows = plant_rows([64] * steps, ranks=[0])
+    for row in rows:
+        row["noise"]["squares"] += swing * (-1) ** row["step"]
+    result = summarize_noise(rows, rows)
+    line = format_noise(result)[0]
+    assert result["is_conclusive"] == is_told
+    assert ("8 workers" in line and "0.75x the steps" in line and "1.5x the epochs" in line) == is_told
+    assert "2 workers" not in line and ("too short" in line) != is_told
 
 
 def test_pure_noise_has_no_upper_bound():

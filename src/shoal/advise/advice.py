@@ -37,6 +37,7 @@ class WorkerOption:
     global_batch: int
     settings: dict[str, float]
     steps: Forecast
+    samples: Forecast
     seconds: Forecast
     worker_hours: Forecast
     cost: Forecast | None
@@ -79,16 +80,18 @@ def advise_workers(
     """Choose the cheapest count within the deadline, or else the fastest within the budget.
 
     Without either, minimize time times worker-hours, which is at B_crit if communication is free.
-    ``budget`` is in worker-hours, or in money given a ``price`` per worker-hour.
+    ``budget`` is in worker-hours, or in money given a ``price`` per worker-hour. Counts whose global
+    batch is below the measured ones are left out, because the curve often underestimates their steps.
     """
     largest = predictor.max_batch
     if (most := int(largest // local_batch)) < 1:
         raise UsageError(
             f"The study covers a --local-batch of at most {largest}, got {local_batch}."
         )
+    least = min(-(-predictor.smallest // local_batch), most)
     seconds = {
         w: predictor.predict_steps(w * local_batch) * step_time.seconds(w)
-        for w in _list_counts(most)
+        for w in _list_counts(least, most)
     }
     fastest = min(seconds, key=seconds.__getitem__)
     workers = _choose(seconds, deadline_seconds, budget, price or 1.0)
@@ -113,6 +116,7 @@ def advise_workers(
             global_batch=batch,
             settings=predictor.predict_settings(batch, momentum),
             steps=unit.scale(predictor.predict_steps(batch)),
+            samples=unit.scale(predictor.predict_steps(batch) * batch),
             seconds=unit.scale(seconds[count]),
             worker_hours=hours,
             cost=hours.scale(price) if price else None,
@@ -120,7 +124,13 @@ def advise_workers(
         )
 
     notes = list(predictor.notes)
-    shown = sorted({workers, fastest, *(2**i for i in range(min(most, 2 * fastest).bit_length()))})
+    powers = (2**i for i in range(least.bit_length(), min(most, 2 * fastest).bit_length()))
+    shown = sorted({least, workers, fastest, *powers})
+    if least > 1:
+        notes.append(
+            f"Fewer than {least} workers are not predicted, because the smallest measured batch is "
+            f"{predictor.smallest:,}. To include one worker, pass --local-batch {predictor.smallest}."
+        )
     for count in shown:
         if step_time.communication_seconds(count) > step_time.compute_seconds:
             notes.append(
@@ -130,13 +140,16 @@ def advise_workers(
             break
     if deadline_seconds and predict(workers).seconds.high > deadline_seconds:
         notes.append("The interval of the time extends past the deadline.")
-    speedup = seconds[1] / seconds[workers]
-    gain = (
-        f"{workers} workers reach the goal {speedup:.1f}x sooner for {workers / speedup:.1f}x the "
-        "worker-hours"
-        if workers > 1
-        else f"1 worker reaches the goal in {format_duration(seconds[1])}"
-    )
+    speedup = seconds[least] / seconds[workers]
+    if workers > least:
+        samples = predict(workers).samples.value / predict(least).samples.value
+        gain = (
+            f"{workers} workers reach the goal {speedup:.1f}x sooner than {least}, for "
+            f"{workers / least / speedup:.1f}x the worker-hours and {samples:.1f}x the samples"
+        )
+    else:
+        subject = "1 worker reaches" if workers == 1 else f"{workers} workers reach"
+        gain = f"{subject} the goal in {format_duration(seconds[workers])}"
     limit = "gain nothing" if fastest < most else "are beyond this study"
     warnings = list(predictor.warnings)
     if (margin := predictor.predict_margin(workers * local_batch)) > _WIDE_MARGIN:
@@ -146,7 +159,8 @@ def advise_workers(
         )
         gain = f"Uncertain: {gain}"
     return Advice(
-        headline=f"{gain}; more than {fastest} {limit}.",
+        headline=f"{gain}; more than {fastest} {limit}. The times are modeled from one worker's "
+        f"step of {format_number(step_time.compute_seconds)} s.",
         curve=predictor.curve,
         local_batch=local_batch,
         workers=workers,
@@ -159,17 +173,18 @@ def advise_workers(
     )
 
 
-def _list_counts(most: int) -> list[int]:
+def _list_counts(least: int, most: int) -> list[int]:
     """List the worker counts to compare. Large ones are 0.1 % apart, which bounds the memory."""
     counts = {
         *range(1, min(most, _EVERY_COUNT) + 1),
         *(2**i for i in range(most.bit_length())),
+        least,
         most,
     }
     count = _EVERY_COUNT
     while (count := count + count // 1000) < most:
         counts.add(count)
-    return sorted(counts)
+    return sorted(count for count in counts if count >= least)
 
 
 def _choose(
@@ -233,7 +248,8 @@ def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
                 if n in option.settings
             },
             "steps": "{:,.0f} ({:,.0f} to {:,.0f})".format(*option.steps),
-            "time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
+            "samples": f"{option.samples.value:,.0f}",
+            "modeled time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
         }
         if advice.chosen.worker_hours.value >= 0.1:
             row["worker-hours"] = "{} ({} to {})".format(*map(format_number, option.worker_hours))

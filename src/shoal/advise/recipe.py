@@ -171,7 +171,10 @@ def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) ->
     margin = round(max(SEED_MARGIN, option.steps.high / option.steps.value), 2)
     # A decay was tuned for one batch size, so its length does not carry over to others.
     is_elastic = study is not None and curve.schedule == "constant"
-    steps = math.ceil(margin * (advice.options[0] if is_elastic else option).steps.value)
+    # An elastic run may shrink to one worker, which then trains the samples of the fewest.
+    fewest = advice.options[0]
+    needed = fewest.workers * fewest.steps.value if is_elastic else option.steps.value
+    steps = math.ceil(margin * needed)
     if "total_samples" in schedule and not schedule.get("floor"):
         steps = min(
             steps, -(-schedule["total_samples"] // option.global_batch)

@@ -241,8 +241,8 @@ def _report_noise(run: Path, as_json: bool) -> None:
     if data.noise_scale is None:
         raise InconclusiveStudyError(
             f"{run} measured the gradient noise in fewer than {FEWEST_MEASUREMENTS} of its "
-            f"{len(data.steps):,} steps. That needs all-reduce, and two workers or a micro_batch of "
-            "at most half the local batch. Train that way, or add --probe to branch from this run."
+            f"{len(data.steps):,} steps. Train for more steps with all-reduce and "
+            "noise_scale=True, or add --probe to branch from this run."
         )
     echo(json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale)))
 
@@ -305,7 +305,7 @@ def _time_step(
     notes = [
         f"A step of {local_batch} samples takes one worker {step_time.compute_seconds:.3g} s, {source}.",
         f"Communication {network}.",
-        "Times exclude startup and evaluation, and assume a core or a GPU for each worker.",
+        "Modeled times exclude startup and evaluation, and assume a core or a GPU for each worker.",
     ]
     return local_batch, step_time, notes
 

@@ -1,4 +1,4 @@
-"""Estimate from a run's gradient noise what half and twice its workers would buy.
+"""Estimate from a run's gradient noise what twice its workers would buy.
 
 With G the true gradient and sigma^2 the variance of one sample's gradient, a step at global batch B
 makes the share e = |G|^2 / (|G|^2 + sigma^2 / B) of the progress of a step without noise. The run
@@ -7,6 +7,10 @@ scale N, and the steps at any batch are proportional to 1 + N / B.
 
 Source: McCandlish et al. 2018 (arXiv 1812.06162), with the per-step estimate of AdaScale
 (:func:`shoal.scaling.adascale.estimate`), extended to steps of which only some micro-batches are known.
+
+Deviates: Pollux takes the product of consecutive gradients for |G|^2. That is too low by the curvature
+that the step between them met, and under SGD without momentum it is often negative. There, a step at
+rate r lowers the loss by r (|G|^2 + product) / 2, so |G|^2 follows from the slope of the loss.
 """
 
 from __future__ import annotations
@@ -14,14 +18,16 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
-from statistics import fmean, median
+from statistics import fmean, linear_regression, median
 from typing import Any, NamedTuple
-
-from shoal.launcher.messages import count_workers
 
 Row = Mapping[str, Any]
 
 FEWEST_MEASUREMENTS = 16
+TOO_SHORT = "The run is too short to tell what more workers would gain. Train for more steps."
+_FEWEST_STEPS = 100
+_WIDEST_STEPS_INTERVAL = 0.15  # of the step ratio for twice the workers, which lies in [0.5, 1]
+_SLOPE_STEPS = (8, 256)
 _PERIODS = 3
 _PAUSE_FACTOR = 5
 # The noise scale is a proxy. `python -m benchmarks advice` shows how far it is from a study's B_crit.
@@ -29,19 +35,25 @@ _PROXY_FACTOR = 5
 
 
 class _Measurement(NamedTuple):
-    """One step's unbiased estimates of |G|^2 and sigma^2. ``steps`` are those since the last one."""
+    """One step's estimates of |G|^2 and sigma^2. ``steps`` are those since the last one.
+
+    ``correction`` is what the slope of the loss adds to ``signal``.
+    """
 
     step: int
     steps: int
     global_batch: int
     signal: float
     noise: float
+    correction: float = 0.0
 
 
 def summarize_noise(rows: Iterable[Row], chain: Sequence[Row]) -> dict[str, Any] | None:
     """Return the summary's ``noise_scale``, or None if too few steps were measured.
 
     Estimates are ``[value, low, high]``, with None for a noise scale that has no upper bound.
+    ``is_conclusive`` is False if the run is too short to tell. The option of half the workers is
+    marked ``is_extrapolated`` and never printed, since smaller batches often need more steps than that.
 
     Args:
         rows: The metrics rows of all workers.
@@ -58,8 +70,11 @@ def summarize_noise(rows: Iterable[Row], chain: Sequence[Row]) -> dict[str, Any]
     scale = _estimate_scale(measurements)
     step_seconds, compute_seconds = _time_steps(chain, measured, last)
     workers = last["workers"]
+    steps = chain[-1]["step"]
+    most, least = (predict_step_ratio(s, last["global_batch"], 2) for s in scale[1:])
     return {
         "samples": _to_json(scale),
+        "is_conclusive": steps >= _FEWEST_STEPS and most - least <= _WIDEST_STEPS_INTERVAL,
         "measured_steps": len(measurements),
         "periods": [
             {"end_step": part[-1].step, "samples": _to_json(_estimate_scale(part))}
@@ -86,22 +101,49 @@ def _combine_workers(
     """
     measurements: list[_Measurement] = []
     previous = chain[0]["step"] - 1 if chain else 0
-    for row in chain:
+    for index, row in enumerate(chain):
         # A step that was repeated after a restart has the same id, so each rank counts once.
         parts = list({own["rank"]: own["noise"] for own in measured.get(row["row"], ())}.values())
-        squares, pieces, share = (
-            sum(p[key] for p in parts) for key in ("squares", "pieces", "share")
-        )
-        if pieces - share < 0.01 or parts[0]["mean_square"] <= 0:
+        if not parts or (mean_square := parts[0]["mean_square"]) <= 0:
             continue
-        mean_square = parts[0]["mean_square"]
-        variance = (squares - share * mean_square) / (pieces - share)
+        correction = 0.0
+        if (signal := parts[0].get("product")) is None:
+            squares, pieces, share = (
+                sum(p[key] for p in parts) for key in ("squares", "pieces", "share")
+            )
+            if pieces - share < 0.01:
+                continue
+            signal = mean_square - (squares - share * mean_square) / (pieces - share)
+        elif (rate := parts[0].get("rate", 0)) > 0:
+            correction = 2 * (_measure_descent(chain, index) / rate - signal)
         step, batch = row["step"], row["global_batch"]
-        measurements.append(
-            _Measurement(step, step - previous, batch, mean_square - variance, variance * batch)
-        )
+        noise = (mean_square - signal) * batch
+        measurements.append(_Measurement(step, step - previous, batch, signal, noise, correction))
         previous = step
     return measurements
+
+
+def _measure_descent(chain: Sequence[Row], index: int) -> float:
+    """Return a lower bound of the loss's fall per step around ``chain[index]``."""
+    reach = min(max(index // 4, _SLOPE_STEPS[0]), _SLOPE_STEPS[1])
+    values = (row.get("loss") for row in chain[max(index - reach, 0) : index + reach])
+    losses = [loss for loss in values if isinstance(loss, float) and math.isfinite(loss)]
+    if (count := len(losses)) < 3:
+        return 0.0
+    slope, start = linear_regression(range(count), losses)
+    residual = math.hypot(*(loss - start - slope * i for i, loss in enumerate(losses)))
+    error = residual * math.sqrt(12 / ((count - 2) * (count**3 - count)))
+    return max(0.0, -slope - 2 * error)
+
+
+def _apply_corrections(window: Sequence[_Measurement]) -> Sequence[_Measurement]:
+    """With and without its corrections the signal is a lower bound, so take the larger sum."""
+    if sum(m.correction for m in window) <= 0:
+        return window
+    return [
+        m._replace(signal=m.signal + m.correction, noise=m.noise - m.correction * m.global_batch)
+        for m in window
+    ]
 
 
 def _estimate_scale(measurements: Sequence[_Measurement]) -> list[float]:
@@ -114,7 +156,7 @@ def _estimate_scale(measurements: Sequence[_Measurement]) -> list[float]:
     ends = [len(measurements) * i // count for i in range(count + 1)]
     steps = least_steps = least_samples = variance = 0.0
     for start, end in pairwise(ends):
-        window = measurements[start:end]
+        window = _apply_corrections(measurements[start:end])
         length = sum(m.steps for m in window)
         totals = [m.signal + m.noise / m.global_batch for m in window]
         total = sum(totals)
@@ -164,6 +206,12 @@ def _time_steps(
     )
 
 
+def predict_step_ratio(scale: float, global_batch: int, factor: float) -> float:
+    """Return the steps at ``factor`` times a global batch over those at it, for a noise ``scale``."""
+    efficiency = global_batch / (global_batch + scale)
+    return efficiency + (1 - efficiency) / factor
+
+
 def _predict(count: int, last: Row, scale: Sequence[float], waiting: float) -> dict[str, Any]:
     """Compare ``count`` workers with the run's, each with as many samples per step as before.
 
@@ -174,8 +222,7 @@ def _predict(count: int, last: Row, scale: Sequence[float], waiting: float) -> d
     ratio = count / workers
     value, low, high = scale
     scales = (value, min(low, value / _PROXY_FACTOR), max(high, value * _PROXY_FACTOR))
-    efficiencies = [batch / (batch + samples) for samples in scales]
-    steps, *ends = (e + (1 - e) / ratio for e in efficiencies)
+    steps, *ends = (predict_step_ratio(samples, batch, ratio) for samples in scales)
     latency = (count - 1) / max(workers - 1, 1)
     growths = (latency / ratio**0.5, *sorted([latency, latency / ratio]))
     seconds = [1 + waiting * (growth - 1) for growth in growths]
@@ -183,6 +230,7 @@ def _predict(count: int, last: Row, scale: Sequence[float], waiting: float) -> d
     return {
         "workers": count,
         "global_batch": max(1, round(batch * ratio)),
+        "is_extrapolated": count < workers,
         "steps": ratios,
         "time": [a * b for a, b in zip(ratios, seconds, strict=True)],
     }
@@ -202,20 +250,21 @@ def _format_scale(estimate: Sequence[float | None]) -> str:
 
 
 def format_options(result: Row) -> str:
-    """Say in one line how long the other worker counts of :func:`summarize_noise` would take."""
-    options = [
-        f"{count_workers(option['workers'])} at global batch {option['global_batch']:,} would take "
-        + "{:.2f}x the time ({:.2f} to {:.2f})".format(*option["time"])
-        for option in result["options"]
-    ]
-    unmeasured = ", plus communication" * (result["workers"] == 1)
-    return f"By the gradient noise, {', and '.join(options)}{unmeasured}."
+    """Say in one line what twice the workers of :func:`summarize_noise` would need."""
+    option = result["options"][-1]
+    steps, low, high = option["steps"]
+    return (
+        f"By the gradient noise, {option['workers']} workers at global batch "
+        f"{option['global_batch']:,} would reach the same loss in about {steps:.2f}x the steps "
+        f"({low:.2f} to {high:.2f}) and {2 * steps:.1f}x the epochs, after retuning the learning rate."
+    )
 
 
 def format_noise(result: Row) -> list[str]:
     """Describe the result of :func:`summarize_noise` and its limits, in paragraphs."""
+    is_conclusive = result["is_conclusive"]
     lines = [
-        format_options(result),
+        format_options(result) if is_conclusive else TOO_SHORT,
         f"The noise scale is {_format_scale(result['samples'])} samples, from "
         f"{result['measured_steps']:,} steps. Above it, a larger global batch saves few steps. This run's is "
         f"{result['global_batch']:,}.",
@@ -223,15 +272,20 @@ def format_noise(result: Row) -> list[str]:
     if periods := result["periods"]:
         parts = (f"{_format_scale(p['samples'])} until step {p['end_step']:,}" for p in periods)
         lines.append(f"During training it was {', then '.join(parts)}.")
-    if result["workers"] > 1 and result["step_seconds"]:
-        lines.append(
+    if not is_conclusive:
+        return lines
+    communication = "It omits communication, which one worker cannot measure."
+    if result["workers"] > 1:
+        communication = (
             f"A step took {result['step_seconds']:.3g} s, of which a worker computed for "
-            f"{result['compute_seconds']:.3g} s."
+            f"{result['compute_seconds']:.3g} s. The model lets the rest grow as in a ring all-reduce."
         )
-    lines.append(
-        "The times assume a learning rate tuned for each batch, and a core or a GPU for each worker. "
-        "The noise scale is a rough guide, so their intervals allow it to be off by a factor of "
+    time = "{:.2f}x this run's ({:.2f} to {:.2f})".format(*result["options"][-1]["time"])
+    return [
+        *lines,
+        f"The modeled time is {time}, with a core or a GPU for each worker. {communication}",
+        "With more workers alone, and the same epochs and learning rate, the loss usually ends higher. "
+        "The noise scale is a rough guide, so the intervals allow it to be off by a factor of "
         f"{_PROXY_FACTOR}. It can be further too high if this run's learning rate is too low. Before "
-        "paying for more workers, confirm it with `shoal study run`."
-    )
-    return lines
+        "paying for more workers, confirm it with `shoal study run`.",
+    ]

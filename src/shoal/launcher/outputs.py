@@ -139,7 +139,7 @@ class RunOutputs:
             self.print(describe_finish(results))
         if isinstance(goal := results.get("goal"), dict):
             self.print(format_goal(goal))
-        elif isinstance(noise := results.get("noise_scale"), dict):
+        elif isinstance(noise := results.get("noise_scale"), dict) and noise["is_conclusive"]:
             self.print(f"{format_options(noise)} See `shoal advise {where}`.")
 
     def _write_summary(self, exit_code: int) -> None:

@@ -47,7 +47,7 @@ from shoal.fleet.step.device import (
 )
 from shoal.fleet.step.exact import ExactGradients
 from shoal.fleet.step.loss_scale import LossScale
-from shoal.fleet.step.noise import NoiseMeter
+from shoal.fleet.step.noise import NoiseMeter, StepPairMeter, select_meter
 from shoal.fleet.step.norm import BatchNormSynchronizer, install_norm
 from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.fleet.step.overrides import MethodOverrides
@@ -150,7 +150,7 @@ class StepExecutor:
         self.retains_graph = False
         self.factors = (1.0, 1.0)
         self._update: Callable[[], object] | None = None
-        self._meter: NoiseMeter | None = None
+        self._meter: NoiseMeter | StepPairMeter | None = None
         self._noise: dict[str, float] | None = None
         self.on_wait: Callable[[bool], None] = lambda waiting: None
         self.on_launch: Callable[[], object] = lambda: None
@@ -245,8 +245,11 @@ class StepExecutor:
             self._norm_sync.begin(plan.membership.workers)
         if self.collectives is not None:
             self.collectives.begin(plan)
-        if self.measures_noise:
-            self._meter = NoiseMeter.for_step(self.optimizer, self.progress.step, plan)
+        self._meter = (
+            select_meter(self.optimizer, self.progress.step, plan, self._meter)
+            if self.measures_noise
+            else None
+        )
         self._micro_batches_done = 0
         self._device_loss = None
         self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
@@ -654,7 +657,9 @@ class StepExecutor:
 
     def _end_step(self) -> None:
         self.registered_buffers.end()
-        self._plan = self._exact = self._unedited = self._meter = self._update = None
+        self._plan = self._exact = self._unedited = self._update = None
+        if not (isinstance(self._meter, StepPairMeter) and self._meter.has_first):
+            self._meter = None
         self.launched = False
 
     def _merge_loss(self, loss: float, nonfinite: float) -> list[float]:

@@ -1,11 +1,12 @@
 """Measure the gradient noise in a sample of all-reduce steps, without changing them.
 
 A worker compares the squared norms of its own micro-batches' gradients with that of the step's mean.
+If a step is a single micro-batch, it compares the gradients of two consecutive steps instead.
 It only reads gradients, draws no random numbers and sends nothing. The result goes into its metrics
 row, and :mod:`shoal.launcher.noise_scale` combines the rows of however many workers it finds.
 
-Source: McCandlish et al. 2018 (arXiv 1812.06162). Under Adam the norms are those of the preconditioned
-gradients, as in Pollux (Qiao et al. 2021, arXiv 2008.12260).
+Source: McCandlish et al. 2018 (arXiv 1812.06162). Pollux (Qiao et al. 2021, arXiv 2008.12260) compares
+consecutive steps, and takes the norms of the preconditioned gradients under Adam.
 
 Deviates: A large tensor contributes a rotating sample of its rows. The second moments are damped,
 because the first gradient of a rare token would otherwise outweigh the rest of the model.
@@ -16,7 +17,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -56,8 +57,11 @@ class _Sample(NamedTuple):
     rows: slice | None
     scale: Tensor | float
 
+    def copy(self, tensor: Tensor) -> Tensor:
+        return _select(tensor, self.rows) * self.scale
+
     def norm(self, gradient: Tensor) -> Tensor:
-        return torch.linalg.vector_norm(_select(gradient, self.rows) * self.scale)
+        return torch.linalg.vector_norm(self.copy(gradient))
 
 
 class NoiseMeter:
@@ -67,15 +71,6 @@ class NoiseMeter:
         self._samples = _choose_samples(optimizer, step)
         self._pieces: list[Tensor] = []
         self._weight = 0.0
-
-    @classmethod
-    def for_step(
-        cls, optimizer: torch.optim.Optimizer, step: int, plan: StepPlan
-    ) -> NoiseMeter | None:
-        """Return a meter if this worker measures the step, which must be full and have two parts."""
-        if not is_measured(step) or plan.stop - plan.start < plan.global_batch:
-            return None
-        return cls(optimizer, step) if plan.micro_batches and sum(plan.all_shares) > 1 else None
 
     @contextmanager
     def watching(self, weight: float, scale: float) -> Iterator[None]:
@@ -122,6 +117,84 @@ class NoiseMeter:
             "mean_square": mean**2,
         }
         return values if all(map(math.isfinite, values.values())) else None
+
+
+class StepPairMeter:
+    """Measures two consecutive steps that have one micro-batch each.
+
+    Between them it keeps its sample of the first gradient, and one of the second moments or weights.
+    """
+
+    def __init__(self, optimizer: torch.optim.Optimizer, step: int, global_batch: int) -> None:
+        self.second_step = step + 1
+        self.global_batch = global_batch
+        self._samples = _choose_samples(optimizer, step)
+        self._is_plain_sgd = all(
+            isinstance(part, torch.optim.SGD) and not any(g["momentum"] for g in part.param_groups)
+            for part in split(optimizer)
+        )
+        self._gradients: dict[Tensor, Tensor] = {}
+        self._weights: dict[Tensor, Tensor] = {}
+
+    @property
+    def has_first(self) -> bool:
+        return bool(self._gradients)
+
+    def watching(self, weight: float, scale: float) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def finish(self, weight: float) -> dict[str, float] | None:
+        """Keep the first step's unedited gradient a. Given the second's, b, return the row's values.
+
+        ``product`` is a . b, and ``mean_square`` is the mean of |a|^2 and |b|^2. Under SGD without
+        momentum, ``rate`` is how far the weights moved along -a, which includes any clipping.
+        """
+        gradients = {
+            p: p.grad for p in self._samples if p.grad is not None and not p.grad.is_sparse
+        }
+        if not self._gradients:
+            self._gradients = {p: self._samples[p].copy(g) for p, g in gradients.items()}
+            if self._is_plain_sgd:
+                self._weights = {p: self._samples[p].copy(p) for p in gradients}
+            return None
+        sums: list[Tensor] = []
+        while self._gradients:
+            parameter, a = self._gradients.popitem()
+            if parameter in gradients:
+                sample = self._samples[parameter]
+                b = sample.copy(gradients[parameter])
+                pairs = [(a, a), (b, b), (a, b)]
+                if self._is_plain_sgd:
+                    pairs.append((a, self._weights.pop(parameter).sub_(sample.copy(parameter))))
+                sums.append(torch.stack([(x * y).sum() for x, y in pairs]))
+        if not sums:
+            return None
+        first, second, product, *moved = torch.stack(sums).sum(0).tolist()
+        values = {"product": product, "mean_square": (first + second) / 2}
+        if moved and first:
+            values["rate"] = moved[0] / first
+        return values if all(map(math.isfinite, values.values())) else None
+
+
+def select_meter(
+    optimizer: torch.optim.Optimizer,
+    step: int,
+    plan: StepPlan,
+    previous: NoiseMeter | StepPairMeter | None,
+) -> NoiseMeter | StepPairMeter | None:
+    """Return a meter if this worker measures the step. ``previous`` is that of the last attempt."""
+    if plan.stop - plan.start < plan.global_batch or not plan.micro_batches:
+        return None
+    if sum(plan.all_shares) > 1:
+        return NoiseMeter(optimizer, step) if is_measured(step) else None
+    if step % 2 == 0:
+        return StepPairMeter(optimizer, step, plan.global_batch) if is_measured(step) else None
+    is_second = (
+        isinstance(previous, StepPairMeter)
+        and previous.has_first
+        and (previous.second_step, previous.global_batch) == (step, plan.global_batch)
+    )
+    return previous if is_second else None
 
 
 def _select(tensor: Tensor, rows: slice | None) -> Tensor:
