@@ -17,6 +17,7 @@ import ctypes
 import json
 import math
 import os
+import re
 import resource
 import shlex
 import signal
@@ -36,6 +37,7 @@ from benchmarks.pairing import Row, paired, print_row
 from shoal._support.journal import read
 from shoal.launcher.goal import list_reports
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
+from shoal.storage.store import fetch_count, with_rows
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialServer
 from shoal.study.spec_file import open_study
@@ -98,6 +100,16 @@ def choose_goal(run: Path, steps: int) -> float:
     rows = [row for path in (run / "events.jsonl", *run.glob("logged/*")) for row in read(path)]
     reports = list_reports(rows)
     return min(v for step, name, v in reports if name == "val/loss" and step <= 0.75 * steps + 1)
+
+
+def count_study_samples(study: Path) -> int:
+    """Count what the pilot, the searches and the fresh seeds trained."""
+    query = "SELECT sum(global_batch * end_step) FROM trials"
+    samples = with_rows(study, lambda connection: fetch_count(connection, query))
+    for trial in read(study / "pilot.jsonl"):
+        (batch,) = re.findall(r", (\d+), [^,]+\)$", str(trial["key"]))
+        samples += int(batch) * int(str(trial["end"]))
+    return samples
 
 
 def train_fresh_seeds(study: Path, advice: TrainingAdvice, batch: int) -> list[float]:
@@ -170,6 +182,11 @@ def compare(name: str, directory: Path, *, quick: bool) -> list[Row]:
     for kind, names in (("probe", ["probe"]), ("study", ["study", "advise"])):
         seconds = [stages.count_seconds(*names)], [stages.count_seconds("run")]
         rows.append(paired(f"{name}_{kind}_cost", "CPU seconds", *seconds, peer="one run"))
+    trained = {"probe": probe["trained_samples"], "study": count_study_samples(directory / "study")}
+    rows += [
+        paired(f"{name}_{kind}_samples", "samples", [count], [own["samples_used"]], peer="one run")
+        for kind, count in trained.items()
+    ]
     for size in () if quick else (max(1, batch // 4), batch, 4 * batch):
         steps = stages.call(
             f"seeds {size}", lambda size=size: train_fresh_seeds(directory / "study", advice, size)
@@ -194,7 +211,12 @@ def run(
         for name in groups:
             directory = Path(out or scratch, name).resolve()
             if name == "overhead":
-                new = [row for kind in overhead.OPTIMIZERS for row in overhead.compare(kind)]
+                new = [
+                    row
+                    for kind in overhead.OPTIMIZERS
+                    for parts in (2, 1)
+                    for row in overhead.compare(kind, parts)
+                ]
             elif name == "resnet8":
                 new = compare_resnet8(directory, data)
             else:

@@ -92,7 +92,13 @@ def test_comparing_consecutive_steps_leaves_training_unchanged(tmp_path, create)
         return [*model.parameters(), torch.get_rng_state()]
 
     assert all(map(torch.equal, run("on"), run("off", noise_scale=False)))
-    assert [row["step"] for row in read_rows(tmp_path / "on") if "noise" in row] == [4, 6, 8, 10, 12]
+    assert [row["step"] for row in read_rows(tmp_path / "on") if "noise" in row] == [
+        4,
+        6,
+        8,
+        10,
+        12,
+    ]
 
 
 def test_consecutive_steps_of_plain_sgd_are_corrected_for_curvature(tmp_path):
@@ -204,7 +210,9 @@ def test_short_or_erratic_run_gets_no_prediction(steps, swing, is_told):
     result = summarize_noise(rows, rows)
     line = format_noise(result)[0]
     assert result["is_conclusive"] == is_told
-    assert ("8 workers" in line and "0.75x the steps" in line and "1.5x the epochs" in line) == is_told
+    assert (
+        "8 workers" in line and "0.75x the steps" in line and "1.5x the epochs" in line
+    ) == is_told
     assert "2 workers" not in line and ("too short" in line) != is_told
 
 

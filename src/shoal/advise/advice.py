@@ -135,7 +135,7 @@ def advise_workers(
         if step_time.communication_seconds(count) > step_time.compute_seconds:
             notes.append(
                 f"Communication dominates the step at {count} workers. Try a larger --local-batch, "
-                "or the sync rule DiLoCo, for which these steps do not hold."
+                "or a sync rule such as DiLoCo, for which these steps do not hold."
             )
             break
     if deadline_seconds and predict(workers).seconds.high > deadline_seconds:
@@ -243,7 +243,9 @@ def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
             "workers": f"{'> ' if option is advice.chosen else ''}{option.workers}",
             "global batch": f"{'*' if option.is_extrapolated else ''}{option.global_batch}",
             **{
-                n: format(option.settings[n], ",.0f" if n.endswith("_steps") else ".3g")
+                lr_name if n == "lr" else n: format(
+                    option.settings[n], ",.0f" if n.endswith("_steps") else ".3g"
+                )
                 for n in ("lr", "momentum", "beta1", "warmup_steps", "decay_steps")
                 if n in option.settings
             },
@@ -260,7 +262,12 @@ def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
             costs = (f"{cost:,.2f}" if cost >= 1 else format_number(cost) for cost in option.cost)
             row["cost"] = "{} ({} to {})".format(*costs)
         rows.append(row)
-    rows.insert(0, {name: lr_name if name == "lr" else name for row in rows for name in row})
+    legend = "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."
+    return [*format_table(rows), legend]
+
+
+def format_table(rows: list[dict[str, str]]) -> list[str]:
+    """Align cells under their names, in the order of the fullest row."""
+    rows = [{name: name for row in (max(rows, key=len), *rows) for name in row}, *rows]
     widths = {name: max(len(row.get(name, "")) for row in rows) for name in rows[0]}
-    lines = ["  ".join(row.get(n, "").rjust(width) for n, width in widths.items()) for row in rows]
-    return [*lines, "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."]
+    return ["  ".join(row.get(n, "").rjust(width) for n, width in widths.items()) for row in rows]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -16,6 +17,29 @@ LINKS = {
     "10gbe": LinkClass(latency_seconds=5e-5, bytes_per_second=1.17e9),
     "100gbe": LinkClass(latency_seconds=1e-5, bytes_per_second=11.7e9),
 }
+_NUMBER = r"(\d{1,12}(?:\.\d{1,9})?)"
+_LINK = re.compile(rf"{_NUMBER} ?([kKmMgG]?)((?i:bit(?:/s)?|bps)|b/s|B/s)(?:, ?{_NUMBER} ?ms)?")
+_PAYLOAD_SHARE = LINKS["1gbe"].bytes_per_second * 8 / 1e9
+
+
+def parse_link(text: str) -> LinkClass:
+    """Parse a key of ``LINKS``, or a rate with an optional latency, such as ``10mbit,20ms``.
+
+    A rate has the share of payload and, by default, the latency of Gigabit Ethernet.
+    """
+    if text.lower() in LINKS:
+        return LINKS[text.lower()]
+    match = _LINK.fullmatch(text.strip())
+    if match is None or not float(match[1]) or match[3] == "Bps":
+        raise UsageError(
+            f"Unknown link {text!r}. Expected {', '.join(LINKS)}, a rate such as 10mbit or 5MB/s, or "
+            "a rate and a latency such as 10mbit,20ms."
+        )
+    rate = float(match[1]) * 1000 ** ["", "k", "m", "g"].index(match[2].lower())
+    return LinkClass(
+        latency_seconds=float(match[4]) / 1e3 if match[4] else LINKS["1gbe"].latency_seconds,
+        bytes_per_second=_PAYLOAD_SHARE * rate / (1 if match[3] == "B/s" else 8),
+    )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,9 +61,8 @@ class StepTime:
         return self.compute_seconds + self.communication_seconds(workers)
 
     def with_link(self, name: str, gradient_bytes: float) -> StepTime:
-        """Take the communication cost from a key of ``LINKS``."""
-        if (link := LINKS.get(name.lower())) is None:
-            raise UsageError(f"Unknown link {name!r}. Expected one of: {', '.join(LINKS)}.")
+        """Take the communication cost from a link, as :func:`parse_link` takes it."""
+        link = parse_link(name)
         return replace(
             self,
             worker_seconds=2 * link.latency_seconds,

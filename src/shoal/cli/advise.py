@@ -67,7 +67,10 @@ def advise(
     link: Annotated[
         str | None,
         _option(
-            "--link", "NAME", "local, 1gbe, 10gbe or 100gbe. Default: measured, or else 10gbe."
+            "--link",
+            "LINK",
+            "local, 1gbe, 10gbe, 100gbe, or a rate such as 10mbit or 10mbit,20ms. Default: "
+            "measured, or else 10gbe.",
         ),
     ] = None,
     parameters: Annotated[
@@ -99,12 +102,21 @@ def advise(
         int | None, _option("--probe-samples", "N", "Samples that each branch trains.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+    link_workers: Annotated[
+        int | None, _option("--link-workers", "N", "Workers on which --link compares sync rules.")
+    ] = None,
+    compare: Annotated[
+        list[Path] | None,
+        _option("--compare", "RUN", "A run with a sync rule, to refine its period. Repeatable."),
+    ] = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
     from shoal.advise.advice import advise_workers, format_options, parse_duration
     from shoal.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
     from shoal.advise.script import time_script
+    from shoal.advise.slow_links import format_rules
     from shoal.advise.steps import select_curve
+    from shoal.cli.advise_link import compare_for_study
     from shoal.report.advice import save_advice_inputs
     from shoal.report.run import find_run
     from shoal.study.spec_file import open_study
@@ -113,7 +125,10 @@ def advise(
     study = _download(study, checkpoints=probe)
     run = run and _download(run, checkpoints=False)
     timing = (local_batch, step_seconds, run, link, parameters)
-    has_study_options = any((deadline, budget, price, curve, goal, name, trials, *timing))
+    limits_and_choices = (deadline, budget, price, curve, goal, name, trials)
+    has_study_options = any((*limits_and_choices, *timing))
+    if (link_workers or compare) and not link:
+        raise UsageError("--link-workers and --compare need --link.")
     if probe:
         if has_study_options:
             raise UsageError(
@@ -124,13 +139,16 @@ def advise(
     if probe_samples:
         raise UsageError("--probe-samples needs --probe.")
     if (find_run(study) / "events.jsonl").exists():
-        if has_study_options or recipe:
+        if recipe or (any((*limits_and_choices, local_batch, run)) if link else has_study_options):
             raise UsageError(
-                f"{study} is a run, not a study. Pass no option but --json, or add --probe to branch "
-                "from it."
+                f"{study} is a run, not a study. Pass only --json, or --link with its options, or "
+                "add --probe to branch from it."
             )
-        _report_noise(find_run(study), as_json)
+        given = {"workers": link_workers, "step_seconds": step_seconds, "parameters": parameters}
+        _report_run(find_run(study), as_json, link, compare or [], **given)
         return
+    if compare:
+        raise UsageError(f"--compare needs a run as its baseline, and {study} is none. Pass one.")
     deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
     goals = [parse_goal(goal)] if goal else []
     script, is_script_changed = None, False
@@ -184,6 +202,7 @@ def advise(
         )
     limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     advice = advise_workers(predictor, step_time, local_batch, **limits)
+    rules = link and compare_for_study(predictor, step_time, local_batch, link, link_workers)
     if training_advice := build_training_advice(spec, predictor, advice):
         training_advice.write(study)
         notes.append(
@@ -213,11 +232,13 @@ def advise(
     if as_json:
         # Released versions had their warnings among the notes.
         document = asdict(advice) | {"notes": [*advice.notes, *warnings]}
+        document |= {"rules": asdict(rules)} if rules else {}
         echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
         doubts = [f"Warning: {warning}" for warning in warnings]
         table = format_options(advice, "lr factor" if script else "lr")
         lines = [advice.headline, *doubts, "", *table, "", *advice.notes]
+        lines += ["", *format_rules(rules)] if rules else []
         echo("\n".join([*lines, "", command]))
 
 
@@ -232,8 +253,12 @@ def _download(run: Path, *, checkpoints: bool) -> Path:
         return directory
 
 
-def _report_noise(run: Path, as_json: bool) -> None:
+def _report_run(
+    run: Path, as_json: bool, link: str | None, others: list[Path], **given: Any
+) -> None:
+    from shoal.advise.slow_links import format_rules
     from shoal.advise.steps import InconclusiveStudyError
+    from shoal.cli.advise_link import compare_for_run
     from shoal.launcher.noise_scale import FEWEST_MEASUREMENTS, format_noise
     from shoal.report.run import load_run
 
@@ -244,7 +269,12 @@ def _report_noise(run: Path, as_json: bool) -> None:
             f"{len(data.steps):,} steps. Train for more steps with all-reduce and "
             "noise_scale=True, or add --probe to branch from this run."
         )
-    echo(json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale)))
+    if link:
+        others = [_download(other, checkpoints=False) for other in others]
+        rules = compare_for_run(data, others, link, **given)
+        echo(json.dumps(asdict(rules)) if as_json else "\n".join(format_rules(rules)))
+    else:
+        echo(json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale)))
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:

@@ -56,6 +56,9 @@ def describe(
         "model": {
             "name": type(executor.model).__name__,
             "parameters": sum(p.numel() for p in executor.model.parameters()),
+            "trained_bytes": sum(
+                p.numel() * p.itemsize for p in executor.model.parameters() if p.requires_grad
+            ),
             "batch_norm_layers": len(executor.norm.layers),
         },
         "optimizer": {

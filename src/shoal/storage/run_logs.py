@@ -163,7 +163,9 @@ def _read_trainer_state(path: Path, name: str, notes: list[str]) -> RunLog:
         batch = str(state.values.get("train_batch_size"))
         return RunLog(name, {"train_batch_size": batch}, rows, is_batch_per_device=True)
     batch = batches[0]
-    notes.append("a finished Trainer run's batch is its samples per second over its steps per second")
+    notes.append(
+        "a finished Trainer run's batch is its samples per second over its steps per second"
+    )
     if len(batches) > 1:
         notes.append(
             f"run {name} has a global batch from {min(batches)} to {max(batches)}; took {batch}. If "
