@@ -96,7 +96,7 @@ def test_headline_names_its_baseline_and_model(analysis):
     advice = advise_workers(select_curve(analysis), StepTime(compute_seconds=0.5), 16)
     assert advice.headline.startswith("64 workers reach the goal 32.5x sooner than 1, for 2.0x")
     assert "2.0x the samples" in advice.headline
-    assert "modeled from one worker's step of 0.5 s" in advice.headline
+    assert "modeled from one-worker steps of 0.5 s" in advice.headline
     assert advice.chosen.samples.value == pytest.approx(200 * 1024, rel=1e-3)
 
 

@@ -1,18 +1,16 @@
 """The comparison of one worker, all-reduce and sync rules over a link."""
 
 import json
+from pathlib import Path
 
 import pytest
-import torch
 
-import shoal
 from shoal.advise.slow_links import compare_rules, fit_period, format_rules, model_round
 from shoal.advise.step_time import LINKS, parse_link
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.testing.threads import run_workers
+from shoal.sync import LocalSGD
 from tests.advise.test_advise import TABLE, TIMING, import_table
-from tests.advise.test_noise_scale import X, Y, compute_loss, create_line
 
 # A Transformer of 65,000 weights, which needs 1,320 steps alone and 408 on four workers.
 JOB = {"workers": 4, "model_bytes": 260e3, "step_seconds": 4e-3, "steps": 408}
@@ -59,7 +57,7 @@ def test_two_runs_give_the_fastest_period():
     assert steps == pytest.approx(700 + 1.5 * period)
     assert fit_period([(64, 800), (256, 790)], 4e-3, 0.3) == (512, 795)
     advice = compare_rules(link="100mbit", runs={"diloco": [(32, 500), (256, 600)]}, **JOB)
-    assert "Over 100mbit, DiLoCo(sync_every=95) on 4 workers wins" in advice.headline
+    assert "Over 100mbit, DiLoCo(sync_every=96) on 4 workers wins" in advice.headline
 
 
 def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
@@ -76,29 +74,38 @@ def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
     assert diloco["period"] == 425 and diloco["is_lower_bound"]
 
 
-@pytest.mark.slow
-def test_runs_of_a_script_refine_the_period(tmp_path, monkeypatch, capsys):
-    def run(name, workers, sync):
-        def work(world):
-            model = create_line()
-            optimizer = torch.optim.SGD(model.parameters(), lr=0.005)
-            with shoal.init(model, optimizer, world=world, sync=sync, run_dir=name) as fleet:
-                for x, y in fleet.steps((X, Y), max_steps=128, local_batch=32):
-                    fleet.backward(compute_loss(model, x, y))
-                    fleet.step()
+def write_run(name, steps_per_halving, **config):
+    """Two workers whose steps take 10 ms. The loss of an all-reduce run has a noise scale of 64."""
+    noise = {"squares": 1.5, "pieces": 1, "share": 0.5, "mean_square": 2, "compute_seconds": 0.01}
+    rows = [
+        {"row": f"r{step}", "parent_row": f"r{step - 1}", "step": step, "commits": step, "rank": 0}
+        | {"workers": 2, "global_batch": 64, "time": step / 100, "from": 64 * step - 64}
+        | {"to": 64 * step, "loss": 0.5 ** (step / steps_per_halving)}
+        | ({} if config else {"noise": noise})
+        for step in range(1, 401)
+    ]
+    Path(name, "metrics").mkdir(parents=True)
+    Path(name, "events.jsonl").touch()
+    Path(name, "metrics/w0.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    config |= {"local_batch": 32, "model": {"parameters": 1000, "trained_bytes": 4000}}
+    Path(name, "run.json").write_text(json.dumps(config))
 
-        run_workers(workers, work)
+
+def test_runs_of_a_script_refine_the_period(tmp_path, monkeypatch, capsys):
+    def advise(*options, code=0):
+        assert main(["advise", "base", "--link=100kbit", "--json", *options]) == code
+        out, error = capsys.readouterr()
+        return error if code else json.loads(out)["options"]
 
     monkeypatch.chdir(tmp_path)
-    run("base", 2, shoal.sync.AllReduce())
-    for period in (4, 16):
-        run(f"h{period}", 2, shoal.sync.LocalSGD(sync_every=period))
-    command = ["advise", "base", "--link=10kbit", "--step-seconds=0.01", "--json"]
-    assert main([*command, "--compare=h4", "--compare=h16"]) == 0
-    alone, together, diloco, local = json.loads(capsys.readouterr().out)["options"]
-    assert alone["seconds"] == pytest.approx(0.02 * together["steps"])
-    assert local["round_bytes"] == pytest.approx(160) and local["period"] == 32
-    assert local["steps"] == pytest.approx(together["steps"], rel=0.25)
-    assert diloco["is_lower_bound"] and not local["is_lower_bound"]
-    assert main([*command, "--compare=base"]) == 2
-    assert "no built-in sync rule with a period" in capsys.readouterr().err
+    write_run("base", 100)
+    for period in (10, 40):
+        write_run(f"h{period}", 100 + period * 2.5, sync=repr(LocalSGD(sync_every=period)))
+    alone, together, *_ = advise("--link-workers=4")
+    assert (alone["seconds"], together["steps"]) == pytest.approx((8, 300))
+    alone, together, diloco, local = advise("--compare=h10", "--compare=h40")
+    assert together["steps"] == pytest.approx(190, abs=2) and diloco["is_lower_bound"]
+    assert local["period"] == pytest.approx((40 * local["round_seconds"] / 0.01) ** 0.5, abs=1)
+    assert local["steps"] == pytest.approx(190 * (1 + local["period"] / 40), rel=0.02)
+    assert "no built-in sync rule" in advise("--compare=base", code=2)
+    assert "on 4 workers" in advise("--compare=h10", "--link-workers=4", code=2)

@@ -159,8 +159,8 @@ def advise_workers(
         )
         gain = f"Uncertain: {gain}"
     return Advice(
-        headline=f"{gain}; more than {fastest} {limit}. The times are modeled from one worker's "
-        f"step of {format_number(step_time.compute_seconds)} s.",
+        headline=f"{gain}; more than {fastest} {limit}. The times are modeled from "
+        f"one-worker steps of {format_number(step_time.compute_seconds)} s.",
         curve=predictor.curve,
         local_batch=local_batch,
         workers=workers,

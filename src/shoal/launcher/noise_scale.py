@@ -9,7 +9,7 @@ Source: McCandlish et al. 2018 (arXiv 1812.06162), with the per-step estimate of
 (:func:`shoal.scaling.adascale.estimate`), extended to steps of which only some micro-batches are known.
 
 Deviates: Pollux takes the product of consecutive gradients for |G|^2. That is too low by the curvature
-that the step between them met, and under SGD without momentum it is often negative. There, a step at
+that the step between them met, and without momentum it is often negative. There, a step at
 rate r lowers the loss by r (|G|^2 + product) / 2, so |G|^2 follows from the slope of the loss.
 """
 

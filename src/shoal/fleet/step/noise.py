@@ -60,6 +60,10 @@ class _Sample(NamedTuple):
     def copy(self, tensor: Tensor) -> Tensor:
         return _select(tensor, self.rows) * self.scale
 
+    def copy_weights(self, weights: Tensor) -> Tensor:
+        """Scale them so that their product with a copied gradient estimates the unscaled one."""
+        return _select(weights, self.rows) * ((self.rows.step if self.rows else 1) / self.scale)
+
     def norm(self, gradient: Tensor) -> Tensor:
         return torch.linalg.vector_norm(self.copy(gradient))
 
@@ -122,17 +126,14 @@ class NoiseMeter:
 class StepPairMeter:
     """Measures two consecutive steps that have one micro-batch each.
 
-    Between them it keeps its sample of the first gradient, and one of the second moments or weights.
+    Between them it keeps its sample of the first gradient, and of the second moments or weights.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, step: int, global_batch: int) -> None:
         self.second_step = step + 1
         self.global_batch = global_batch
         self._samples = _choose_samples(optimizer, step)
-        self._is_plain_sgd = all(
-            isinstance(part, torch.optim.SGD) and not any(g["momentum"] for g in part.param_groups)
-            for part in split(optimizer)
-        )
+        self._lacks_momentum = not any(map(_has_momentum, optimizer.param_groups))
         self._gradients: dict[Tensor, Tensor] = {}
         self._weights: dict[Tensor, Tensor] = {}
 
@@ -146,16 +147,16 @@ class StepPairMeter:
     def finish(self, weight: float) -> dict[str, float] | None:
         """Keep the first step's unedited gradient a. Given the second's, b, return the row's values.
 
-        ``product`` is a . b, and ``mean_square`` is the mean of |a|^2 and |b|^2. Under SGD without
-        momentum, ``rate`` is how far the weights moved along -a, which includes any clipping.
+        ``product`` is a . b, and ``mean_square`` is the mean of |a|^2 and |b|^2. Without momentum,
+        ``rate`` times |a|^2 is the first-order fall of the loss in the update between them.
         """
         gradients = {
             p: p.grad for p in self._samples if p.grad is not None and not p.grad.is_sparse
         }
         if not self._gradients:
             self._gradients = {p: self._samples[p].copy(g) for p, g in gradients.items()}
-            if self._is_plain_sgd:
-                self._weights = {p: self._samples[p].copy(p) for p in gradients}
+            if self._lacks_momentum:
+                self._weights = {p: self._samples[p].copy_weights(p) for p in gradients}
             return None
         sums: list[Tensor] = []
         while self._gradients:
@@ -164,8 +165,8 @@ class StepPairMeter:
                 sample = self._samples[parameter]
                 b = sample.copy(gradients[parameter])
                 pairs = [(a, a), (b, b), (a, b)]
-                if self._is_plain_sgd:
-                    pairs.append((a, self._weights.pop(parameter).sub_(sample.copy(parameter))))
+                if self._lacks_momentum:
+                    pairs.append((a, self._weights.pop(parameter) - sample.copy_weights(parameter)))
                 sums.append(torch.stack([(x * y).sum() for x, y in pairs]))
         if not sums:
             return None
@@ -195,6 +196,10 @@ def select_meter(
         and (previous.second_step, previous.global_batch) == (step, plan.global_batch)
     )
     return previous if is_second else None
+
+
+def _has_momentum(group: dict[str, Any]) -> bool:
+    return bool(group.get("momentum") or group.get("beta1") or (group.get("betas") or [0])[0])
 
 
 def _select(tensor: Tensor, rows: slice | None) -> Tensor:
