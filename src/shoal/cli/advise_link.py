@@ -85,7 +85,13 @@ def compare_for_run(
         raise UsageError(f"{run.directory} predicts nothing below its {own} workers. Pass more.")
     if workers != own and not noise["is_conclusive"]:
         raise InconclusiveStudyError(TOO_SHORT)
-    steps, goal = float(run.steps.step[-1]), "the final loss of the run"
+    measured = to_float(as_list(noise["samples"])[0])
+    scale = math.inf if math.isnan(measured) else measured
+    # A run that was resized counts as the steps that its last batch would have needed.
+    steps = sum(
+        1 / predict_step_ratio(scale, batch, b / batch) for b in run.steps.global_batch.tolist()
+    )
+    goal = "the final loss of the run"
     runs: dict[str, list[tuple[int, float]]] = defaultdict(list)
     if compared:
         rules = [_read_rule(other, workers, run) for other in compared]
@@ -99,8 +105,7 @@ def compare_for_run(
     if not isinstance(size, int | float):
         raise UsageError(f"{run.directory} does not record its model's size. Pass --parameters.")
     seconds = step_seconds or to_float(noise["compute_seconds"])
-    scale = to_float(as_list(noise["samples"])[0])
-    ratio = predict_step_ratio(math.inf if math.isnan(scale) else scale, batch, workers / own)
+    ratio = predict_step_ratio(scale, batch, workers / own)
     advice = compare_rules(
         link=link,
         workers=workers,
