@@ -11,7 +11,8 @@ from shoal.cli import application, main
 
 SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
-  --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json --link-workers --compare
+  --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
+  --link-workers --compare
 check: TRAIN.PY [ARGS]... --steps --json --module/-m
 doctor: [RUN] --json
 recipes: [NAME] --variant --json
