@@ -1,7 +1,7 @@
 """Tune the methods of the text rows: ``python -m benchmarks.slow_link.tuning [SEARCH ...]``.
 
 All workers train in one process, on seeds that the benchmark does not use. Steps are counted, and seconds
-follow from them and the payload. Each search moves one setting at a time to a neighboring value, while that
+follow from them, the payload and the time that shoal's workers take to meet. Each search moves one setting at a time to a neighboring value, while that
 lowers the mean seconds. Every run is added to ``tuning.csv``, and is not repeated if it is there.
 """
 
@@ -25,6 +25,8 @@ from shoal import sync
 LOG = Path(__file__).with_name("tuning.csv")
 SEEDS = (100, 101)
 MAX_STEPS = 2304
+# About what a sync point takes on these links. Only short periods notice it.
+SYNC_POINT_SECONDS = 0.15
 _RATES = (0.0018, 0.0025, 0.0035, 0.005, 0.007, 0.01, 0.014)
 _DENSE = {
     "lr": (0.005, _RATES),
@@ -110,16 +112,18 @@ def measure(search: str, settings: dict[str, Any]) -> float:
     key = json.dumps(fixed | settings)
     with LOG.open("a+", newline="") as file:
         file.seek(0)
-        known = {tuple(row[:3]): float(row[4]) for row in list(csv.reader(file))[1:]}
+        known = {tuple(row[:3]): row[3:] for row in csv.reader(file)}
         writer = csv.writer(file, lineterminator="\n")
         if not known:
-            writer.writerow(["search", "settings", "seed", "steps", "modeled_seconds"])
-        for seed in SEEDS:
-            if (search, key, str(seed)) not in known:
-                steps, seconds = train(name, fixed | settings, seed)
-                known[search, key, str(seed)] = round(seconds, 1)
-                writer.writerow([search, key, seed, f"{steps:.0f}", f"{seconds:.1f}"])
-    return fmean(known[search, key, str(seed)] for seed in SEEDS)
+            writer.writerow(["search", "settings", "seed", "steps", "seconds_without_sync_points"])
+        for run in ((search, key, str(seed)) for seed in SEEDS):
+            if run not in known:
+                steps, seconds = train(name, fixed | settings, int(run[2]))
+                known[run] = [f"{steps:.0f}", f"{seconds:.1f}"]
+                writer.writerow([*run, *known[run]])
+    runs = [map(float, known[search, key, str(seed)]) for seed in SEEDS]
+    per_step = SYNC_POINT_SECONDS / settings["sync_every"] if name == "sparse_loco" else 0.0
+    return fmean(seconds + (per_step and steps * per_step) for steps, seconds in runs)
 
 
 def tune(search: str) -> tuple[dict[str, Any], float]:

@@ -24,7 +24,7 @@ from shoal.sync.registry import RULES, by_name
 from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import hops
 
-SCALING_RULES = ("diloco", "local_sgd")
+SCALING_RULES = ("sparse_loco", "diloco", "local_sgd")
 """The rules to compare. Each takes ``sync_every``."""
 ROUND_SHARE = 0.1
 """The time of the rounds, relative to that of the steps, at the period that is proposed first."""
