@@ -40,7 +40,7 @@ _SPARSE = {
     "sync_every": (16, (8, 16, 24, 32, 64)),
     "decay": (0.95, (0.8, 0.9, 0.95, 1.0)),
 }
-_PERIODS = (128, 256, 384, 512, 768)
+_PERIODS = (128, 256, 384, 512, 768, 1024)
 # By search: the rule, its fixed settings, and each tuned setting's first value and choices.
 SEARCHES: dict[str, tuple[str, dict[str, Any], dict[str, tuple[float, tuple[float, ...]]]]] = {
     "alone": ("independent", {}, {"lr": (0.0035, _RATES)}),

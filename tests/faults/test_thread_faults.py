@@ -3,6 +3,7 @@
 import json
 import random
 from collections import defaultdict, deque
+from dataclasses import replace
 
 import pytest
 import torch
@@ -11,6 +12,8 @@ import shoal
 from shoal import sync
 from shoal.distributed.base import DONE, SyncPoint
 from shoal.errors import ExchangeFailed
+from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.strategies.periodic import PeriodicStrategy
 from shoal.testing.thread_coordinator import Over
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.faults.counting_worker import SPARSE, Counter, CountingOptimizer, LosslessSparseLoCo
@@ -196,22 +199,67 @@ def test_an_overlapped_round_sends_its_message_a_period_early(monkeypatch):
         return send(world, tensor, rank)
 
     def loop(fleet, model, number):
-        data = torch.arange(256.0).view(64, 4) / 256
-        start = model.weight.detach().clone()
-        centers, fleets[number] = [], fleet
+        data = torch.arange(320.0).view(80, 4) / 320
+        fleets[number] = fleet
         for _ in fleet.epochs(1):
             for x in fleet.batches(data, local_batch=2):
                 fleet.backward(model(x).square().mean())
                 fleet.step()
-                if fleet.step_count in (4, 8, 12):
-                    centers.append(fleet.predict(data[:1], lambda m, _: m.weight[None].clone()))
-        return [torch.equal(center[0], start) for center in centers]
 
     monkeypatch.setattr(SyncPointThreadWorld, "send", record)
-    # The first round has nothing to apply, and evaluation uses the center.
-    results = train_linear(sync.SparseLoCo(sync_every=4, density=1.0, overlap=True), loop)
-    assert results == [[True, False, False]] * 2
-    assert sends == [4, 4, 8, 12, 16]
+    train_linear(sync.SparseLoCo(sync_every=4, overlap=True), loop)
+    assert sends == [4, 4, 8, 12, 16, 20]  # The first round has nothing to apply.
+
+
+@pytest.mark.parametrize("epochs", [lambda fleet: fleet.epochs(4), lambda _: range(4)])
+def test_sparse_loco_evaluates_its_center_only_while_training_goes_on(epochs):
+    data = torch.arange(96.0).view(24, 4) / 96
+
+    def loop(fleet, model, _):
+        def read(which):
+            return fleet.predict(data[:1], lambda m, _: m.weight[None].clone(), which=which)
+
+        used = []
+        for _ in epochs(fleet):
+            for x in fleet.batches(data, local_batch=2):
+                fleet.backward(model(x).square().mean())
+                fleet.step()
+            default = read(None)
+            used += [which for which in ("center", "mean") if torch.equal(read(which), default)]
+        return used, fleet._session.max_epochs
+
+    rule = sync.SparseLoCo(sync_every=2, density=0.5, overlap=True)
+    for used, planned in train_linear(rule, loop):
+        assert used == (["mean", "center", "center", "mean"] if planned else ["mean"] * 4)
+
+
+@pytest.mark.parametrize("rule", [sync.SparseLoCo(sync_every=4), sync.DiLoCo(sync_every=4)])
+def test_a_worker_that_alone_misses_a_round_before_an_evaluation_is_healed(rule, monkeypatch):
+    attempt, report, failed = SyncDriver._attempt, PeriodicStrategy._report, []
+
+    def fail_once(driver, exchange, signals):
+        result = attempt(driver, exchange, signals)
+        exchange.confirm()
+        exchange.needs_confirmation = False
+        if exchange.ranks == (1,) and not failed:
+            failed.append(True)
+            raise ExchangeFailed("The peer is gone.")
+        return result
+
+    def evaluate_too(strategy, kind):
+        if (strategy.progress.step, kind) == (4, "train"):
+            strategy._request = replace(strategy._request, evaluates="mean")
+        return report(strategy, kind)
+
+    def loop(fleet, model, _):
+        for x in fleet.steps(torch.arange(192.0).view(48, 4) / 192, local_batch=2, max_steps=12):
+            fleet.backward(model(x).square().mean())
+            fleet.step()
+        return fleet._strategy.rounds.local_center
+
+    monkeypatch.setattr(SyncDriver, "_attempt", fail_once)
+    monkeypatch.setattr(PeriodicStrategy, "_report", evaluate_too)
+    assert torch.equal(*train_linear(rule, loop)) and failed
 
 
 @pytest.mark.parametrize("name", ["local-sgd", "diloco", "downpour", "sparse-overlap"])

@@ -6,6 +6,7 @@ import math
 import signal
 import socket
 import threading
+import zlib
 
 import pytest
 
@@ -406,6 +407,27 @@ def test_mixed_versions_are_rejected(serve, monkeypatch):
         served.call("join", workers=1, host="far", versions=theirs)
     assert refused.value.status == 409
     assert len(served.registry.members()) == 1  # the second request admitted no worker
+
+
+def test_long_bodies_are_compressed_between_machines(serve, monkeypatch):
+    compressed = []
+    for module in ("client", "http"):
+        monkeypatch.setattr(
+            f"shoal.control.{module}.is_worth_compressing", lambda *_: not compressed.append(1)
+        )
+    served = serve(start=1)
+    assert served.call("orders", names=["x9"])["kill"] == ["x9"]
+    assert len(compressed) == 2
+    headers = {TOKEN_HEADER: TOKEN, "Content-Encoding": "deflate"}
+    assert served.raw(body=zlib.compress(b" " * (MAX_BODY_BYTES + 1)), headers=headers)[0] == 413
+    assert served.raw(body=b"{}", headers=headers)[0] == 400
+
+
+def test_polls_follow_a_long_heartbeat(serve):
+    served = serve(start=1)
+    served.registry.timeouts = {"heartbeat": 60.0}
+    assert served.call("orders", names=[])["seconds"] == 2.0
+    assert served.worker()._state["report_seconds"] == 2.0
 
 
 def test_agent_receives_names_and_kill_orders(serve):

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import ShoalError
-from shoal.sync import DiLoCo, Signals, SparseLoCo, Stacked
+from shoal.sync import DiLoCo, Signals, SparseLoCo, Stacked, remap_rows
 from shoal.sync.top_k import CHUNK, TopKCodec
 from tests.faults.counting_worker import LosslessSparseLoCo
 from tests.simulation import tiny_simulation
@@ -105,6 +105,17 @@ def test_every_update_arrives_in_the_end(residual, overlap):
     rule = SparseLoCo(sync_every=1, density=0.25, residual=residual, overlap=overlap, **plain)
     _, center = move(rule, 100)
     torch.testing.assert_close(center[0], 20 * draw((3, 85)).mean(0), rtol=1e-4, atol=1e-4)
+
+
+def test_a_joiner_does_not_repeat_the_message_that_its_donor_has_sent():
+    rule = SparseLoCo(sync_every=1, density=1.0, outer_momentum=0.0, decay=1.0, overlap=True)
+    x = torch.ones(1, 1)
+    outcome = rule.after_step(rule.init(0 * x, Stacked(1)), x, Stacked(1), Signals())
+    x, state = outcome.x.repeat(2, 1), remap_rows(outcome.state, [0, 0], joined=[1])
+    for _ in range(3):
+        outcome = rule.after_step(state, x, Stacked(2), Signals())
+        x, state = outcome.x, outcome.state
+    assert state.center.item() == 1.0
 
 
 def test_the_simulator_hides_an_overlapped_round():

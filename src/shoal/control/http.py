@@ -115,7 +115,9 @@ class HttpRequest(BaseHTTPRequestHandler):
         self.read_into(memoryview(raw))
         try:
             if self.headers.get("Content-Encoding") == "deflate":
-                raw = zlib.decompressobj().decompress(raw, MAX_BODY_BYTES)
+                raw = zlib.decompressobj().decompress(raw, MAX_BODY_BYTES + 1)
+                if len(raw) > MAX_BODY_BYTES:
+                    raise HttpError(413, f"Expected a body of at most {MAX_BODY_BYTES} bytes.")
             body = json.loads(raw)
         except (ValueError, RecursionError, zlib.error):
             raise HttpError(400, "The request body is not JSON.") from None

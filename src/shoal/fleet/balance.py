@@ -230,7 +230,7 @@ class SpeedBalancer:
 def _read_numbers(script: ScriptStack) -> dict[tuple[int, object], float]:
     """Return the numbers that a function could keep between its calls, by their holder's id and name.
 
-    They are in globals, closures, dicts and the script's own objects.
+    They are in globals, closures, dicts, lists and the script's own objects.
     """
     namespaces = script.list_namespaces()
     holders: dict[int, dict[str, Any]] = {
@@ -247,6 +247,8 @@ def _read_numbers(script: ScriptStack) -> dict[tuple[int, object], float]:
             holders[id(value)] = read_closure(value)
         elif issubclass(kind, dict):
             holders[id(value)] = dict(islice(dict.items(value), _MAX_ENTRIES))
+        elif kind is list:
+            holders[id(value)] = {f"[{i}]": v for i, v in enumerate(value[:_MAX_ENTRIES])}
         elif kind is SimpleNamespace or script.defines(kind):
             holders[id(value)] = list_attributes(value)
     return {

@@ -231,7 +231,7 @@ class RuleCapabilities:
         fragments: Number of rounds it takes to exchange the whole model.
         delay: Steps between a round and the use of its result.
         anchored: Between rounds, workers keep moving toward the last leader they received.
-        evaluates_center: Until training has ended, the default output model is the center.
+        evaluates_center: While training goes on, the default output model is the center.
         overlaps: A round applies the messages that the round before it has prepared. The rule must
             implement ``next_messages``.
         pulls: Pull fractions to log at the start of a run, by name.

@@ -232,7 +232,9 @@ class Leader(SyncRule[LeaderState]):
             return Outcome(x=x, state=state)
         scores = exchange.scores(self.own_scores(state, x, signals))
         judge = signals.judge if self.verify else None
-        accepted = partial(follow_accepted, exchange=exchange, step=state.steps, judge=judge)
+        accepted = partial(
+            follow_accepted, exchange=exchange, step=state.steps, judge=judge, origin=state.origin
+        )
         is_grouped = len(set(exchange.group_of)) > 1
         # With groups, the global broadcast can still fail after the local pull.
         gives_x = signals.gives_x and not is_grouped

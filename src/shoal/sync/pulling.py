@@ -13,6 +13,7 @@ from torch import Tensor
 from shoal.scaling.checks import number_in
 from shoal.sync.base import Event, Exchange, Pull, SyncRule
 from shoal.sync.scoring import accepts_leader, choose_group_leaders, finite_rows
+from shoal.sync.wire import resolve_rounding
 
 _PIECE = 2**17
 """Elements per chunk, small enough to stay in a core's cache between operations."""
@@ -109,16 +110,20 @@ def follow(
     judge: Callable[[Tensor], Sequence[float]] | None = None,
     sound: Tensor | None = None,
     gives_x: bool = False,
+    origin: Tensor | None = None,
 ) -> PullResult:
     """Receive each row's leader and move toward it. A non-finite follower copies it instead.
 
-    At fraction 0 nothing is sent. The keyword arguments are those of :class:`~shoal.sync.base.Signals`.
+    At fraction 0 nothing is sent. ``origin`` is the reference of a wire that rounds. The other keyword
+    arguments are those of :class:`~shoal.sync.base.Signals`.
     """
     sources = tuple(sources)
     is_leader = torch.tensor([sources[rank] == rank for rank in exchange.ranks])
     if fraction == 0:
         return PullResult(x=x, received=x, is_leader=is_leader, sources=sources, fraction=0.0)
     received = exchange.from_workers(x, sources)
+    if received is not x:
+        received = resolve_rounding(received, x, origin)
     is_finite = (finite_rows(x) if sound is None else sound).cpu()
     accepted = ~is_leader
     if judge is not None:
@@ -156,6 +161,7 @@ def follow_accepted(
     judge: Callable[[Tensor], Sequence[float]] | None,
     sound: Tensor | None = None,
     gives_x: bool = False,
+    origin: Tensor | None = None,
 ) -> tuple[list[PullResult], list[float]]:
     """Follow each group's best worker, skipping leaders that most followers reject.
 
@@ -179,6 +185,7 @@ def follow_accepted(
             judge=judge,
             sound=sound,
             gives_x=gives_x and judge is None,
+            origin=origin,
         )
         if judge is None or fraction == 0 or not exchange.is_together:
             return [move], left

@@ -11,7 +11,7 @@ from torch import Size, Tensor
 from shoal.scaling.checks import whole_number
 from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import ON_WEIGHTS_DEVICE, PER_ROW, PER_ROW_FROM_ZERO, Counters
-from shoal.sync.wire import find_origin, sending_changes
+from shoal.sync.wire import find_origin, resolve_rounding, sending_changes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -106,7 +106,7 @@ class SGP(SyncRule[SGPState]):
         for offset in offsets:
             targets = [(rank + offset) % workers for rank in range(workers)]
             with sending_changes(exchange, reference):
-                total = total + exchange.send(share, targets)
+                total = total + resolve_rounding(exchange.send(share, targets), share, reference)
         weight = total[:, -1:]
         mixed = total[:, :-1] / weight
         state = replace(state, surplus=weight - 1, mixed=mixed.clone())

@@ -20,7 +20,7 @@ from shoal.sync.base import (
     SyncRule,
 )
 from shoal.sync.checks import check_choice
-from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
+from shoal.sync.states import PER_ROW, Counters
 from shoal.sync.top_k import TopKCodec
 from shoal.sync.wire import average_weights
 
@@ -32,13 +32,14 @@ class SparseLoCoState(Counters):
     Attributes:
         center, buffer: ``[1, d]`` outer weights and momentum.
         error: ``[rows, d]`` unsent updates, with ``residual="buffer"``.
-        outbox: ``[rows, bytes]`` messages that the next round applies, with ``overlap``.
+        outbox: ``[rows, bytes]`` messages that the next round applies, with ``overlap``. A joiner
+            copies it, because the weights that it copies include it.
     """
 
     center: Tensor
     buffer: Tensor
-    error: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
-    outbox: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
+    error: Tensor | None = field(default=None, metadata=PER_ROW)
+    outbox: Tensor | None = field(default=None, metadata=PER_ROW)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -167,7 +168,7 @@ class SparseLoCo(SyncRule[SparseLoCoState]):
 
         center, buffer = state.center, state.buffer
         due = exchange.gather(messages if state.outbox is None else state.outbox)
-        # A worker that has just joined or resumed has an empty outbox.
+        # The outboxes are empty in the first round.
         if filled := [message for message in due if message.any()]:
             mean = torch.zeros_like(center)
             for message in filled:

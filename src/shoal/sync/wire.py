@@ -59,3 +59,16 @@ def average_weights(x: Tensor, exchange: Exchange, reference: Tensor | None = No
 def find_origin(x: Tensor, exchange: Exchange) -> Tensor | None:
     """Return a fixed reference for a rule whose workers share no later weights, if the wire needs one."""
     return average_weights(x, exchange).clone() if is_rounding(exchange) else None
+
+
+def resolve_rounding(received: Tensor, own: Tensor, reference: Tensor | None) -> Tensor:
+    """Return the weights nearest to ``own`` that a peer may have had, if ``received`` has arrived.
+
+    Far from a fixed ``reference``, the rounding can exceed a round's updates. A worker that moved toward
+    the rounded weights would then undo its own.
+    """
+    if reference is None:
+        return received
+    error = (received - reference).abs_().mul_(torch.finfo(torch.bfloat16).eps / 2)
+    nearest = own.clamp(received - error, received + error)
+    return torch.where(nearest.isnan(), received, nearest)

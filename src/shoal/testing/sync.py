@@ -332,20 +332,25 @@ def check_bytes(
 
 def check_small_updates(rule: SyncRule[Any], workers: int) -> None:
     """Check that a bfloat16 wire keeps updates that are far below its resolution of the weights."""
-    task, start = Task(dtype=torch.float64), Task(dtype=torch.float64).start(1)
-    moved: list[Tensor] = []
-    for exchange in (Stacked(workers), Stacked(workers, wire="bf16")):
-        x = start.repeat(workers, 1)
-        place = Place(x=x, state=rule.init(x, exchange, LAYOUT))
+    task = Task(dtype=torch.float64)
+
+    def move(wire: Wire, distance: float = 0.0) -> Tensor:
+        exchange, x = Stacked(workers, wire=wire), task.start(1).repeat(workers, 1)
+        state = rule.init(x, exchange, LAYOUT)
+        if getattr(state, "origin", None) is not None:
+            state = replace(state, origin=state.origin - distance)
+        place = Place(x=x, state=state)
         for _ in range(span(rule)):
             place, _ = step(rule, task, exchange, place, lr=1e-6)
-        moved.append(place.x - start)
-    error = float((moved[1] - moved[0]).norm() / moved[0].norm())
+        return place.x - x
+
+    exact, advice = move("full"), "Send weights inside shoal.sync.wire.sending_changes()."
+    error = float((move("bf16") - exact).norm() / exact.norm())
+    _require(error < 0.02, rule, f"wire='bf16' changes small updates by {error:.0%}. {advice}")
+    # Far from a fixed origin, workers cannot resolve their differences, but must keep their progress.
+    kept = float((move("bf16", 0.3) * exact).sum() / exact.square().sum())
     _require(
-        error < 0.02,
-        rule,
-        f"wire='bf16' changes small updates by {error:.0%}. Send weights inside "
-        "shoal.sync.wire.sending_changes().",
+        0.9 < kept < 1.1, rule, f"late in a run, wire='bf16' keeps {kept:.0%} of small updates"
     )
 
 

@@ -39,6 +39,7 @@ from shoal.sync.traffic import TrafficLog
 from shoal.sync.wire import Wire, sending_changes
 
 _LEADERS_TRIED = 2
+_CENTER_AFTER_PERIODS = 4
 
 
 class SyncDriver:
@@ -63,8 +64,8 @@ class SyncDriver:
         """Under a rule that overlaps, the coverage when it prepared its messages for the next round."""
         self.early: MessageGather | None = None
         """The transfer of those messages."""
-        self.has_ended = False
-        """Whether the workers have exchanged the run's final models."""
+        self.trains_on: Callable[[], bool] = lambda: False
+        """Returns whether more steps are certain to follow."""
         self.dropped = EMPTY
         """The positions whose updates were not finite, until a sync point has discarded them."""
         self.score = WorkerScore(rule, flat, auxiliary)
@@ -103,16 +104,24 @@ class SyncDriver:
 
     @property
     def default_output(self) -> Literal["leader", "mean", "center"]:
-        """The default output model. A final center would lack the steps since the last round."""
+        """The default output model.
+
+        The center lacks up to two periods, so it stands in neither for a final model nor for an early one.
+        """
         declared = self.rule.capabilities
-        # A group evaluates its own model, and saves the mean that the groups exchange at the end.
-        is_center = declared.evaluates_center and Feature.GROUPS not in self.features
-        return "center" if is_center and not self.has_ended else declared.default_output
+        is_recent = self.steps >= _CENTER_AFTER_PERIODS * (self.rule.period or 1)
+        is_center = declared.evaluates_center and is_recent and self.trains_on()
+        return "center" if is_center else declared.default_output
 
     @property
     def averages(self) -> bool:
         """Whether a worker's updates reach the output model only through later rounds."""
         return self.rule.period is not None and self.default_output != "leader"
+
+    @property
+    def has_shared_state(self) -> bool:
+        """Whether a worker that misses a round keeps a center or reference that differs from its peers'."""
+        return self.rule.center_at == "state" or (self.averages and self._wire != "full")
 
     @property
     def is_due(self) -> bool:
@@ -159,7 +168,6 @@ class SyncDriver:
 
     def observe(self, *, lr: float, loss: float, samples: int) -> None:
         """Count one optimizer step, which may have had no samples."""
-        self.has_ended = False
         signals = self.score.observe(lr=lr, loss=loss, samples=samples)
         self._state = self.rule.observe(self._state, signals)
 

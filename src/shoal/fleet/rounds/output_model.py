@@ -125,6 +125,8 @@ class LocalModelSelector:
 
 def list_outputs(rule: SyncRule[Any]) -> tuple[Which, ...]:
     """List the output models that all workers receive at the end of a run."""
+    if rule.capabilities.evaluates_center:  # Each dense model takes as long as hundreds of rounds.
+        return "mean", "center"
     return WHICH[:3] if rule.center_at is None else WHICH[:4]
 
 
@@ -242,7 +244,6 @@ class OutputModelCache:
 
     def show(self) -> None:
         """Load the output model into the user's module, for code such as ``save_pretrained``."""
-        self._rounds.has_ended = self.current_model("mean") is not self._executor.model
         output = self.current_model(self._rounds.default_output)
         if output is not self._executor.model:
             self._overlay.apply(output)

@@ -16,7 +16,7 @@ them. If a peer dies:
 
 1. *Before the quorum*, it is not a member. The ledger frees the samples that only its weights had.
 2. *During the exchange*, the others get ``ExchangeFailed`` and start again with new reports. A round that
-   had completed stays in their weights and in their coverage.
+   had completed stays in their weights and in their coverage, and in their lineage if it moved a center.
 3. *During the commit*, nothing fails, because the commit does not communicate. A worker that alone saw
    the exchange fail has not committed, so its lineage differs and the next quorum heals it.
 """
@@ -121,6 +121,7 @@ class PeriodicStrategy(SyncStrategy):
         self._catch_up_due = False
         self._checkpoint_due = False
         self._has_compared_data = False
+        rounds.trains_on = self._trains_on
         session.settings["sync"] = repr(rounds.rule)
         session.replica.register(STATE_KEY, self)
 
@@ -329,6 +330,7 @@ class PeriodicStrategy(SyncStrategy):
         session = self.session
         rounds = self.rounds
         while True:
+            self._has_run_round = False
             try:
                 membership = self.begin(kind)
                 self._quorum_epoch = self.progress.epoch
@@ -346,6 +348,9 @@ class PeriodicStrategy(SyncStrategy):
                 self._on_quorum(self.exchange)
                 return act(self.exchange)
             except ExchangeFailed:
+                if self._has_run_round and rounds.has_shared_state:
+                    # A peer may have failed before the round. This makes the next quorum heal it.
+                    self.progress.commit(token=self.membership.token)
                 self.world.finish_step(None)
 
     def begin(self, kind: Collective) -> Membership:
@@ -404,7 +409,6 @@ class PeriodicStrategy(SyncStrategy):
     def _on_quorum(self, exchange: FleetExchange) -> None:
         """Called in every sync point, once all members have arrived."""
         self._merged = EMPTY
-        self._has_run_round = False
         is_leaving = self.session.lifecycle is Lifecycle.LEAVING
         if is_leaving and any(report.kind == "output" for report in self._reports):
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
@@ -702,8 +706,26 @@ class PeriodicStrategy(SyncStrategy):
                 self._exchange_output(wanted)
         return self.outputs.current_model(wanted)
 
+    def _trains_on(self) -> bool:
+        session, progress = self.session, self.progress
+        if session.lifecycle is not Lifecycle.ACTIVE or progress.stopped or session.wants_stop:
+            return False
+        if session.max_epochs is not None:
+            return progress.epoch < session.max_epochs
+        return bool(session.max_steps or session.max_samples) or not session.is_epoch_over
+
     def _exchange_output(self, which: Which) -> None:
-        if self._run_sync_point("output", partial(self.outputs.exchange_models, (which,))):
+        def exchange_all(exchange: FleetExchange) -> bool:
+            # The default model differs on a worker that alone has asked to stop.
+            asked = {report.evaluates for report in self.quorum.reports.values()}
+            return self.outputs.exchange_models([one for one in WHICH if one in asked], exchange)
+
+        self._request = WorkerReport(evaluates=which)
+        try:
+            is_done = self._run_sync_point("output", exchange_all)
+        finally:
+            self._request = WorkerReport()
+        if is_done:
             self.progress.commit(token=self.membership.token)
             self._end_sync_point()
 
