@@ -43,7 +43,10 @@ def _option(name: str, metavar: str, text: str) -> Any:
 def advise(
     study: Annotated[
         Path,
-        typer.Argument(metavar="STUDY", help="The directory of a study, an import or a run."),
+        typer.Argument(
+            metavar="STUDY",
+            help="A training script, or the directory of a study, an import or a run.",
+        ),
     ],
     deadline: Annotated[
         str | None, _option("--deadline", "TIME", "Time allowed, such as 90s, 30m, 2h or 1d.")
@@ -62,7 +65,12 @@ def advise(
         _option("--step-seconds", "SECONDS", "One worker's step time at --local-batch."),
     ] = None,
     run: Annotated[
-        Path | None, _option("--run", "RUN", "Take step times from an earlier run.")
+        Path | None,
+        _option(
+            "--run",
+            "RUN",
+            "Take step times from an earlier run, or for a script its loss and rates.",
+        ),
     ] = None,
     link: Annotated[
         str | None,
@@ -99,6 +107,26 @@ def advise(
         int | None, _option("--probe-samples", "N", "Samples that each branch trains.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+    # For a script
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script.")
+    ] = None,
+    out: Annotated[
+        Path | None, _option("--out", "DIR", "For a script's results. Default: advice/NAME.")
+    ] = None,
+    metric: Annotated[
+        str | None,
+        _option("--metric", "NAME", "The loss of a script to compare. Default: val/loss."),
+    ] = None,
+    max_steps: Annotated[
+        int | None, _option("--max-steps", "N", "The length of a script that has none.")
+    ] = None,
+    max_trainings: Annotated[
+        float | None, _option("--max-trainings", "N", "Train at most N times a script's samples.")
+    ] = None,
+    time_limit: Annotated[
+        str | None, _option("--time-limit", "TIME", "Stop training a script after this time.")
+    ] = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
     from shoal.advise.advice import advise_workers, format_options, parse_duration
@@ -109,6 +137,37 @@ def advise(
     from shoal.report.run import find_run
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
+
+    if study.suffix == ".py":
+        from shoal.cli.advise_script import advise_from_short_runs
+
+        if any((parameters, recipe, curve, goal, name, trials, probe, probe_samples)):
+            raise UsageError(
+                "--parameters, --recipe, --curve, --goal, --study, --trials and --probe are not for "
+                "scripts. Omit them."
+            )
+        return advise_from_short_runs(
+            study,
+            arguments or (),
+            out=out,
+            run=run and _download(run, checkpoints=False),
+            metric=metric,
+            max_steps=max_steps,
+            max_trainings=max_trainings,
+            time_limit=time_limit,
+            deadline=deadline,
+            budget=budget,
+            price=price,
+            local_batch=local_batch,
+            step_seconds=step_seconds,
+            link=link,
+            as_json=as_json,
+        )
+    if any((arguments, out, metric, max_steps, max_trainings, time_limit)):
+        raise UsageError(
+            "--out, --metric, --max-steps, --max-trainings, --time-limit and further arguments are "
+            "for scripts. Omit them."
+        )
 
     study = _download(study, checkpoints=probe)
     run = run and _download(run, checkpoints=False)

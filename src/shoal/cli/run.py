@@ -32,14 +32,14 @@ _HELP_TOPICS = {
     "Groups": "groups group_by rebalance",
     "Preemption": "notice_file notice_command sigterm_is_notice drain_seconds lease_seconds",
     "Failures": "max_restarts hang_seconds gather_seconds patience join_timeout timeout script",
-    "Training settings": "global_batch lr_factor seed max_steps advice data smoke",
+    "Training settings": "global_batch lr_factor seed max_steps schedule advice data smoke",
     _TORCHRUN_TOPIC: "nproc_per_node nnodes standalone rdzv_endpoint "
     "rdzv_backend rdzv_id master_addr master_port node_rank local_addr",
 }
 # Scripts and their libraries often have options of these names.
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
-    "--json --report --no-report --smoke --module --global-batch --lr-factor"
+    "--json --report --no-report --smoke --module --global-batch --lr-factor --schedule"
 )
 
 
@@ -209,6 +209,10 @@ IsModule = Annotated[
 MaxSteps = Annotated[
     int | None, _option("Train this many steps instead of the script's epochs or steps.", "N")
 ]
+ScheduleFile = Annotated[
+    Path | None,
+    _option("Spread the learning rates that `shoal advise` recorded over --max-steps.", "FILE"),
+]
 AllOutput = Annotated[
     bool,
     typer.Option("--all-output", help="Also show the other workers' output, after their ranks."),
@@ -305,6 +309,7 @@ def run(
     tls_cert: TlsCert = None,
     tls_key: TlsKey = None,
     tls_ca: TlsCa = None,
+    schedule: ScheduleFile = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -327,6 +332,12 @@ def run(
     overrides = RunOverrides(
         global_batch=global_batch, lr_factor=lr_factor, seed=seed, max_steps=max_steps
     )
+    if schedule is not None:
+        from shoal.scaling.recorded import RecordedSchedule
+
+        if not (global_batch and max_steps):
+            raise UsageError("--schedule needs --global-batch and --max-steps.")
+        overrides = replace(overrides, schedule=RecordedSchedule.read(schedule).to_dict())
     if join is not None and overrides.to_dict():
         raise UsageError(
             "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "

@@ -22,6 +22,8 @@ class RunOverrides:
         lr_factor: multiplies every learning rate, on top of schedules and the scaling rule.
         seed: the seed of ``shoal.init``, and the start seed.
         max_steps: the run's length, in place of its epochs, steps or samples. ``schedule=`` spans it.
+        schedule: a ``RecordedSchedule`` as a dict, in place of the script's rates and scaling rule.
+        schedule_steps: the steps that ``schedule`` spans; ``max_steps`` by default.
         epoch_steps: end each epoch after at most this many steps, as ``limit_steps`` does.
         stop_step: preempt this launch after that step. The workers leave, usually one step later, by a
             checkpoint and an exit inside the training loop. Schedules keep their length.
@@ -34,6 +36,8 @@ class RunOverrides:
     lr_factor: float | None = None
     seed: int | None = None
     max_steps: int | None = None
+    schedule: dict[str, Any] | None = None
+    schedule_steps: int | None = None
     epoch_steps: int | None = None
     stop_step: int | None = None
     is_trial: bool | None = None
@@ -49,6 +53,11 @@ class RunOverrides:
             raise UsageError(f"--lr-factor must be finite and above 0, got {self.lr_factor:g}.")
         if self.seed is not None and not 0 <= self.seed < 2**64:
             raise UsageError(f"--seed must be from 0 to 2**64 - 1, got {self.seed}.")
+
+    @property
+    def advised_end(self) -> int | None:
+        """The last step of a run that follows advice. It has no early stopping, and validates there."""
+        return self.end_step or (self.max_steps if self.schedule else None)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that are set."""

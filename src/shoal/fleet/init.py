@@ -42,7 +42,7 @@ from shoal.fleet.fleet import Fleet, close_fleets_of
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.run_overrides import EndAtStep, ScaledSchedule, StopAtStep
+from shoal.fleet.run_overrides import EndAtStep, ScaledSchedule, StopAtStep, impose_schedule
 from shoal.fleet.scheduler_length import ScheduleLengthCheck, StretchedClock
 from shoal.fleet.sequence import FinishedWorld, sequence
 from shoal.fleet.session import WorkerSession
@@ -174,9 +174,11 @@ def init(
     sync = check_sync(sync)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     overrides = RunOverrides.from_environment()
-    if overrides.lr_factor is not None:
+    if overrides.schedule is not None:  # The recorded rates include the effects of both.
+        scaling, checked_schedule = Unscaled(), check_schedule(None, scaling, sync, optimizers)
+    if overrides.lr_factor is not None or overrides.schedule is not None:
         # This refuses an optimizer without an lr, and keeps the factor out of ``param_groups``.
-        scaled = ScaledSchedule(checked_schedule, overrides.lr_factor)
+        scaled = ScaledSchedule(checked_schedule, overrides.lr_factor or 1.0)
         checked_schedule = check_schedule(scaled, scaling, sync, optimizers)
         schedulers = schedulers or []
     if overrides.global_batch is not None:
@@ -251,6 +253,8 @@ def init(
         executor.rates.clock = StretchedClock(schedulers, scheduler_steps, strategy.session)
     elif overrides.max_steps is None and not overrides.is_trial:
         strategy.session.on_step.append(ScheduleLengthCheck(strategy.session))
+    if overrides.schedule is not None:
+        impose_schedule(strategy.session, overrides)
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
     executor.measures_noise = bool(noise_scale and directory) and strategy.session.rounds is None
     if strategy.session.rounds is not None:

@@ -154,7 +154,7 @@ class PlainLoop:
                 "In a plain loop with several backward passes per step, every worker needs the batches of "
                 "one local_batch. Omit batch_policy, and give the loader drop_last=True."
             )
-        if executor.rule != Unscaled() or executor.factors != (1, 1):
+        if executor.rule != Unscaled() or executor.factors != (1, 1) or executor.rates.imposed:
             raise UsageError(
                 "A plain loop with several backward passes per step sets its own rates. Remove scaling= "
                 "and schedule= from shoal.init."

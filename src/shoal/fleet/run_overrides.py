@@ -4,9 +4,34 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from torch.optim.lr_scheduler import OneCycleLR
+
+from shoal.compat.patches import Patch
+from shoal.control.overrides import RunOverrides
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
+from shoal.scaling.recorded import RecordedSchedule
 from shoal.scaling.schedules import Schedule
+
+_ONE_CYCLE = Patch(
+    "`OneCycleLR.get_lr`",
+    active="Under `shoal run --schedule` or `--advice`, and in trials",
+    purpose="Keeps the replaced scheduler from raising after its last step.",
+)
+
+
+def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
+    """Have every step use the overrides' schedule, whatever the script writes into the groups."""
+    schedule = RecordedSchedule.from_dict(overrides.schedule)
+    steps = overrides.schedule_steps or overrides.max_steps
+    assert steps is not None
+    session.executor.rates.imposed = lambda: schedule.at(session.executor.progress.step, steps)
+    disable_one_cycle()
+
+
+def disable_one_cycle() -> None:
+    """Other schedulers may be stepped past their end, but this one raises."""
+    _ONE_CYCLE.set(OneCycleLR, "get_lr", lambda own: [g["lr"] for g in own.optimizer.param_groups])
 
 
 @dataclass(frozen=True)

@@ -280,7 +280,7 @@ class TrainerRun:
             "a scaling rule": options.get("scaling") is not None,
             "deterministic=True": options.get("deterministic"),
             "a batch_policy that accumulates": not self._is_per_worker and self.accumulation > 1,
-            "a study's learning rate": RunOverrides.from_environment().lr_factor is not None,
+            "a study's learning rate": self.overrides.lr_factor or self.overrides.schedule,
         }
         return next((name for name, is_used in conflicts.items() if is_used), "")
 
@@ -480,7 +480,7 @@ class TrainerRun:
     @property
     def is_at_advised_end(self) -> bool:
         """Whether ``--advice`` ends the run here, so that a last validation has to check its goal."""
-        return self.fleet.step_count == self.overrides.end_step
+        return self.fleet.step_count == self.overrides.advised_end
 
     @property
     def is_at_start(self) -> bool:

@@ -205,7 +205,7 @@ class ShoalTrainer(Trainer):
         run.framework_trainer = self
         args.gradient_accumulation_steps = run.accumulation
         args.max_steps = run.overrides.max_steps or args.max_steps
-        if run.overrides.end_step is not None:  # An advised run follows trials, which have none.
+        if run.overrides.advised_end is not None:  # An advised run follows trials, which have none.
             self.pop_callback(transformers.EarlyStoppingCallback)
         self._set_size(run.reference_batches // run.accumulation)
         self._epochs, _, examples, samples, batch, batches, _ = plan(args, loader)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import copy
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
 from weakref import WeakValueDictionary
 
@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from shoal.compat.torch_internals import SCHEDULER_MARK, STEPPED_MARK
+from shoal.errors import UsageError
 from shoal.fleet.script_stack import ScriptStack
 from shoal.fleet.step.combined import list_wrapped
 from shoal.fleet.step.packing import is_plain
@@ -30,6 +31,7 @@ from shoal.fleet.step.schedulers import (
     select_schedulers,
     unwrap_scheduler,
 )
+from shoal.scaling.recorded import Settings
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +58,7 @@ class LearningRates:
         is_user_owned: Whether ``param_groups`` holds the script's own rates between steps.
         place: Where the script is relative to its loop over the batches.
         script: Where schedulers that the script did not register are looked for.
+        imposed: Returns the current step's settings, in place of the script's.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -73,6 +76,7 @@ class LearningRates:
         self._has_seen_scheduler = False
         self._ambiguous: set[str] = set()
         self.clock: SchedulerClock | None = None
+        self.imposed: Callable[[], Settings] | None = None
         # Each is an epoch with a result of `_capture`.
         self._after_batches: tuple[int, dict[str, Any]] | None = None
         self._rewind_to: tuple[int, dict[str, Any]] | None = None
@@ -125,9 +129,24 @@ class LearningRates:
         """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
         if not self._has_searched and factor * multiplier != 1 and not self.is_user_owned:
             self.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
-        rates = self.unscaled()
+        rates = self.unscaled() if self.imposed is None else self._impose(self.imposed())
         self._show([rate * factor * multiplier for rate in rates])
         return rates
+
+    def _impose(self, settings: Settings) -> list[float]:
+        """Write the settings other than the rates, and return the rates."""
+        self._add_new_groups()
+        groups = self._optimizer.param_groups
+        if len(settings) != len(groups):
+            raise UsageError(
+                f"The schedule has {len(settings)} parameter groups, but the optimizer has "
+                f"{len(groups)}. Run `shoal advise` on this script to record its own."
+            )
+        for group, values in zip(groups, settings, strict=True):
+            group.update({k: v for k, v in values.items() if k not in ("lr", "beta1")})
+            if "beta1" in values:
+                group["betas"] = (values["beta1"], *group["betas"][1:])
+        return [values["lr"] for values in settings]
 
     def unscale(self, rates: list[float]) -> None:
         if self.is_user_owned:

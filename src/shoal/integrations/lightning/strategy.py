@@ -318,7 +318,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             fit_loop.epoch_loop.max_steps = steps
             is_sized = run.epoch_batches < math.inf
             fit_loop.max_epochs = math.ceil(steps / run.epoch_steps) if is_sized else -1
-        if run.overrides.end_step is not None:  # An advised run follows trials, which have none.
+        if run.overrides.advised_end is not None:  # An advised run follows trials, which have none.
             for callback in trainer.early_stopping_callbacks:
                 vars(trainer)["callbacks"].remove(callback)
         fit_loop.trainer_run = run

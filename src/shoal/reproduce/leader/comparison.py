@@ -31,7 +31,7 @@ from shoal.reproduce.leader.training import (
     leader_shares,
     train,
 )
-from shoal.reproduce.tuning import Score, TuningResult, tune
+from shoal.scaling.rate_search import Score, TuningResult, tune
 from shoal.simulation.clock import StepTimeModel
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.training import OptimizerConfig

@@ -44,7 +44,7 @@ from shoal.reproduce.leader.methods import (
 from shoal.reproduce.leader.training import ERROR, LOSS, count_model_bytes, round_bytes, train
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.reproduce.statistics import Array, format_mean_error, standard_error
-from shoal.reproduce.tuning import TuningResult, tune
+from shoal.scaling.rate_search import TuningResult, tune
 from shoal.simulation.clock import StepTimeModel
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.training import OptimizerConfig

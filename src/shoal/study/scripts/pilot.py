@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -51,8 +51,8 @@ def list_goals(text: str) -> list[Goal]:
 
 def inspect_script(
     server: TrialServer, path: Path, arguments: Sequence[str], max_steps: int | None
-) -> tuple[StudiedScript, int]:
-    """Run a script's first step, and return its description and its global batch on one worker."""
+) -> tuple[StudiedScript, Mapping[str, Any]]:
+    """Run a script's first step on one worker, and return its description and that step's facts."""
     fingerprint_files([path])
     request = TrialRequest(
         directory=Path.cwd(),
@@ -74,7 +74,7 @@ def inspect_script(
         max_steps=max_steps or _LENGTH_FACTOR * facts["steps"],
         **{key: facts[key] for key in ("samples", "local_batch", "micro_batch", "gradient_bytes")},
     )
-    return script, facts["global_batch"]
+    return script, facts
 
 
 class Pilot:

@@ -21,6 +21,7 @@ from typing import IO, Any, NamedTuple
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.forking.client import ChildProcess, ForkServer
+from shoal.scaling.recorded import Settings
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.
 _RUN_VARIABLES = ("SHOAL_CONTROL", "SHOAL_RUN_DIR", "SHOAL_RESUME", "RANK", "WORLD_SIZE")
@@ -45,7 +46,13 @@ class BranchStart:
 
 @dataclass(frozen=True, kw_only=True)
 class TrialRequest:
-    """One run of a script. ``metric`` is the one that a :class:`Command` can ask for."""
+    """One run of a script.
+
+    Attributes:
+        metric: The one that a :class:`Command` can ask for.
+        record_every: If set, the script trains as it does alone: it may stop early, and the end of its
+            loop is reported. Reports have the optimizer's settings at this interval of steps.
+    """
 
     directory: Path
     command: tuple[str, ...]
@@ -53,14 +60,20 @@ class TrialRequest:
     overrides: RunOverrides
     metric: str | None = None
     branch: BranchStart | None = None
+    record_every: int = 0
 
 
 class Command(NamedTuple):
-    """Train to ``step``, then evaluate the metric or save the weights if asked."""
+    """Train to ``step``, then evaluate the metric or save the weights if asked.
+
+    With ``patience`` the training ends there. If the trial cannot evaluate on request, it runs the rest
+    of the epoch's body, and then up to that many steps at a rate of 0, until the script reports the metric.
+    """
 
     step: int
     evaluate: bool = False
     save: Path | None = None
+    patience: int = 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,6 +87,11 @@ class TrialReport:
         can_evaluate: Whether the trial can compute its metric on request.
         is_ambiguous: Whether the script has evaluated its metric twice at one step, with other results.
         facts: In the first report, what the script's first step shows about it.
+        step, samples: Those committed so far.
+        metric_step: The step at which the request's metric was last reported.
+        settings: The optimizer's in the recorded steps, which count from 0.
+        trained_bytes: The size of the parameters that are not frozen.
+        has_ended: Whether the script's loop is over.
     """
 
     loss: float
@@ -82,6 +100,12 @@ class TrialReport:
     can_evaluate: bool = False
     is_ambiguous: bool = False
     facts: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    step: int = 0
+    samples: int = 0
+    metric_step: int = -1
+    settings: Mapping[int, Settings] = field(default_factory=dict[int, Settings])
+    trained_bytes: int = 0
+    has_ended: bool = False
 
 
 def _without_run(variables: Mapping[str, str]) -> dict[str, str]:
@@ -156,7 +180,7 @@ class TrialProcess:
         self.facts: Mapping[str, Any] = {}
 
     def advance(
-        self, step: int, *, evaluate: bool = False, save: Path | None = None
+        self, step: int, *, evaluate: bool = False, save: Path | None = None, patience: int = 0
     ) -> TrialReport:
         """Train to ``step``, which is at least 1.
 
@@ -164,7 +188,7 @@ class TrialProcess:
             UsageError: The script failed or ended earlier. The message has the end of its output.
         """
         try:
-            self._connection.send(Command(step, evaluate, save))
+            self._connection.send(Command(step, evaluate, save, patience))
             report: TrialReport = self._connection.recv()
         except (EOFError, ConnectionError):
             raise UsageError(self._explain_end(step)) from None
@@ -184,10 +208,10 @@ class TrialProcess:
         advice = (
             "It must train in fleet.epochs, fleet.steps or an adapter until shoal ends its loop."
         )
-        if request.metric:
+        if request.metric and request.overrides.max_steps and not request.record_every:
             advice += (
                 f" That can take {request.overrides.max_steps:,} steps. If a limit or a schedule of the "
-                "script ends earlier, extend it, or start a study with a smaller --max-steps."
+                "script ends earlier, extend it, or give a study a smaller --max-steps."
             )
         summary = (
             f"{request.command[0]} ended before step {step:,} of a trial"

@@ -52,9 +52,9 @@ def prepare_study(
             )
         return _set_trials(spec, trials)
     with closing(start_server(torch.device(device))) as server:
-        script, global_batch = inspect_script(server, path, arguments, max_steps)
+        script, facts = inspect_script(server, path, arguments, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
-        return _set_trials(pilot.design(goals, global_batch), trials)
+        return _set_trials(pilot.design(goals, facts["global_batch"]), trials)
 
 
 def _set_trials(spec: StudySpec, trials: int | None) -> StudySpec:

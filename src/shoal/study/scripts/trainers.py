@@ -10,22 +10,21 @@ from typing import Any
 _LOCAL_LOGGERS = {"CSVLogger", "TensorBoardLogger", "WandbLogger"}
 
 
-def prepare_trainer(trainer: Any) -> Callable[[], None] | None:
-    """Turn off checkpoints, early stopping and trackers, and return a function that validates.
+def prepare_trainer(trainer: Any, *, stops_early: bool) -> Callable[[], None] | None:
+    """Turn off checkpoints, trackers and, if asked, early stopping. Return a function that validates.
 
     The adapter passes a validation's results to ``fleet.log``.
     """
-    return (
-        _prepare_lightning(trainer)
-        if hasattr(trainer, "fit_loop")
-        else _prepare_hugging_face(trainer)
-    )
+    prepare = _prepare_lightning if hasattr(trainer, "fit_loop") else _prepare_hugging_face
+    return prepare(trainer, stops_early)
 
 
-def _prepare_lightning(trainer: Any) -> Callable[[], None] | None:
+def _prepare_lightning(trainer: Any, stops_early: bool) -> Callable[[], None] | None:
     from shoal.integrations.lightning.package import Trainer
 
-    unwanted = [*trainer.checkpoint_callbacks, *trainer.early_stopping_callbacks]
+    unwanted = trainer.checkpoint_callbacks + (
+        [] if stops_early else trainer.early_stopping_callbacks
+    )
     trainer.callbacks = [c for c in trainer.callbacks if c not in unwanted]
     if trainer.progress_bar_callback is not None:
         trainer.progress_bar_callback.disable()
@@ -43,12 +42,13 @@ def _prepare_lightning(trainer: Any) -> Callable[[], None] | None:
     return validate if trainer.enable_validation else None
 
 
-def _prepare_hugging_face(trainer: Any) -> Callable[[], None] | None:
+def _prepare_hugging_face(trainer: Any, stops_early: bool) -> Callable[[], None] | None:
     arguments = trainer.args
     arguments.save_strategy = type(arguments.save_strategy)("no")
+    unwanted = ["ProgressCallback", *([] if stops_early else ["EarlyStoppingCallback"])]
     for callback in list(trainer.callback_handler.callbacks):
         is_tracker = type(callback).__module__.startswith("transformers.integrations")
-        if is_tracker or type(callback).__name__ in ("EarlyStoppingCallback", "ProgressCallback"):
+        if is_tracker or type(callback).__name__ in unwanted:
             trainer.remove_callback(callback)
 
     def validate() -> None:

@@ -6,7 +6,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -18,12 +18,14 @@ from shoal.compat.patches import Patch
 from shoal.control.metric_names import name_metric
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.run_overrides import disable_one_cycle
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.trackers import to_scalars
 from shoal.fleet.training_step import TrainingStep
 from shoal.fleet.weights import load_model_state
+from shoal.scaling.recorded import Settings, read_settings
 from shoal.scaling.schedules import linear_decay
 from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest
 from shoal.study.scripts.trainers import prepare_trainer
@@ -32,9 +34,9 @@ Evaluate = Callable[[], Mapping[str, float]]
 
 _DIVERGED_FACTOR = 10
 _TRIAL = Patch(
-    "The class that `shoal.init` creates, and in a probe `OneCycleLR.get_lr` and an optimizer hook",
-    active="In a study's trials and in probes",
-    purpose="Pauses the script between steps, and sets a probe's learning rate.",
+    "The class that `shoal.init` creates, and an optimizer hook",
+    active="In the trials of studies, probes and `shoal advise`",
+    purpose="Pauses the script between steps, and records or sets its learning rates.",
 )
 
 
@@ -96,6 +98,10 @@ class TrialFleet(Fleet):
         self._first_loss: float | None = None
         self._interrupts = False
         self._interrupted: BatchSource | None = None
+        self._repeats_epoch = False
+        self._metric_step = -1
+        self._next_record = 0
+        self._settings: dict[int, Settings] = {}
         self._session.on_step.append(self._record_loss)
 
     def _record_loss(self, step: CommittedStep) -> None:
@@ -104,6 +110,17 @@ class TrialFleet(Fleet):
             self._losses.append((step.loss, step.weight))
             if self._first_loss is None:
                 self._first_loss = step.loss
+
+    def _record_settings(self, *_: Any) -> None:
+        if self.step_count >= self._next_record:  # A script that accumulates skips some steps.
+            self._next_record = self.step_count + self._request.record_every
+            groups = self._session.executor.optimizer.param_groups
+            self._settings[self.step_count] = read_settings(groups)
+
+    def _note_values(self, values: Mapping[str, float]) -> None:
+        self._values |= values
+        if self._request.metric in values:
+            self._metric_step = self.step_count
 
     def has_diverged(self) -> bool:
         """Whether the weights are not finite, or the last loss is over ten times the first."""
@@ -122,15 +139,34 @@ class TrialFleet(Fleet):
         return super().register(name, obj)
 
     def stop(self) -> None:
-        """Do nothing: early stopping must not end a trial."""
+        """Early stopping ends only the script's own run."""
+        if self._request.record_every:
+            super().stop()
+
+    def _epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
+        try:
+            yield from super()._epochs(total, has_body=has_body)
+        except GeneratorExit:  # Without a stop, an exception may be the cause.
+            if self._session.wants_stop:
+                self._report_end()
+            raise
+        self._report_end()
+
+    def _report_end(self) -> None:
+        while self._request.record_every and self._session.source is not None:
+            is_due = self._metric_step < self.step_count
+            command = Command(self.step_count, evaluate=is_due)
+            self._channel.send(self._build_report(self._session.source, command, has_ended=True))
+            self._wait()
 
     def epochs(self, *arguments: Any, **options: Any) -> Iterator[int]:
         def repeat_interrupted(epochs: Iterator[int]) -> Iterator[int]:
             for epoch in epochs:
                 yield epoch
-                if self._interrupted is not None:
+                while self._repeats_epoch:
+                    self._repeats_epoch = False
                     yield epoch
-                    self._interrupted = None
+                self._interrupted = None
 
         return repeat_interrupted(super().epochs(*arguments, **options))
 
@@ -143,7 +179,7 @@ class TrialFleet(Fleet):
         return self._interrupted or super().source(dataset, **options)
 
     def log(self, values: Mapping[str, Any]) -> None:
-        self._values |= {name_metric(key): value for key, value in to_scalars(values).items()}
+        self._note_values({name_metric(key): value for key, value in to_scalars(values).items()})
 
     def evaluate(self, *arguments: Any, **options: Any) -> dict[str, Any]:
         call = partial(super().evaluate, *arguments, **options)
@@ -156,7 +192,7 @@ class TrialFleet(Fleet):
         began = time.perf_counter()
         scores = call()
         self._resumed_at += time.perf_counter() - began
-        self._values |= (values := select_numbers(scores))
+        self._note_values(values := select_numbers(scores))
         if (value := values.get(self._request.metric or "")) is not None:
             if self._unverified is not None and math.isfinite(value):
                 self._is_ambiguous |= value != self._unverified.value
@@ -168,20 +204,32 @@ class TrialFleet(Fleet):
         if self._command is None:
             self._begin()
         assert self._command is not None
-        if self._interrupts and self.step_count:
-            self._interrupts = False
-            if (epoch := self.epoch) == self._session.epochs.current:
-                self._interrupted = source
-                self._loop.undo_rest_of_step()
-                self._session.executor.rates.hold(epoch)
-                return None
         if self._unverified is not None:
             self._verify(self._unverified)
             self._unverified = None
-        while self.step_count >= self._command.step and not self._awaits_epoch_report:
+        while not self._interrupt(source):
+            if self.step_count < self._command.step or self._awaits_report:
+                return super().begin_step(source)
             self._channel.send(self._build_report(source, self._command))
             self._wait()
-        return super().begin_step(source)
+            if self._command.patience:
+                rates = self._session.executor.rates
+                rates.imposed = partial(list, [{"lr": 0.0} for _ in rates.base])
+                self._interrupts = self._loop._has_body and self._awaits_report
+        return None
+
+    def _interrupt(self, source: BatchSource) -> bool:
+        """End the loop over the batches if that is due. The epoch's body will run again."""
+        if not (self._interrupts and self.step_count):
+            return False
+        self._interrupts = False
+        if (epoch := self.epoch) != self._session.epochs.current:
+            return False
+        self._interrupted = source
+        self._repeats_epoch = True
+        self._loop.undo_rest_of_step()
+        self._session.executor.rates.hold(epoch)
+        return True
 
     def _verify(self, own: _Evaluation) -> None:
         if own.norms != self._measure_weights() and self._trainer is None:
@@ -193,8 +241,13 @@ class TrialFleet(Fleet):
         self._has_tried_repeat = True
 
     @property
-    def _awaits_epoch_report(self) -> bool:
-        """Whether the code after this epoch's batches may still report the metric for this step."""
+    def _awaits_report(self) -> bool:
+        """Whether the script may still report the metric for the command's step."""
+        assert self._command is not None
+        step, patience = self._command.step, self._command.patience
+        if patience:
+            is_missing = self._repeat is None and self._metric_step < step
+            return is_missing and self.step_count < step + patience
         epoch = self._session.epochs.current
         is_over = epoch is not None and self._progress.epoch > epoch
         is_last = self._session.wants_stop  # The script would go on to its saving code.
@@ -202,7 +255,11 @@ class TrialFleet(Fleet):
 
     def _begin(self) -> None:
         if self._trainer is not None:
-            self._repeat = prepare_trainer(self._trainer)
+            stops_early = bool(self._request.record_every)
+            self._repeat = prepare_trainer(self._trainer, stops_early=stops_early)
+        if self._request.record_every:
+            first = split(self._session.executor.optimizer)[0]
+            _TRIAL.track(first.register_step_pre_hook(self._record_settings).remove)
         if self._request.branch is not None:
             self._load_branch(self._request.branch)
         self._wait()
@@ -214,11 +271,12 @@ class TrialFleet(Fleet):
             os._exit(0)  # An exception would run the script's `finally` blocks, which may save.
         self._resumed_at = time.perf_counter()
 
-    def _build_report(self, source: BatchSource, command: Command) -> TrialReport:
+    def _build_report(
+        self, source: BatchSource, command: Command, *, has_ended: bool = False
+    ) -> TrialReport:
         seconds = time.perf_counter() - self._resumed_at
         if command.evaluate and self._repeat is not None:
-            values = self._repeat()  # A trainer logs them instead.
-            self._values |= values or {}
+            self._note_values(self._repeat() or {})  # A trainer logs them instead.
         if command.save is not None:
             torch.save(self._session.replica.snapshot()["model"], command.save)
         weight = sum(weight for _, weight in self._losses)
@@ -229,7 +287,14 @@ class TrialFleet(Fleet):
             can_evaluate=self._repeat is not None,
             is_ambiguous=self._is_ambiguous,
             facts={} if self._has_reported else self._describe(source),
+            step=self.step_count,
+            samples=self.samples_seen,
+            metric_step=self._metric_step,
+            settings=self._settings,
+            trained_bytes=sum(p.nbytes for p in self._model.parameters() if p.requires_grad),
+            has_ended=has_ended,
         )
+        self._settings = {}
         self._has_reported = True
         self._losses = []
         self._values = {}
@@ -253,6 +318,8 @@ class TrialFleet(Fleet):
             "samples": source.length,
             "steps": min(filter(None, lengths), default=None),
             "gradient_bytes": sum(p.nbytes for p in parameters),
+            "base_lrs": session.executor.rates.base,
+            "cycles_momentum": "max_momentum" in session.executor.optimizer.param_groups[0],
             "files": files,
             "libraries": libraries,
             "environment": {k: v for k, v in os.environ.items() if self._environment.get(k) != v},
@@ -289,9 +356,7 @@ class TrialFleet(Fleet):
 
         for optimizer in split(executor.optimizer):
             _TRIAL.track(optimizer.register_step_pre_hook(set_rates).remove)
-        # The script's schedulers have no effect now, but this one raises after its last step.
-        one_cycle = torch.optim.lr_scheduler.OneCycleLR
-        _TRIAL.set(one_cycle, "get_lr", lambda own: [g["lr"] for g in own.optimizer.param_groups])
+        disable_one_cycle()
 
 
 def _list_modules(directory: Path) -> tuple[list[str], list[str]]:

@@ -1,4 +1,4 @@
-"""Tune learning rates with an equal number of trials for every method."""
+"""Search a geometric grid of learning rates, and extend it while the best one is at its edge."""
 
 from __future__ import annotations
 
@@ -67,6 +67,26 @@ def tune(
     return TuningResult(
         best=best, scores=scores, at_edge=tuple(m for m in methods if best[m] in edges)
     )
+
+
+def search_rate(score: Callable[[float], float], rate: float, *, most: int) -> dict[float, float]:
+    """Try ``rate`` and its double, then double or halve until the lowest score is inside.
+
+    Of equal scores the smaller rate wins, so a search in which all diverge goes down.
+
+    Returns:
+        The scores of at most ``most`` rates, the best first. Those that are not finite become inf.
+
+    Example:
+        >>> search_rate(lambda rate: abs(rate - 4), 1.0, most=6)
+        {4.0: 0.0, 2.0: 2.0, 1.0: 3.0, 8.0: 4.0}
+    """
+
+    def trials(pairs: Sequence[tuple[None, float]]) -> list[Score]:
+        return [(score(each), each) for _, each in pairs]
+
+    scores = tune([None], [rate, 2 * rate], trials, extensions=most - 2).scores[None]
+    return {each: value for value, each in sorted(scores.values())}
 
 
 def _finite(score: Score) -> Score:

@@ -1,0 +1,124 @@
+"""The schedule that a training actually had, in a form that fits a run of any length."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from shoal._support.config import read_utf8
+from shoal.errors import UsageError
+
+Settings = list[dict[str, float]]
+"""The ``lr`` and other scheduled settings of each parameter group in one step."""
+
+_TOLERANCE = 1e-3  # of a setting's peak
+_MAX_CHARACTERS = 100_000  # Workers get it in an environment variable, which Linux limits.
+
+
+@dataclass(frozen=True)
+class RecordedSchedule:
+    """The learning rates of a run against its progress, and other settings if they changed.
+
+    Attributes:
+        shapes: Piecewise linear curves. Each has ascending positions from 0 to 1, and their values.
+        groups: For each parameter group, a setting's peak and the index of its shape.
+    """
+
+    shapes: list[tuple[list[float], list[float]]]
+    groups: list[dict[str, tuple[float, int]]]
+
+    @classmethod
+    def fit(cls, rows: Mapping[int, Settings], steps: int) -> RecordedSchedule:
+        """Describe a run of ``steps`` steps. ``rows`` has some of them, by their number from 0.
+
+        Raises:
+            UsageError: The number of groups changes, or the rates have no short description.
+
+        Example:
+            >>> rows = {step: [{"lr": 0.8 - 0.1 * step}] for step in range(8)}
+            >>> [round(RecordedSchedule.fit(rows, 8).at(step, 2)[0]["lr"], 3) for step in (0, 1)]
+            [0.65, 0.25]
+        """
+        if len({len(row) for row in rows.values()}) > 1:
+            raise UsageError(
+                "The script adds parameter groups while it trains, which a run of another length would "
+                "do at another point. Give it an option that trains all groups from the start."
+            )
+        positions = (np.array(list(rows)) + 0.5) / steps
+        schedule = cls([], [])
+        for history in zip(*rows.values(), strict=True):
+            schedule.groups.append({})
+            for key in history[0]:
+                values = np.array([settings[key] for settings in history])
+                if key == "lr" or values.min() != values.max():
+                    peak = float(values.max())
+                    shape = _simplify(positions, (values / (peak or 1)).round(6))
+                    if shape not in schedule.shapes:
+                        schedule.shapes.append(shape)
+                    schedule.groups[-1][key] = (peak, schedule.shapes.index(shape))
+        if len(json.dumps(schedule.to_dict())) > _MAX_CHARACTERS:
+            raise UsageError(
+                "The script's learning rates change too irregularly to be fitted to another length. "
+                "Give it an option for a smooth schedule."
+            )
+        return schedule
+
+    @classmethod
+    def from_dict(cls, values: Any) -> RecordedSchedule:
+        """Invert :meth:`to_dict`, or raise ``ValueError``."""
+        try:
+            schedule = cls(**values)
+            rows = [schedule.at(step, 16) for step in range(16)]
+            numbers = [n for row in rows for group in row for n in (group["lr"], *group.values())]
+        except (TypeError, LookupError, AttributeError) as error:
+            raise ValueError(repr(error)) from error
+        if not numbers or not all(0 <= number < math.inf for number in numbers):
+            raise ValueError("expected finite rates of at least 0")
+        return schedule
+
+    @classmethod
+    def read(cls, path: Path) -> RecordedSchedule:
+        text = read_utf8(path, "the schedule.json of `shoal advise`")
+        try:
+            return cls.from_dict(json.loads(text))
+        except (ValueError, RecursionError) as error:
+            raise UsageError(
+                f"{path} is not a schedule ({error}). `shoal advise TRAIN.PY` writes one."
+            ) from error
+
+    def to_dict(self) -> dict[str, Any]:
+        return json.loads(json.dumps(asdict(self)))
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether the length of a run makes no difference."""
+        return all(min(values) == max(values) for _, values in self.shapes)
+
+    def at(self, step: int, steps: int) -> Settings:
+        """Return the settings of ``step``, from 0, in a run of ``steps``. The last ones stay."""
+        values = [float(np.interp((step + 0.5) / steps, *shape)) for shape in self.shapes]
+        return [{key: peak * values[i] for key, (peak, i) in g.items()} for g in self.groups]
+
+
+def read_settings(groups: Sequence[Mapping[str, Any]]) -> Settings:
+    """Return what schedulers change in an optimizer's groups."""
+    keys = ("lr", "momentum", "weight_decay")
+    return [
+        {key: float(group[key]) for key in keys if group.get(key) is not None}
+        | ({"beta1": float(group["betas"][0])} if group.get("betas") else {})
+        for group in groups
+    ]
+
+
+def _simplify(x: np.ndarray, y: np.ndarray) -> tuple[list[float], list[float]]:
+    """Add the point that a line through the others misses most, until all are within tolerance."""
+    kept = sorted({0, int(y.argmax()), len(x) - 1})
+    while (errors := abs(np.interp(x, x[kept], y[kept]) - y)).max() > _TOLERANCE:
+        kept = sorted([*kept, int(errors.argmax())])
+    return x[kept].round(9).tolist(), y[kept].tolist()
