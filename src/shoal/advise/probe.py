@@ -22,13 +22,14 @@ from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.fleet.weights import load_model_state
 from shoal.recipes.config import WORKER_SCRIPT, Recipe, parse_command
 from shoal.recipes.training import create_optimizer, open_workload, select_data, train_batches
+from shoal.scaling.rate_search import search_rate
 from shoal.scaling.schedules import linear_decay
 from shoal.workloads.study_workload import Workload
 
 _MIN_STEPS = 4
 _MIN_BATCH = 2  # BatchNorm needs two samples.
 _LOSS_SAMPLES = 2048
-_MAX_LR_DOUBLINGS = 10
+_MOST_RATES = 12
 
 
 @dataclass(frozen=True)
@@ -93,16 +94,13 @@ def search_batches(
         return Branch(batch, steps, rate, loss if math.isfinite(loss) else math.inf)
 
     def tune(batch: int, length: float, rate: float) -> Branch:
-        best = run(batch, round(length / batch), rate)
-        for factor in (2.0, 0.5):
-            for _ in range(_MAX_LR_DOUBLINGS):
-                trial = run(batch, best.steps, best.lr * factor)
-                # Diverged branches have arbitrary losses, so only a smaller rate can help them.
-                is_better = trial.loss < best.loss if best.loss < initial_loss else factor < 1
-                if not is_better:
-                    break
-                best = trial
-        return best
+        def score(trial_rate: float) -> float:
+            # Diverged branches have arbitrary losses, so only a smaller rate can help them.
+            loss = run(batch, steps, trial_rate).loss
+            return loss if loss < initial_loss else math.inf
+
+        steps = round(length / batch)
+        return run(batch, steps, next(iter(search_rate(score, rate, most=_MOST_RATES))))
 
     reference = tune(global_batch, samples / 2, lr)
     if reference.loss >= initial_loss - 0.01 * abs(initial_loss):

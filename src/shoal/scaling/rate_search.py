@@ -27,12 +27,17 @@ class TuningResult(Generic[KeyT]):
         return len(next(iter(self.scores.values())))
 
 
+def _choose_lowest(scores: Mapping[float, Score]) -> float:
+    return min(scores, key=scores.__getitem__)
+
+
 def tune(
     methods: Sequence[KeyT],
     rates: Sequence[float],
     trials: Callable[[Sequence[tuple[KeyT, float]]], Sequence[Score]],
     *,
     extensions: int,
+    choose: Callable[[Mapping[float, Score]], float] = _choose_lowest,
 ) -> TuningResult[KeyT]:
     """Search a shared grid, extending it for all methods while any optimum is at its edge.
 
@@ -40,6 +45,7 @@ def tune(
         rates: an increasing geometric grid of at least two rates.
         trials: maps (method, rate) pairs to scores. Non-finite scores rank last.
         extensions: how often the grid may be extended.
+        choose: picks a method's best rate. By default the first that was tried of the lowest scores.
 
     Example:
         >>> def trials(pairs):
@@ -55,7 +61,7 @@ def tune(
         new = [(m, rate) for m in methods for rate in tried if rate not in scores[m]]
         for (method, rate), score in zip(new, trials(new), strict=True):
             scores[method][rate] = _finite(score)
-        best = {m: min(found, key=found.__getitem__) for m, found in scores.items()}
+        best = {m: choose(found) for m, found in scores.items()}
         low = any(rate == tried[0] for rate in best.values())
         high = any(rate == tried[-1] for rate in best.values())
         if not (low or high) or left == 0:

@@ -15,6 +15,7 @@ from shoal.reproduce.cifar10.criteria import Runs, choose_rate, list_claims
 from shoal.reproduce.cifar10.training import Table
 from shoal.reproduce.harness import Experiment, ExperimentContext, ExperimentResult, Paper
 from shoal.reproduce.jobs import JobPool, JobResult, ResultCache, TrainingJob
+from shoal.scaling.rate_search import Score, tune
 
 _TRAINERS: Mapping[str, training.Trainer] = {
     "elastic": training.train_elastic,
@@ -98,22 +99,22 @@ class _Scheduler:
 
     def _tune(self, method: str) -> float:
         """Try each rate and its double, and extend the grid while the choice is at its edge."""
+        errors: dict[float, float | None] = {}
+
+        def train(pairs: Sequence[tuple[str, float]]) -> list[Score]:
+            for _, lr in pairs:
+                name = f"tuning {method} lr {lr:g}"
+                errors[lr] = self._train_method(name, method, lr, **self._table["tuning"])["error"]
+            return [(errors[lr] or 0.0, 0.0) for _, lr in pairs]
+
+        def choose(scores: Mapping[float, Score]) -> float:
+            rate = choose_rate(errors) or min(errors)
+            is_inside = rate > min(errors) and scores[2 * rate] < scores[rate]
+            return 2 * rate if is_inside else rate
+
         rates: list[float] = self._table["rates"][method]
-        best = None
-        for _ in range(1 + _GRID_EXTENSIONS):
-            errors = {
-                lr: self._train_method(
-                    f"tuning {method} lr {lr:g}", method, lr, **self._table["tuning"]
-                )["error"]
-                for lr in (*rates, 2 * rates[-1])
-            }
-            best = choose_rate(errors)
-            if best is None or best == rates[0]:
-                rates = [rates[0] / 2, *rates]
-            elif best == rates[-1] and errors[2 * best] < errors[best]:
-                rates = [*rates, 2 * best]
-            else:
-                break
+        tune([method], [*rates, 2 * rates[-1]], train, extensions=_GRID_EXTENSIONS, choose=choose)
+        best = choose_rate(errors)
         if best is None:
             raise UsageError(f"Every learning rate of {method} collapsed. Check the data set.")
         return best
