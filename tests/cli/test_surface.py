@@ -12,6 +12,7 @@ from shoal.cli import application, main
 SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
   --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
+  [-- ARGS]... --out --metric --max-steps --max-trainings --time-limit
 check: TRAIN.PY [ARGS]... --steps --json --module/-m
 doctor: [RUN] --json
 recipes: [NAME] --variant --json
@@ -29,7 +30,7 @@ run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --re
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
   --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
-  --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca
+  --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule
 simulate: RECIPE --out --json
 status: RUN --watch --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from torch.optim.lr_scheduler import OneCycleLR
 
@@ -26,12 +27,19 @@ def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
     steps = overrides.schedule_steps or overrides.max_steps
     assert steps is not None
     session.executor.rates.imposed = lambda: schedule.at(session.executor.progress.step, steps)
-    disable_one_cycle()
+    extend_one_cycle()
 
 
-def disable_one_cycle() -> None:
-    """Other schedulers may be stepped past their end, but this one raises."""
-    _ONE_CYCLE.set(OneCycleLR, "get_lr", lambda own: [g["lr"] for g in own.optimizer.param_groups])
+def extend_one_cycle() -> None:
+    """Let the script step this scheduler past its end, as it can step all others."""
+    _ONE_CYCLE.undo()
+    get_lr = OneCycleLR.get_lr
+
+    def hold_after_end(own: OneCycleLR) -> Any:
+        is_over = own.last_epoch >= own.total_steps
+        return [group["lr"] for group in own.optimizer.param_groups] if is_over else get_lr(own)
+
+    _ONE_CYCLE.set(OneCycleLR, "get_lr", hold_after_end)
 
 
 @dataclass(frozen=True)

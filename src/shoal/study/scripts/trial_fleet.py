@@ -18,7 +18,7 @@ from shoal.compat.patches import Patch
 from shoal.control.metric_names import name_metric
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
-from shoal.fleet.run_overrides import disable_one_cycle
+from shoal.fleet.run_overrides import extend_one_cycle
 from shoal.fleet.source import BatchSource
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep
@@ -147,7 +147,7 @@ class TrialFleet(Fleet):
         try:
             yield from super()._epochs(total, has_body=has_body)
         except GeneratorExit:  # Without a stop, an exception may be the cause.
-            if self._session.wants_stop:
+            if self._session.wants_stop or self.stopped:
                 self._report_end()
             raise
         self._report_end()
@@ -356,7 +356,7 @@ class TrialFleet(Fleet):
 
         for optimizer in split(executor.optimizer):
             _TRIAL.track(optimizer.register_step_pre_hook(set_rates).remove)
-        disable_one_cycle()
+        extend_one_cycle()
 
 
 def _list_modules(directory: Path) -> tuple[list[str], list[str]]:
