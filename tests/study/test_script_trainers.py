@@ -16,6 +16,7 @@ from shoal.launcher.goal import check_goal
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.pilot import inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
+from shoal.study.scripts.whole_runs import WholeRuns
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
@@ -119,13 +120,18 @@ def descend(rates, weight=(0.0, 0.0, 0.0, 0.0)):
 
 def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework):
     with closing(TrialServer()) as server:
-        script, batch = inspect_script(server, Path("train.py"), [], None)
-        assert (batch, script.max_steps) == (32, 16)
+        script, facts = inspect_script(server, Path("train.py"), [], None)
+        assert (facts["global_batch"], script.max_steps) == (32, 16)
         goal = list_goals("loss<0.1")[0]
         script = replace(script, max_steps=10)
         trial = ScriptTrial(server, script, goal, global_batch=48, lr_factor=2.0, seed=0)
         with closing(trial):
             value = trial.advance(7).metrics["val/loss"].value
+        # Each of the script's own 4 steps becomes one of 4 steps at a larger batch.
+        runs = WholeRuns(server, script, Path("runs.jsonl"), "val/loss")
+        replayed = runs.train(runs.train_own(32, 4), 48, 4, 3.0).value
+    own = [0.15 * (1 if framework == "accelerate" else 1 - step / 4) for step in range(4)]
+    assert replayed == pytest.approx(descend(own), rel=1e-4)
     rates = [0.1 * (1 if framework == "accelerate" else 1 - step / 10) for step in range(7)]
     assert value == pytest.approx(descend(rates), rel=1e-4)
     assert not list(Path().glob("saved/*"))

@@ -12,11 +12,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.advise.script import open_branches, time_script
+from shoal.advise.script import follow_advice, open_branches, time_script
 from shoal.cli import main
-from shoal.control.overrides import OVERRIDES_VARIABLE
+from shoal.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.checkpoint import Checkpointer
+from shoal.report.run import load_run
+from shoal.scaling.measured import TrainingAdvice
 from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
 from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
@@ -89,8 +91,8 @@ def descend(weight, bias, rates):
 
 
 def test_trial_matches_plain_pytorch_also_after_a_restore(server):
-    script, batch = inspect_script(server, Path("train.py"), [], None)
-    assert (batch, script.max_steps, script.samples) == (8, 4 * 512, 1024)
+    script, facts = inspect_script(server, Path("train.py"), [], None)
+    assert (facts["global_batch"], script.max_steps, script.samples) == (8, 4 * 512, 1024)
     key = SearchKey(curve="script", global_batch=1024, repeat=0)
     trial = Trial(search=key, id=0, unit=(0.0,), parameters={"lr": 3.0}, seed=1, address="")
     first, second = ScriptEngine(server, script, GOAL), ScriptEngine(server, script, GOAL)
@@ -163,10 +165,10 @@ def test_swapped_weights_end_the_repetitions_although_they_were_equal_at_first(s
 
 def test_two_evaluations_with_one_name_are_reported(server):
     Path("train.py").write_text(at_epoch_end("fleet.evaluate((x[256:], y[256:]), score)"))
-    script, batch = inspect_script(server, Path("train.py"), [], 8)
+    script, facts = inspect_script(server, Path("train.py"), [], 8)
     pilot = Pilot(server, script, Path("p.jsonl"), log=(lines := []).append, check=lambda: None)
     with pytest.raises(UsageError, match="did not get"):
-        pilot.design([GOAL], batch)
+        pilot.design([GOAL], facts["global_batch"])
     assert "more than one fleet.evaluate" in lines[-1]
 
 
@@ -228,11 +230,11 @@ def test_evaluations_are_dense_only_near_the_goal(server):
     ],
 )
 def test_unusable_goal_stops_after_one_trial(server, goal, message):
-    script, batch = inspect_script(server, Path("train.py"), [], None)
+    script, facts = inspect_script(server, Path("train.py"), [], None)
     script = replace(script, max_steps=40)
     pilot = Pilot(server, script, Path("p.jsonl"), log=(lines := []).append, check=lambda: None)
     with pytest.raises(UsageError, match=message):
-        pilot.design(list_goals(goal), batch)
+        pilot.design(list_goals(goal), facts["global_batch"])
     assert len(lines) == 1
 
 
@@ -263,6 +265,41 @@ def test_step_time_leaves_out_the_scripts_own_evaluation(server):
     step = "fleet.step(); hours += [1] * (fleet.step_count % 3 == 0)"
     Path("train.py").write_text(clock + SCRIPT.replace("fleet.step()", step))
     assert time_script(inspect_script(server, Path("train.py"), [], None)[0], 8) < 600
+
+
+def test_study_and_its_advice_have_the_whole_schedule_at_each_batch(server):
+    """The script meets this goal only once its rate has decayed."""
+    decay = "schedule=shoal.schedules.cosine(64), scaling=shoal.scaling.Linear(reference_batch=8)"
+    source = SCRIPT.replace("optimizer)", f"optimizer, {decay})").replace("lr=0.01", "lr=0.15")
+    Path("train.py").write_text(source.replace("epochs(4)", "epochs(1)"))
+    script, facts = inspect_script(server, Path("train.py"), [], None)
+    (goal, _) = list_goals("loss<0.12")
+    pilot = Pilot(server, script, Path("p.jsonl"), log=print, check=lambda: None)
+    pilot.record_schedule(goal, 8, facts["steps"])
+    spec = pilot.design([goal], 8)
+    assert spec.script is not None
+    (_, longest), *_, (batch, length) = spec.script.lengths
+    assert length < longest / 2
+    TrainingAdvice(
+        optimizer={"lr": 2.0},
+        parameters=0,
+        local_batch=batch,
+        workers=1,
+        max_workers=1,
+        reason="",
+        global_batches=[batch],
+        effective_lrs=[2.0],
+        min_steps=0.0,
+        min_samples=batch * length / 1.5,
+    ).write(Path())
+    advised = follow_advice(Path(), spec, ["train.py"], 1, RunOverrides())
+    assert (advised.max_steps, advised.end_step) == (length, None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(OVERRIDES_VARIABLE, json.dumps(advised.to_dict()))
+        patch.setenv("SHOAL_RUN_DIR", "run")
+        runpy.run_path("train.py")["fleet"].close()
+    rates = load_run(Path("run")).steps.lr
+    assert len(rates) == length and 0.27 < rates.max() <= 0.3 and rates[-1] < 0.01
 
 
 @pytest.mark.nightly

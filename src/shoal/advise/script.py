@@ -24,6 +24,7 @@ from shoal.study.studied_script import StudiedScript
 
 # The prediction is a median, so half of the seeds need more steps however narrow its interval is.
 SEED_MARGIN = 1.5
+_LEAST_MARGIN = 1.2
 _WARM_UP_STEPS = 3
 _SPARE_STEPS = 1000
 
@@ -74,15 +75,34 @@ def follow_advice(
             "Only %d of %d workers pay, because %s.", advice.max_workers, workers, advice.reason
         )
     steps = advice.predict_steps(batch)
-    advised = RunOverrides(
-        global_batch=batch,
-        lr_factor=interpolate_lr(advice.global_batches, advice.effective_lrs, batch),
-        max_steps=script.max_steps,
-        end_step=None if given.max_steps else math.ceil(SEED_MARGIN * steps),
-        goal=advice.goal,
-        predicted_steps=round(steps),
+    factor = interpolate_lr(advice.global_batches, advice.effective_lrs, batch)
+    advised = replace(
+        script.build_overrides(batch, factor), goal=advice.goal, predicted_steps=round(steps)
     )
+    if given.max_steps:
+        advised = replace(advised, schedule_steps=None)
+    elif script.lengths:  # The run is as long as its schedule.
+        length = max(script.count_schedule_steps(batch), math.ceil(_LEAST_MARGIN * steps))
+        advised = replace(advised, max_steps=length, schedule_steps=None)
+    else:
+        advised = replace(advised, end_step=math.ceil(SEED_MARGIN * steps))
     return replace(advised, **given.to_dict())
+
+
+def describe_length(script: StudiedScript) -> str:
+    """Say what schedule and length :func:`follow_advice` gives a run."""
+    if script.lengths:
+        return (
+            "As in the study, the script's whole schedule spans about 1.5 times the predicted steps, "
+            "and the run ends with it."
+        )
+    stretched = (
+        f"As in the study, the script's schedule spans {script.max_steps:,} steps. If its warm-up then "
+        "outlasts the predicted steps, the run reaches higher rates than any trial. "
+    )
+    return (
+        f"{'' if script.schedule else stretched}The run ends after 1.5 times the predicted steps."
+    )
 
 
 class ScriptBranches:

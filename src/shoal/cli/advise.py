@@ -131,7 +131,7 @@ def advise(
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
     from shoal.advise.advice import advise_workers, format_options, parse_duration
     from shoal.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
-    from shoal.advise.script import time_script
+    from shoal.advise.script import describe_length, time_script
     from shoal.advise.steps import select_curve
     from shoal.report.advice import save_advice_inputs
     from shoal.report.run import find_run
@@ -254,10 +254,7 @@ def advise(
     else:
         words = ["--workers", str(advice.workers), "--advice", str(study), script.path]
         command = shlex.join(["shoal", "run", *words, *script.arguments])
-        notes.append(
-            f"As in the study, the script's schedule spans {script.max_steps:,} steps. The run ends "
-            "after 1.5 times the predicted steps."
-        )
+        notes.append(describe_length(script))
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
     warnings = [*advice.warnings, *summary.warnings]
     advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])

@@ -148,7 +148,7 @@ def run(
             metavar="N",
             min=20,
             max=10**12,
-            help="For a script: a trial's length. Default: 4 times its own.",
+            help="For a script: a trial's most steps. Default: 4 times its own.",
         ),
     ] = None,
     trials: Annotated[

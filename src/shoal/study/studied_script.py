@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import ast
 import hashlib
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from shoal._support.config import ConfigTable
+from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.scaling.measured import interpolate_lr
 
 _COUNTS = ("max_steps", "local_batch", "micro_batch", "gradient_bytes")
 
@@ -22,8 +25,11 @@ class StudiedScript:
     Attributes:
         directory: The working directory, to which ``path`` and ``files`` are relative.
         files: The user's modules that the script imports.
-        max_steps: The length of every trial, which the script's schedule spans.
+        max_steps: The most steps of a trial.
         samples: The size of the training set, or None for a stream.
+        schedule: The JSON of the script's ``RecordedSchedule``. Without one, as in the studies of
+            version 0.3, the script's own schedulers plan for ``max_steps``.
+        lengths: Ascending global batches, each with the steps that ``schedule`` spans there.
     """
 
     directory: Path
@@ -35,6 +41,8 @@ class StudiedScript:
     local_batch: int
     micro_batch: int
     gradient_bytes: int
+    schedule: str | None = None
+    lengths: tuple[tuple[int, int], ...] = ()
 
     @classmethod
     def from_parameters(
@@ -47,7 +55,10 @@ class StudiedScript:
                 f"script with `shoal study run {path} --goal 'loss<VALUE'`."
             )
         table = ConfigTable(values, "workload_parameters")
+        lengths = table.table("lengths")
         return cls(
+            schedule=table.get("schedule", str),
+            lengths=tuple(sorted((int(batch), lengths.require(batch, int)) for batch in lengths)),
             directory=(base or Path()).resolve(),
             path=path,
             arguments=tuple(table.list_of("arguments", str)),
@@ -63,7 +74,26 @@ class StudiedScript:
             "files": list(self.files),
             **({"samples": self.samples} if self.samples else {}),
             **{key: getattr(self, key) for key in _COUNTS},
+            **({"schedule": self.schedule} if self.schedule else {}),
+            **({"lengths": {str(b): steps for b, steps in self.lengths}} if self.lengths else {}),
         }
+
+    def count_schedule_steps(self, global_batch: int) -> int:
+        """Interpolate ``lengths``. Below them the samples stay the same, and above them the steps."""
+        if not self.lengths:
+            return self.max_steps
+        batches, speeds = zip(*((batch, 1 / steps) for batch, steps in self.lengths), strict=True)
+        return min(round(1 / interpolate_lr(batches, speeds, global_batch)), self.max_steps)
+
+    def build_overrides(self, global_batch: int, lr_factor: float) -> RunOverrides:
+        """Return the settings that trials and advised runs share."""
+        return RunOverrides(
+            global_batch=global_batch,
+            lr_factor=lr_factor,
+            max_steps=self.max_steps,
+            schedule=json.loads(self.schedule) if self.schedule else None,
+            schedule_steps=self.count_schedule_steps(global_batch) if self.schedule else None,
+        )
 
     def fingerprint(self) -> str:
         """Hash the code of the script and its modules, without comments and layout."""

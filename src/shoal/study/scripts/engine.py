@@ -5,12 +5,12 @@ from __future__ import annotations
 import atexit
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from shoal.control.overrides import RunOverrides
 from shoal.engines.contract import SavedTrial
 from shoal.study.scripts.process import TrialProcess, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
@@ -42,22 +42,17 @@ class ScriptTrial:
         lr_factor: float,
         seed: int,
     ) -> None:
-        overrides = RunOverrides(
-            global_batch=global_batch,
-            lr_factor=lr_factor,
-            seed=seed,
-            max_steps=script.max_steps,
-            is_trial=True,
-        )
+        overrides = script.build_overrides(global_batch, lr_factor)
         self._request = TrialRequest(
             directory=script.directory,
             command=(script.path, *script.arguments),
             start_seed=seed,
-            overrides=overrides,
+            overrides=replace(overrides, seed=seed, is_trial=True),
             metric=goal.metric,
         )
         self._server = server
         self._goal = goal
+        self._schedule_steps = script.count_schedule_steps(global_batch)
         self._process: TrialProcess | None = None
         self.step = 0
         self.values: list[tuple[int, float]] = []
@@ -102,7 +97,7 @@ class ScriptTrial:
 
         The next one is halfway, on a log axis, to where the last two values point at the goal.
         """
-        if len(self.values) < 2 or step >= (self._request.overrides.max_steps or 0):
+        if len(self.values) < 2 or self.values[-1][0] < self._schedule_steps <= step:
             return True
         (before, old), (last, value) = self.values[-2:]
         slope = (value - old) / math.log(last / before)

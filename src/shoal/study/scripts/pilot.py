@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -16,10 +18,13 @@ from shoal._support.journal import Journal, read
 from shoal.control.metric_names import name_metric
 from shoal.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.scaling.rate_search import Score, tune
+from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.grid import Grid
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialRequest, TrialServer
+from shoal.study.scripts.whole_runs import WholeRuns
 from shoal.study.spec import StudySpec
 from shoal.study.studied_script import StudiedScript, fingerprint_files
 from shoal.trials.curve_spec import SCRIPT, CurveSpec
@@ -33,6 +38,9 @@ _RANGE = 2.5
 _FEWEST_STEPS = 10
 _FEWEST_VALUES = 5
 _MAX_DOUBLINGS = 10
+_MOST_LENGTHS = 3
+# A schedule spans this many times the steps to the goal, because half of the seeds need more.
+_LENGTH_MARGIN = 1.5
 
 
 def list_goals(text: str) -> list[Goal]:
@@ -99,8 +107,29 @@ class Pilot:
         self._journal = journal
         self._log = log
         self._check = check
-        self._identity = repr((script.fingerprint(), script.to_parameters()))
+        self._fingerprint = script.fingerprint()
+        # The steps of the script's own run, if its rates change in the course of it.
+        self._own_steps: int | None = None
         self._results = {row["key"]: row for row in read(journal)} if journal.exists() else {}
+
+    def record_schedule(self, goal: Goal, global_batch: int, steps: int | None) -> None:
+        """Train the script once for its own ``steps``, so that trials can have its whole schedule."""
+        script = self._script
+        limit = None if steps and steps <= script.max_steps else script.max_steps
+        journal = self._journal.with_name("own_run.jsonl")
+        runs = WholeRuns(self._server, script, journal, goal.metric, lambda *_: self._check())
+        self._log(f"Pilot: training {script.path} as it is, to record its learning rates")
+        try:
+            own = runs.train_own(global_batch, limit or steps or 0, limit=limit)
+        except UsageError as error:
+            self._log(
+                f"Warning: {str(error).splitlines()[-1]} Until then, the script's own schedule "
+                f"spans {script.max_steps:,} steps in every trial."
+            )
+            return
+        self._script = replace(script, schedule=json.dumps(own.schedule))
+        if not RecordedSchedule.from_dict(own.schedule).is_constant:
+            self._own_steps = own.steps
 
     def design(self, goals: Sequence[Goal], global_batch: int) -> StudySpec:
         """Tune the learning rate at batch sizes a factor of 4 apart, until they span the curve.
@@ -110,30 +139,39 @@ class Pilot:
         """
         script = self._script
         goal, steps = self._choose_goal(goals, global_batch)
-        tuned = {global_batch: self._tune(goal, global_batch, 1.0, steps)}
+        tuned = {global_batch: self._tune(goal, global_batch, 1.0, steps, steps)}
+        if tuned[global_batch][0] == math.inf:  # Only the script's own length reached the goal.
+            tuned[global_batch] = (steps, 1.0)
         batch = global_batch
         while 4 * batch <= (script.samples or math.inf) and tuned[batch][0] >= _FEWEST_STEPS:
             steps, factor = tuned[batch]
             batch *= 4
-            tuned[batch] = self._tune(goal, batch, 2 * factor, 2 * steps)
+            tuned[batch] = self._tune(goal, batch, 2 * factor, steps / 2, 2 * steps)
             if tuned[batch][0] > 0.55 * steps:
                 break
         batch = global_batch
         while batch > 1 and batch > _fit_critical_batch(tuned) / 6 and tuned[batch][0] < math.inf:
             steps, factor = tuned[batch]
             batch = max(batch // 4, 1)
-            tuned[batch] = self._tune(goal, batch, factor / 2, 6 * steps)
-        return _build_spec(script, goal, {b: t for b, t in tuned.items() if t[0] < math.inf})
+            tuned[batch] = self._tune(goal, batch, factor / 2, 2.5 * steps, 6 * steps)
+        tuned = {batch: best for batch, best in sorted(tuned.items()) if best[0] < math.inf}
+        if self._own_steps:
+            lengths = ((b, math.ceil(_LENGTH_MARGIN * steps)) for b, (steps, _) in tuned.items())
+            script = replace(script, lengths=tuple(lengths))
+        return _build_spec(script, goal, tuned)
 
     def _choose_goal(self, goals: Sequence[Goal], batch: int) -> tuple[Goal, int]:
         """Train the script as it is, and return the goal that it reports and its steps to it."""
         script = self._script
         limit = script.max_steps // 2
         goal = goals[0]
-        result = self._train(goal, batch, 1.0, limit)
+        length = self._own_steps
+        result = self._train(goal, batch, 1.0, max(length or 0, limit), length)
         if not result["values"] and goals[-1].metric in result["reported"]:
             goal = goals[-1]
-            result = self._train(goal, batch, 1.0, limit)
+            result = self._train(goal, batch, 1.0, max(length or 0, limit), length)
+        if result["values"] and result["steps"] is None and length and length < limit:
+            result = self._train(goal, batch, 1.0, limit, limit)
         if not result["values"]:
             raise UsageError(
                 f"{script.path} did not report {goal.metric} in {result['end']:,} steps. It reported "
@@ -158,31 +196,52 @@ class Pilot:
             )
         return goal, result["steps"]
 
-    def _tune(self, goal: Goal, batch: int, factor: float, limit: float) -> tuple[float, float]:
-        """Return the fewest steps and their factor, widening the range while its edge wins."""
-
-        def count_steps(lr_factor: float, most: float) -> float:
-            end = int(min(most, self._script.max_steps))
-            return self._train(goal, batch, lr_factor, end)["steps"] or math.inf
-
-        best = (count_steps(factor, limit), factor)
-        for ratio in (2.0, 0.5):
-            for _ in range(_MAX_DOUBLINGS):
-                steps = count_steps(best[1] * ratio, min(best[0] - 1, limit))
-                if steps == math.inf:
-                    break
-                best = (steps, best[1] * ratio)
-            if best[1] != factor:
+    def _tune(
+        self, goal: Goal, batch: int, factor: float, guess: float, limit: float
+    ) -> tuple[float, float]:
+        """Return the fewest steps and their factor, with a schedule whose length fits those steps."""
+        if not self._own_steps:
+            return self._tune_rate(goal, batch, factor, limit, None)
+        found = (math.inf, factor)
+        for _ in range(_MOST_LENGTHS):
+            length = min(math.ceil(_LENGTH_MARGIN * guess), self._script.max_steps)
+            best = self._tune_rate(goal, batch, found[1], _LENGTH_MARGIN * length, length)
+            found = best if best[0] < math.inf else found
+            if 0.75 * guess <= best[0] <= 1.25 * guess:
                 break
-        return best
+            guess = best[0] if best[0] < math.inf else 2 * guess
+        return found
 
-    def _train(self, goal: Goal, batch: int, factor: float, limit: int) -> dict[str, Any]:
-        key = repr((self._identity, goal, batch, factor))
+    def _tune_rate(
+        self, goal: Goal, batch: int, factor: float, limit: float, length: int | None
+    ) -> tuple[float, float]:
+        """A trial ends once it cannot beat the best."""
+        fewest = math.inf
+
+        def count_steps(pairs: Sequence[tuple[int, float]]) -> list[Score]:
+            nonlocal fewest
+            scores: list[Score] = []
+            for _, rate in pairs:
+                end = int(min(fewest - 1, limit, self._script.max_steps))
+                steps = self._train(goal, batch, rate, end, length)["steps"] or math.inf
+                scores.append((steps, 0.0))
+                fewest = min(fewest, steps)
+            return scores
+
+        best = tune([batch], [factor, 2 * factor], count_steps, extensions=_MAX_DOUBLINGS).best
+        return fewest, best[batch]
+
+    def _train(
+        self, goal: Goal, batch: int, factor: float, limit: int, length: int | None
+    ) -> dict[str, Any]:
+        script = replace(self._script, lengths=((batch, length),) if length else ())
+        key = repr((self._fingerprint, script.to_parameters(), goal, batch, factor))
+        key = hashlib.sha256(key.encode()).hexdigest()[:16]
         known: Any = self._results.get(key)
         if known is not None and (known["steps"] or known["limit"] >= limit):
             return known if (known["steps"] or 0) <= limit else known | {"steps": None}
         trial = ScriptTrial(
-            self._server, self._script, goal, global_batch=batch, lr_factor=factor, seed=0
+            self._server, script, goal, global_batch=batch, lr_factor=factor, seed=0
         )
         with closing(trial):
             steps = trial.train_to_goal(GRID.points(limit), self._check)
@@ -199,7 +258,8 @@ class Pilot:
         with closing(Journal(self._journal)) as journal:
             journal.append(result)
         outcome = f"{steps:,} steps" if steps else f"not reached in {trial.step:,} steps"
-        self._log(f"Pilot: global batch {batch}, lr factor {factor:g}: {outcome}")
+        span = f", schedule of {length:,} steps" if length else ""
+        self._log(f"Pilot: global batch {batch}{span}, lr factor {factor:g}: {outcome}")
         if trial.is_ambiguous and factor == 1:
             self._log(
                 f"Warning: more than one fleet.evaluate reports {goal.metric} at one step, and the study "

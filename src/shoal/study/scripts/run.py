@@ -54,6 +54,7 @@ def prepare_study(
     with closing(start_server(torch.device(device))) as server:
         script, facts = inspect_script(server, path, arguments, max_steps)
         pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
+        pilot.record_schedule(goals[0], facts["global_batch"], facts["steps"])
         return _set_trials(pilot.design(goals, facts["global_batch"]), trials)
 
 
