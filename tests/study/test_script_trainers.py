@@ -127,10 +127,10 @@ def test_trial_has_the_batch_factor_and_length_that_the_study_asks_for(framework
         trial = ScriptTrial(server, script, goal, global_batch=48, lr_factor=2.0, seed=0)
         with closing(trial):
             value = trial.advance(7).metrics["val/loss"].value
-        # Each of the script's own 4 steps becomes one of 4 steps at a larger batch.
+        # The trainers stop early after 2 of their own 4 steps, whose rates are then spread over 4.
         runs = WholeRuns(server, script, Path("runs.jsonl"), "val/loss")
         replayed = runs.train(runs.train_own(32, 4), 48, 4, 3.0).value
-    own = [0.15 * (1 if framework == "accelerate" else 1 - step / 4) for step in range(4)]
+    own = [0.15 * (1 if framework == "accelerate" else k / 16) for k in (16, 15, 13, 12)]
     assert replayed == pytest.approx(descend(own), rel=1e-4)
     rates = [0.1 * (1 if framework == "accelerate" else 1 - step / 10) for step in range(7)]
     assert value == pytest.approx(descend(rates), rel=1e-4)

@@ -190,7 +190,9 @@ class _Clock:
             raise ResumableStop(
                 "The time limit is over. Run the same command to resume after the last finished run."
             )
-        if step and now > self._shown + _PROGRESS_SECONDS:
+        if not step:
+            self._shown = now
+        elif now > self._shown + _PROGRESS_SECONDS:
             self._log(f"  step {step:,} of {steps:,}")
             self._shown = now
 
