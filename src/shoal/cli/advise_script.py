@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from shoal._support.console import echo
 from shoal._support.fs import atomic_write, write_json
@@ -213,9 +214,10 @@ def _format_table(options: Sequence[ScriptOption], chosen: ScriptOption) -> list
 
 def _read_run(directory: Path, path: Path, arguments: Sequence[str]) -> EarlierRun:
     run = load_run(directory)
-    steps, command = run.steps, run.config.get("command", [])
+    steps = run.steps
+    command: Any = run.config.get("command", [])
     logs = [directory / "events.jsonl", *sorted(directory.glob("logged/*.jsonl"))]
-    rows = [row for log in logs if log.exists() for row in read(log)]
+    rows: list[Any] = [row for log in logs if log.exists() for row in read(log)]
     faults = {
         "has another script or other arguments": len(command) < 2
         or (Path(command[1]).name, command[2:]) != (path.name, list(arguments)),

@@ -6,7 +6,7 @@ import hashlib
 import json
 import math
 import statistics
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
@@ -70,7 +70,8 @@ class WholeRuns:
         self._metric = metric
         self._check = check
         self._identity = (script.fingerprint(), script.path, script.arguments, metric)
-        self._rows = {row.pop("key"): row for row in read(journal)} if journal.exists() else {}
+        rows: list[Any] = read(journal) if journal.exists() else []
+        self._runs = {row.pop("key"): WholeRun(**row) for row in rows}
 
     def train_own(
         self, global_batch: int, steps: int, *, limit: int | None = None, seed: int = 0
@@ -102,12 +103,11 @@ class WholeRuns:
     def _train(self, overrides: RunOverrides, batch: int, steps: int, patience: int) -> WholeRun:
         text = json.dumps([self._identity, steps, overrides.to_dict()], sort_keys=True)
         key = hashlib.sha256(text.encode()).hexdigest()[:16]
-        if key not in self._rows:
-            self._rows[key] = asdict(self._run(overrides, batch, steps, patience))
+        if key not in self._runs:
+            self._runs[key] = self._run(overrides, batch, steps, patience)
             with Journal(self._journal) as journal:
-                journal.append({"key": key, **self._rows[key]})
-        row: Mapping[str, Any] = self._rows[key]
-        return WholeRun(**row)
+                journal.append({"key": key, **asdict(self._runs[key])})
+        return self._runs[key]
 
     def _run(self, overrides: RunOverrides, batch: int, steps: int, patience: int) -> WholeRun:
         script, is_own = self._script, overrides.schedule is None
