@@ -14,7 +14,14 @@ from typing import Any
 from shoal._support.console import echo
 from shoal._support.fs import atomic_write, write_json
 from shoal._support.journal import read
-from shoal.advise.advice import Forecast, _choose, format_duration, format_number, parse_duration
+from shoal.advise.advice import (
+    Forecast,
+    _choose,
+    format_duration,
+    format_number,
+    format_table,
+    parse_duration,
+)
 from shoal.advise.script_runs import EarlierRun, ScriptMeasurement, measure_script
 from shoal.advise.short_runs import LARGE, MARGIN, SHORT
 from shoal.advise.step_time import StepTime
@@ -206,10 +213,7 @@ def _format_table(options: Sequence[ScriptOption], chosen: ScriptOption) -> list
         }
         for option in options
     ]
-    rows.insert(0, {name: name for name in rows[0]})
-    widths = {name: max(len(row[name]) for row in rows) for name in rows[0]}
-    lines = ["  ".join(row[name].rjust(width) for name, width in widths.items()) for row in rows]
-    return [*lines, "> advised, * extrapolated"]
+    return [*format_table(rows), "> advised, * extrapolated"]
 
 
 def _read_run(directory: Path, path: Path, arguments: Sequence[str]) -> EarlierRun:
