@@ -43,7 +43,10 @@ def _option(name: str, metavar: str, text: str) -> Any:
 def advise(
     study: Annotated[
         Path,
-        typer.Argument(metavar="STUDY", help="The directory of a study, an import or a run."),
+        typer.Argument(
+            metavar="STUDY",
+            help="A training script, or the directory of a study, an import or a run.",
+        ),
     ],
     deadline: Annotated[
         str | None, _option("--deadline", "TIME", "Time allowed, such as 90s, 30m, 2h or 1d.")
@@ -62,7 +65,12 @@ def advise(
         _option("--step-seconds", "SECONDS", "One worker's step time at --local-batch."),
     ] = None,
     run: Annotated[
-        Path | None, _option("--run", "RUN", "Take step times from an earlier run.")
+        Path | None,
+        _option(
+            "--run",
+            "RUN",
+            "Take step times from an earlier run, or for a script its loss and rates.",
+        ),
     ] = None,
     link: Annotated[
         str | None,
@@ -102,6 +110,26 @@ def advise(
         int | None, _option("--probe-samples", "N", "Samples that each branch trains.")
     ] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+    # For a script
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script.")
+    ] = None,
+    out: Annotated[
+        Path | None, _option("--out", "DIR", "For a script's results. Default: advice/NAME.")
+    ] = None,
+    metric: Annotated[
+        str | None,
+        _option("--metric", "NAME", "The loss of a script to compare. Default: val/loss."),
+    ] = None,
+    max_steps: Annotated[
+        int | None, _option("--max-steps", "N", "The length of a script that has none.")
+    ] = None,
+    max_trainings: Annotated[
+        float | None, _option("--max-trainings", "N", "Train at most N times a script's samples.")
+    ] = None,
+    time_limit: Annotated[
+        str | None, _option("--time-limit", "TIME", "Stop training a script after this time.")
+    ] = None,
     link_workers: Annotated[
         int | None, _option("--link-workers", "N", "Workers on which --link compares sync rules.")
     ] = None,
@@ -113,7 +141,7 @@ def advise(
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
     from shoal.advise.advice import advise_workers, format_options, parse_duration
     from shoal.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
-    from shoal.advise.script import time_script
+    from shoal.advise.script import describe_length, time_script
     from shoal.advise.slow_links import format_rules
     from shoal.advise.steps import select_curve
     from shoal.cli.advise_link import compare_for_study
@@ -121,6 +149,50 @@ def advise(
     from shoal.report.run import find_run
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
+
+    if study.suffix == ".py":
+        from shoal.cli.advise_script import advise_from_short_runs
+
+        if any(
+            (
+                parameters,
+                recipe,
+                curve,
+                goal,
+                name,
+                trials,
+                probe,
+                probe_samples,
+                link_workers,
+                compare,
+            )
+        ):
+            raise UsageError(
+                "--parameters, --recipe, --curve, --goal, --study, --trials, --probe, --link-workers "
+                "and --compare are not for scripts. Omit them."
+            )
+        return advise_from_short_runs(
+            study,
+            arguments or (),
+            out=out,
+            run=run and _download(run, checkpoints=False),
+            metric=metric,
+            max_steps=max_steps,
+            max_trainings=max_trainings,
+            time_limit=time_limit,
+            deadline=deadline,
+            budget=budget,
+            price=price,
+            local_batch=local_batch,
+            step_seconds=step_seconds,
+            link=link,
+            as_json=as_json,
+        )
+    if any((arguments, out, metric, max_steps, max_trainings, time_limit)):
+        raise UsageError(
+            "--out, --metric, --max-steps, --max-trainings, --time-limit and further arguments are "
+            "for scripts. Omit them."
+        )
 
     study = _download(study, checkpoints=probe)
     run = run and _download(run, checkpoints=False)
@@ -214,10 +286,7 @@ def advise(
     else:
         words = ["--workers", str(advice.workers), "--advice", str(study), script.path]
         command = shlex.join(["shoal", "run", *words, *script.arguments])
-        notes.append(
-            f"As in the study, the script's schedule spans {script.max_steps:,} steps. The run ends "
-            "after 1.5 times the predicted steps."
-        )
+        notes.append(describe_length(script))
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
     warnings = [*advice.warnings, *summary.warnings]
     advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])

@@ -3,10 +3,43 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
+from torch.optim.lr_scheduler import OneCycleLR
+
+from shoal.compat.patches import Patch
+from shoal.control.overrides import RunOverrides
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
+from shoal.scaling.recorded import RecordedSchedule
 from shoal.scaling.schedules import Schedule
+
+_ONE_CYCLE = Patch(
+    "`OneCycleLR.get_lr`",
+    active="Under `shoal run --schedule` or `--advice`, and in trials",
+    purpose="Keeps the replaced scheduler from raising after its last step.",
+)
+
+
+def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
+    """Have every step use the overrides' schedule, whatever the script writes into the groups."""
+    schedule = RecordedSchedule.from_dict(overrides.schedule)
+    steps = overrides.schedule_steps or overrides.max_steps
+    assert steps is not None
+    session.executor.rates.imposed = lambda: schedule.at(session.executor.progress.step, steps)
+    extend_one_cycle()
+
+
+def extend_one_cycle() -> None:
+    """Let the script step this scheduler past its end, as it can step all others."""
+    _ONE_CYCLE.undo()
+    get_lr = OneCycleLR.get_lr
+
+    def hold_after_end(own: OneCycleLR) -> Any:
+        is_over = own.last_epoch >= own.total_steps
+        return [group["lr"] for group in own.optimizer.param_groups] if is_over else get_lr(own)
+
+    _ONE_CYCLE.set(OneCycleLR, "get_lr", hold_after_end)
 
 
 @dataclass(frozen=True)
