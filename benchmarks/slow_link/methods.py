@@ -57,8 +57,28 @@ _on_text = partial(
 METHODS |= {
     "text_sparse_overlap": _on_text(
         "shoal",
-        sync.SparseLoCo(sync_every=24, outer_lr=1.4, overlap=True),
+        sync.SparseLoCo(sync_every=16, outer_lr=1.4, decay=0.9, overlap=True),
         lr=0.0035,
         evaluate_every=48,
+    ),
+    "text_torchft": _on_text(
+        "torchft",
+        sync.DiLoCo(sync_every=768, outer_lr=1.0, outer_momentum=0.2),
+        lr=0.0025,
+        evaluate_every=768,
+    ),
+    "text_torchft_overlap": _on_text(
+        "torchft",
+        sync.DiLoCo(sync_every=512, outer_lr=1.0, outer_momentum=0.5, delay=383, mixing=0.75),
+        lr=0.0025,
+        evaluate_every=512,
+    ),
+    "text_alone": _on_text("plain", sync.Independent(), lr=0.0035, evaluate_every=32, workers=1),
+    "text_diloco_bf16": _on_text(
+        "shoal",
+        sync.DiLoCo(sync_every=128, outer_lr=1.0, outer_momentum=0.5),
+        wire="bf16",
+        lr=0.0035,
+        evaluate_every=128,
     ),
 }
