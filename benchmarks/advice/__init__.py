@@ -17,7 +17,6 @@ import ctypes
 import json
 import math
 import os
-import re
 import resource
 import shlex
 import signal
@@ -107,8 +106,8 @@ def count_study_samples(study: Path) -> int:
     query = "SELECT sum(global_batch * end_step) FROM trials"
     samples = with_rows(study, lambda connection: fetch_count(connection, query))
     for trial in read(study / "pilot.jsonl"):
-        (batch,) = re.findall(r", (\d+), [^,]+\)$", str(trial["key"]))
-        samples += int(batch) * int(str(trial["end"]))
+        samples += int(str(trial["global_batch"])) * int(str(trial["end"]))
+    samples += sum(int(str(run["samples"])) for run in read(study / "own_run.jsonl"))
     return samples
 
 

@@ -34,6 +34,7 @@ from shoal.study.scripts.whole_runs import WholeRun, WholeRuns
 
 SCRIPTS = Path("benchmarks/advice/scripts")
 _MOST_LENGTHS = 6
+_GUESS = 4  # B_crit over the script's batch, for a baseline that trains nothing
 
 
 def call_shoal(*arguments: object) -> Any:
@@ -147,12 +148,15 @@ def format_results(results: dict[str, Any]) -> list[str]:
         "| Script | 2x | 4x | 8x | Trainings | Advised workers | Script's loss | Command's loss |",
         "|---" * 8 + "|",
     ]
-    right = reached = probe_right = 0
+    right = reached = probe_right = guess_right = 0
     costs: list[float] = []
     probe_costs: list[float] = []
     for name, result in results.items():
         advice, truth = result["advice"], result["truth"]
         batch, true = truth["global_batch"], truth["steps"]
+        for k in criteria.BATCH_FACTORS:
+            guess = truth["own_steps"] * (_GUESS / k + 1) / (_GUESS + 1)
+            guess_right += is_right(guess, true[str(k)])
         if found := result.get("probe"):
             # The probe gives no steps. It gets the true ones at the script's batch as its start.
             critical = found["global_batch"]
@@ -183,6 +187,7 @@ def format_results(results: dict[str, Any]) -> list[str]:
         f"{reached} of {len(results)} commands reach the loss": reached >= criteria.MIN_REACHED,
     }
     lines += ["", *(f"{text}: {'met' if met else 'NOT met'}." for text, met in verdicts.items())]
+    lines.append(f"Guessing B_crit = {_GUESS} B gets {guess_right} step counts right.")
     if probe_costs:
         lines.append(
             f"The probe answered for {len(probe_costs)} scripts, with {probe_right} right step counts, "

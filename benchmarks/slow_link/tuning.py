@@ -1,8 +1,9 @@
 """Tune the methods of the text rows: ``python -m benchmarks.slow_link.tuning [SEARCH ...]``.
 
 All workers train in one process, on seeds that the benchmark does not use. Steps are counted, and seconds
-follow from them, the payload and the time that shoal's workers take to meet. Each search moves one setting at a time to a neighboring value, while that
-lowers the mean seconds. Every run is added to ``tuning.csv``, and is not repeated if it is there.
+follow from them, the payload and the time that shoal's workers take to meet. Each search moves one setting at
+a time to a neighboring value, while that lowers the mean seconds. Every run is added to ``tuning.csv``, and
+is not repeated if it is there.
 """
 
 from __future__ import annotations

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 
+import shoal
 from shoal.advise.script_runs import measure_script
 from shoal.advise.short_runs import estimate_scaling
 from shoal.advise.steps import InconclusiveStudyError
 from shoal.cli import main
-from shoal.control.overrides import OVERRIDES_VARIABLE
+from shoal.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.scripts.pilot import inspect_script
@@ -252,6 +253,39 @@ def test_command_resumes_and_its_advice_reaches_the_loss(capsys):
     events = map(json.loads, Path("advised/events.jsonl").read_text().splitlines())
     (scores,) = [event["scores"] for event in events if event["kind"] == "evaluate"]
     assert scores["loss"] <= 1.02 * advice["final_loss"]
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_a_changed_config_starts_afresh_and_refuses_the_old_command(capsys):
+    Path("train.py").write_text(REGRESSION.replace("0.03", "float(open('lr.txt').read())"))
+    commands = []
+    for rate in ("0.03", "0.01"):
+        Path("lr.txt").write_text(rate)
+        assert main(["advise", "train.py", "--json", "--", "evaluate"]) == 0
+        output = capsys.readouterr()
+        commands.append(shlex.split(json.loads(output.out)["command"]))
+    assert "start afresh" in output.err and "advice/train/schedule-2.json" in commands[1]
+    assert main(["run", "--run-dir=old", *commands[0][2:]]) == 2
+    assert "with lr [0.03], but this one has [0.01]" in "".join(capsys.readouterr())
+
+
+def test_a_script_sees_its_own_rate_under_a_schedule(monkeypatch, caplog):
+    schedule = RecordedSchedule.fit({0: [{"lr": 0.5}]}, 1).to_dict()
+    overrides = RunOverrides(global_batch=2, max_steps=2, schedule=schedule)
+    monkeypatch.setattr(RunOverrides, "from_environment", lambda: overrides)
+    model = torch.nn.Linear(1, 1, bias=False)
+    start, optimizer = model.weight.item(), torch.optim.SGD(model.parameters(), lr=0.01)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.1)
+    with shoal.init(model, optimizer) as fleet:
+        for _ in range(2):
+            for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=9):
+                fleet.backward(model(x).mean())
+                fleet.step()
+                scheduler.step()
+    assert model.weight.item() == pytest.approx(start - 2 * 0.5, abs=1e-6)
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(1e-4)
+    assert "This loop trains no step" in caplog.text
 
 
 @pytest.mark.processes

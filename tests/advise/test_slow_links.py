@@ -39,15 +39,17 @@ def test_round_has_the_traffic_of_the_rule(rule, size, hops):
 @pytest.mark.parametrize(
     ("link", "verdict", "period"),
     [
-        ("1mbit", "one worker wins.", 102),
-        ("100mbit", "one worker wins, unless DiLoCo(sync_every=85) on 4 workers", 85),
+        ("10kbit", "one worker wins.", 102),
+        ("100mbit", "one worker wins, unless SparseLoCo(sync_every=2) on 4 workers", 85),
         ("100gbe", "all-reduce on 4 workers wins.", 1),
     ],
 )
 def test_verdict_and_period(link, verdict, period):
     advice = compare_rules(link=link, **JOB)
     assert advice.headline.startswith(f"Over {link}, {verdict}")
-    assert [option.period for option in advice.options] == [None, 1, period, period]
+    periods = {option.rule: option.period for option in advice.options}
+    assert periods.pop("sparse_loco") <= period
+    assert list(periods.values()) == [None, 1, period, period]
     assert "at least 408" in format_rules(advice)[5]
 
 
@@ -68,7 +70,7 @@ def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
 
     import_table(tmp_path, TABLE)
     assert "rules" not in advise("100gbe")
-    alone, together, diloco, _ = advise("10mbit")["rules"]["options"]
+    alone, together, _, diloco, _ = advise("10mbit")["rules"]["options"]
     assert alone["seconds"] == pytest.approx(6500, rel=1e-3)
     assert together["seconds"] == pytest.approx(1700 * (1 + 150 / 1.17), rel=1e-3)
     assert diloco["period"] == 425 and diloco["is_lower_bound"]
@@ -103,7 +105,7 @@ def test_runs_of_a_script_refine_the_period(tmp_path, monkeypatch, capsys):
         write_run(f"h{period}", 100 + period * 2.5, sync=repr(LocalSGD(sync_every=period)))
     alone, together, *_ = advise("--link-workers=4")
     assert (alone["seconds"], together["steps"]) == pytest.approx((8, 300))
-    alone, together, diloco, local = advise("--compare=h10", "--compare=h40")
+    alone, together, _, diloco, local = advise("--compare=h10", "--compare=h40")
     assert together["steps"] == pytest.approx(190, abs=2) and diloco["is_lower_bound"]
     assert local["period"] == pytest.approx((40 * local["round_seconds"] / 0.01) ** 0.5, abs=1)
     assert local["steps"] == pytest.approx(190 * (1 + local["period"] / 40), rel=0.02)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
+
+import numpy as np
 
 from shoal._support.format import format_duration
+from shoal._support.journal import Journal, read
 from shoal.advise import short_runs
 from shoal.advise.short_runs import ScalingEstimate, count_trainings, estimate_scaling
 from shoal.control.metric_names import name_metric
@@ -48,6 +52,7 @@ class ScriptMeasurement:
     Attributes:
         metric: The name of the loss that was compared, or None for the training loss.
         trainings: The samples of ``runs`` over those of ``own``.
+        default_lrs: Those of the script's optimizers.
     """
 
     script: StudiedScript
@@ -56,6 +61,7 @@ class ScriptMeasurement:
     metric: str | None
     final_loss: float
     trainings: float
+    default_lrs: list[float]
     estimate: ScalingEstimate
 
     @property
@@ -110,6 +116,7 @@ def measure_script(
             f"{'that training and ' * own_cost}{least - own_cost:.1f} to "
             f"{count_trainings(most_rates):.1f} times its samples in shortened runs."
         )
+        _check_kept_runs(directory, script, facts, log)
         runs = WholeRuns(server, script, directory / "runs.jsonl", name, clock.check)
         # What refuses another rate or batch should do so before the first whole training.
         flat = RecordedSchedule.fit({0: [{"lr": 0.0} for _ in facts["base_lrs"]]}, 1)
@@ -173,8 +180,33 @@ def measure_script(
         metric=None if own.value is None else name,
         final_loss=final_loss,
         trainings=count_spent(),
+        default_lrs=facts["default_lrs"],
         estimate=estimate,
     )
+
+
+def _check_kept_runs(
+    directory: Path, script: StudiedScript, facts: Mapping[str, Any], log: Callable[[str], object]
+) -> None:
+    """Set the kept runs aside if the same command now starts differently, as after a changed config."""
+    journal, file = directory / "runs.jsonl", directory / "starts.jsonl"
+    command = [script.fingerprint(), script.path, *script.arguments]
+    keys = ("global_batch", "samples", "steps", "gradient_bytes", "first_loss")
+    start = [*(facts[key] or 0 for key in keys), *facts["base_lrs"], *facts["default_lrs"]]
+    rows: list[Any] = read(file) if file.exists() else []
+    before = next((row["start"] for row in reversed(rows) if row["command"] == command), None)
+    # The first loss rounds differently on another processor.
+    is_same = before and len(before) == len(start) and np.allclose(before, start, 1e-4, 0)
+    if is_same and journal.exists():
+        log(f"Reusing the runs in {journal}. Delete it to train them again.")
+    elif before and journal.exists():
+        log(
+            f"The first step of {script.path} differs from the last time, so its runs start afresh."
+        )
+        journal.replace(journal.with_suffix(".old"))
+    if not is_same:
+        with Journal(file) as starts:
+            starts.append({"command": command, "start": start})
 
 
 class _Clock:
@@ -188,7 +220,8 @@ class _Clock:
     def check(self, step: int, steps: int) -> None:
         if (now := time.monotonic()) > self._deadline:
             raise ResumableStop(
-                "The time limit is over. Run the same command to resume after the last finished run."
+                f"The time limit is over at step {step:,} of {steps:,}. The same command resumes after "
+                "the last finished run, so the limit must allow for one run."
             )
         if not step:
             self._shown = now

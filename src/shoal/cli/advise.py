@@ -150,7 +150,7 @@ def advise(
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
-    if study.suffix == ".py":
+    if study.suffix == ".py" and not study.is_dir():
         from shoal.cli.advise_script import advise_from_short_runs
 
         if any(
@@ -336,7 +336,8 @@ def _report_run(
         raise InconclusiveStudyError(
             f"{run} measured the gradient noise in fewer than {FEWEST_MEASUREMENTS} of its "
             f"{len(data.steps):,} steps. Train for more steps with all-reduce and "
-            "noise_scale=True, or add --probe to branch from this run."
+            "noise_scale=True, or add --probe to branch from this run. A run with a sync rule can "
+            "only be a --compare for one with all-reduce."
         )
     if link:
         others = [_download(other, checkpoints=False) for other in others]

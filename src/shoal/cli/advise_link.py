@@ -118,6 +118,11 @@ def compare_for_run(
     )
     source = " Those of all-reduce come from the gradient noise, and need a retuned learning rate."
     advice.notes.append(f"The steps are to {goal}.{source * (workers != own)}")
+    if own > 1:
+        advice.notes.append(
+            f"One worker is taken to accumulate the global batch of {batch}. If the run's {own} workers "
+            "shared cores, their steps were slower than one worker's: pass --step-seconds."
+        )
     if not compared:
         advice.notes.append(_NEXT_STEP)
     return advice

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
+import itertools
+import json
 import math
+import re
 import shlex
 import statistics
 from collections.abc import Sequence
@@ -12,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.console import echo
-from shoal._support.fs import atomic_write, write_json
+from shoal._support.fs import atomic_write
 from shoal._support.journal import read
 from shoal.advise.advice import (
     Forecast,
@@ -31,6 +35,7 @@ from shoal.launcher.summary import to_json
 from shoal.report.run import find_run, load_run
 
 _BATCH_FACTORS = (1, 2, 4, 8)
+_LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,7 +89,9 @@ def advise_from_short_runs(
         max_seconds=parse_duration(time_limit, "--time-limit") if time_limit else math.inf,
     )
     script, own = measured.script, measured.own
-    schedule = write_json(directory / "schedule.json", own.schedule, indent=None)
+    schedule = _keep_schedule(
+        directory, {**(own.schedule or {}), "default_lrs": measured.default_lrs}
+    )
     # Workers can share the micro-batches that the script accumulates.
     local_batch = local_batch or min(script.micro_batch, own.global_batch)
     own_batch = [r.step_seconds for r in measured.runs if r.global_batch == own.global_batch]
@@ -104,17 +111,26 @@ def advise_from_short_runs(
     command = shlex.join(["shoal", "run", *words, script.path, *script.arguments])
     headline = _write_headline(measured, chosen, options[1])
     warnings = _list_warnings(measured)
+    timing = "measured on one worker"
+    if local_batch != own.global_batch:
+        timing = f"scaled from one worker's step of {own.global_batch}"
     notes = [
         f"The loss is {measured.loss_name}. The script ends at {measured.final_loss:.4g}, after "
         f"{own.steps:,} steps at global batch {own.global_batch}.",
         f"Times are modeled from {format_number(seconds)} s per step of {local_batch} samples, "
-        f"{'as given' if step_seconds else 'measured on one worker'}, and "
+        f"{'as given' if step_seconds else timing}, and "
         f"{script.gradient_bytes / 1e6:.3g} MB of gradients over --link {link}. They exclude startup "
         "and evaluation.",
         f"The shortened runs had one seed, and took {measured.trainings:.2f} times the script's samples.",
-        f"To reach the loss reliably, the command trains the upper end of the steps, which takes "
-        f"{chosen.max_steps / chosen.steps.value:.2f} times as long as predicted.",
     ]
+    if (longer := chosen.max_steps / chosen.steps.value) > 1.01:
+        notes.append(
+            f"To reach the loss reliably, the command trains {longer:.2f} times the predicted steps."
+        )
+    if step_time.communication_seconds(2) > step_time.compute_seconds:
+        notes.append(
+            f"All-reduce is slow here. `shoal advise RUN --link {link}` compares sync rules."
+        )
     if run is not None and len((own.schedule or {})["groups"]) > 1:
         notes.append(f"{run} recorded the first parameter group's rates. The others follow them.")
     document = {
@@ -135,6 +151,15 @@ def advise_from_short_runs(
     text = "\n".join([headline, *doubts, "", *table, "", *notes, "", command])
     atomic_write(directory / "advice.txt", text + "\n")
     echo(to_json(document) if as_json else text)
+
+
+def _keep_schedule(directory: Path, schedule: dict[str, Any]) -> Path:
+    """Return a file with this schedule, and leave those of earlier commands as they are."""
+    text = json.dumps(schedule)
+    paths = (directory / f"schedule{f'-{n}' * (n > 1)}.json" for n in itertools.count(1))
+    path = next(path for path in paths if not path.exists() or path.read_text() == text)
+    atomic_write(path, text)
+    return path
 
 
 def list_options(
@@ -192,6 +217,9 @@ def _list_warnings(measured: ScriptMeasurement) -> list[str]:
         "extrapolated. Tune or shorten the script, and run the command again.": (
             estimate.tuned_share < SHORT
         ),
+        "The script seems to have several training loops. Only the first was measured, and the "
+        "command trains only that.": len(_LOOP.findall(Path(measured.script.path).read_bytes()))
+        > 1,
         "A training loss is noisy and does not show overfitting. Call fleet.evaluate inside the "
         "loop.": measured.metric is None,
     }
@@ -225,6 +253,10 @@ def _read_run(directory: Path, path: Path, arguments: Sequence[str]) -> EarlierR
     faults = {
         "has another script or other arguments": len(command) < 2
         or (Path(command[1]).name, command[2:]) != (path.name, list(arguments)),
+        "had another version of the script": any(
+            row.get("script_sha256") not in (None, hashlib.sha256(path.read_bytes()).hexdigest())
+            for row in rows
+        ),
         "has not finished": not any(row.get("kind") == "finish" for row in rows),
         "has no constant global batch": len(set(steps.global_batch)) != 1,
         "was started with --lr-factor, --schedule or --advice": any(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import logging
 import math
 import os
 import sys
@@ -57,6 +58,9 @@ def close_fleets_of(model: nn.Module | None) -> None:
         reducer = fleet._session.executor.reducer
         if model is None or any(reducer.parameters[i] in parameters for i in reducer.layout):
             fleet.close()
+
+
+_log = logging.getLogger(__name__)
 
 
 class Fleet:
@@ -240,6 +244,12 @@ class Fleet:
                 "shoal.init on its model. Train with the fleet that a new shoal.init returns."
             )
         self._earlier_error = getattr(sys, "last_value", None)
+        session = self._session
+        if self._overrides.schedule and session.last_step is not None and session.wants_stop:
+            _log.warning(
+                "This loop trains no step, because an earlier one has used up --max-steps. Advice "
+                "covers only a script's first loop."
+            )
         if not isinstance(self._world, FinishedWorld) and self._loop.restart():
             self._batch_index = None
             if self._reader is not None:  # Ctrl-C also ends loader processes and generators
@@ -478,6 +488,10 @@ class Fleet:
         The loops end by themselves after the current step, so no ``break`` is needed. Where replicas
         differ, the other workers stop at their next sync point. A resume continues the run.
         """
+        if self.step_count < (end := self._overrides.advised_end or 0) and self.is_primary:
+            _log.warning(
+                "The script stops at step %d, but the advice needs %d steps.", self.step_count, end
+            )
         self._session.request_stop()
 
     @contextmanager

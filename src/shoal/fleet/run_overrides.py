@@ -9,9 +9,11 @@ from torch.optim.lr_scheduler import OneCycleLR
 
 from shoal.compat.patches import Patch
 from shoal.control.overrides import RunOverrides
+from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep
-from shoal.scaling.recorded import RecordedSchedule
+from shoal.scaling.recorded import RecordedSchedule, list_default_lrs
 from shoal.scaling.schedules import Schedule
 
 _ONE_CYCLE = Patch(
@@ -26,6 +28,12 @@ def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
     schedule = RecordedSchedule.from_dict(overrides.schedule)
     steps = overrides.schedule_steps or overrides.max_steps
     assert steps is not None
+    own = list_default_lrs(split(session.executor.optimizer))
+    if schedule.default_lrs not in (None, own):
+        raise UsageError(
+            f"The schedule replaces the rates of a script with lr {schedule.default_lrs}, but this one "
+            f"has {own}. Change the rate with --lr-factor, or run `shoal advise` on this script."
+        )
     session.executor.rates.imposed = lambda: schedule.at(session.executor.progress.step, steps)
     extend_one_cycle()
 

@@ -28,10 +28,12 @@ class RecordedSchedule:
     Attributes:
         shapes: Piecewise linear curves. Each has ascending positions from 0 to 1, and their values.
         groups: For each parameter group, a setting's peak and the index of its shape.
+        default_lrs: Those that the script gave its optimizers, if it must give the same again.
     """
 
     shapes: list[tuple[list[float], list[float]]]
     groups: list[dict[str, tuple[float, int]]]
+    default_lrs: list[float] | None = None
 
     @classmethod
     def fit(cls, rows: Mapping[int, Settings], steps: int) -> RecordedSchedule:
@@ -93,7 +95,7 @@ class RecordedSchedule:
             ) from error
 
     def to_dict(self) -> dict[str, Any]:
-        return json.loads(json.dumps(asdict(self)))
+        return json.loads(json.dumps({k: v for k, v in asdict(self).items() if v is not None}))
 
     @property
     def is_constant(self) -> bool:
@@ -104,6 +106,11 @@ class RecordedSchedule:
         """Return the settings of ``step``, from 0, in a run of ``steps``. The last ones stay."""
         values = [float(np.interp((step + 0.5) / steps, *shape)) for shape in self.shapes]
         return [{key: peak * values[i] for key, (peak, i) in g.items()} for g in self.groups]
+
+
+def list_default_lrs(optimizers: Sequence[Any]) -> list[float]:
+    """Return the rates that the optimizers were created with, which no scheduler changes."""
+    return [float(getattr(one, "defaults", {}).get("lr") or 0.0) for one in optimizers]
 
 
 def read_settings(groups: Sequence[Mapping[str, Any]]) -> Settings:

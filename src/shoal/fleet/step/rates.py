@@ -77,6 +77,7 @@ class LearningRates:
         self._ambiguous: set[str] = set()
         self.clock: SchedulerClock | None = None
         self.imposed: Callable[[], Settings] | None = None
+        self._own_rates: list[float] = []  # which the script goes on to see
         # Each is an epoch with a result of `_capture`.
         self._after_batches: tuple[int, dict[str, Any]] | None = None
         self._rewind_to: tuple[int, dict[str, Any]] | None = None
@@ -129,7 +130,9 @@ class LearningRates:
         """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
         if not self._has_searched and factor * multiplier != 1 and not self.is_user_owned:
             self.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
-        rates = self.unscaled() if self.imposed is None else self._impose(self.imposed())
+        rates = self._own_rates = self.unscaled()
+        if self.imposed is not None:
+            rates = self._impose(self.imposed())
         self._show([rate * factor * multiplier for rate in rates])
         return rates
 
@@ -150,7 +153,7 @@ class LearningRates:
 
     def unscale(self, rates: list[float]) -> None:
         if self.is_user_owned:
-            self._show(rates)
+            self._show(rates if self.imposed is None else self._own_rates)
 
     def list_scaled(self) -> list[tuple[dict[str, Any], float, float]]:
         """Return each group that shows a scaled rate, with that rate and its initial one."""

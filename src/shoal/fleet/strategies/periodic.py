@@ -23,6 +23,7 @@ them. If a peer dies:
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable
@@ -69,6 +70,7 @@ from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 from shoal.fleet.strategies.deferred_leave import DeferredLeave
 
 T = TypeVar("T")
+_log = logging.getLogger(__name__)
 
 STATE_KEY = "shoal.sync"
 DEFAULT_PERIOD_STEPS = 64
@@ -121,6 +123,7 @@ class PeriodicStrategy(SyncStrategy):
         self._catch_up_due = False
         self._checkpoint_due = False
         self._has_compared_data = False
+        self._has_used_center = False
         rounds.trains_on = self._trains_on
         session.settings["sync"] = repr(rounds.rule)
         session.replica.register(STATE_KEY, self)
@@ -691,6 +694,12 @@ class PeriodicStrategy(SyncStrategy):
 
     def output_model(self, which: Which | None, *, exchange: bool) -> nn.Module:
         session = self.session
+        if which is None and self.rounds.default_output == "center" and not self._has_used_center:
+            self._has_used_center = True
+            _log.warning(
+                "During training, evaluations and saves use the center, which lags behind the workers. "
+                "The final model is their mean. Pass which='mean' to send the weights and use it now."
+            )
         if not exchange:
             is_alone = session.has_left or self.membership.workers == 1
             return self.outputs.for_save(which, is_alone=is_alone)

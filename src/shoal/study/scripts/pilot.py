@@ -247,6 +247,7 @@ class Pilot:
             steps = trial.train_to_goal(GRID.points(limit), self._check)
         result = self._results[key] = {
             "key": key,
+            "global_batch": batch,
             "steps": steps,
             "limit": limit,
             "end": trial.step,

@@ -25,7 +25,7 @@ from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.trackers import to_scalars
 from shoal.fleet.training_step import TrainingStep
 from shoal.fleet.weights import load_model_state
-from shoal.scaling.recorded import Settings, read_settings
+from shoal.scaling.recorded import Settings, list_default_lrs, read_settings
 from shoal.scaling.schedules import linear_decay
 from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest
 from shoal.study.scripts.trainers import prepare_trainer
@@ -319,6 +319,8 @@ class TrialFleet(Fleet):
             "steps": min(filter(None, lengths), default=None),
             "gradient_bytes": sum(p.nbytes for p in parameters),
             "base_lrs": session.executor.rates.base,
+            "default_lrs": list_default_lrs(split(session.executor.optimizer)),
+            "first_loss": self._first_loss,
             "cycles_momentum": "max_momentum" in session.executor.optimizer.param_groups[0],
             "files": files,
             "libraries": libraries,
