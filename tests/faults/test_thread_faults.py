@@ -58,11 +58,11 @@ class SyncPointThreadWorld:
     @property
     def connections(self):
         """Any failure gives all workers new ones."""
-        return self._shared.get("failures", 0)
+        return self._shared.get("connections", frozenset())
 
     def finish_step(self, flags):
         if flags is None:
-            self._shared["failures"] = self.connections + 1
+            self._shared["connections"] = self.connections | {f"new {len(self.connections)}"}
         self._world.finish_step(flags)
 
     def finish_sync_point(self):
