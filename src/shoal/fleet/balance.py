@@ -232,7 +232,7 @@ def _read_numbers(script: ScriptStack) -> dict[tuple[int, object], float]:
 
     They are in globals, closures, dicts, lists and the script's own objects.
     """
-    namespaces = script.list_namespaces()
+    namespaces = script.list_namespaces(script.reach(script.list_values(), 0, follows_own=True))
     holders: dict[int, dict[str, Any]] = {
         id(each): {name: each.get(name) for name in list_assigned_globals(each["__file__"])}
         for each in namespaces

@@ -129,10 +129,15 @@ class ScriptStack:
         """Return the values of all the script's variables."""
         return [value for scope in self.list_scopes() for value in self.read(scope).values()]
 
-    def list_namespaces(self) -> list[dict[str, Any]]:
-        """Return the globals of all the script's modules."""
-        namespaces = map(list_attributes, sys.modules.copy().values())
-        return [each for each in namespaces if each.get("__file__") and self._owns(each)]
+    def list_namespaces(self, values: Iterable[Any]) -> list[dict[str, Any]]:
+        """Return the globals of the script's modules that are among ``values``, or define one of them."""
+        found: dict[int, dict[str, Any]] = {}
+        for value in values:
+            kind = type(value)
+            module = value if kind is ModuleType else sys.modules.get(kind.__module__)
+            namespace = value.__globals__ if kind is FunctionType else list_attributes(module)
+            found[id(namespace)] = namespace
+        return [each for each in found.values() if each.get("__file__") and self._owns(each)]
 
     def reach(
         self,

@@ -113,8 +113,11 @@ def _list_loop_variables(tree: ast.Module, line: int) -> list[str]:
     ]
 
 
+@functools.cache
 def list_assigned_globals(file: str) -> list[str]:
     """Return the globals that a file's functions can assign."""
+    if not any("global " in line for line in linecache.getlines(file)):
+        return []  # A project may have thousands of files.
     nodes = ast.walk(_parse(file) or ast.Pass())
     return [name for node in nodes if isinstance(node, ast.Global) for name in node.names]
 
