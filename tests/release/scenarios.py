@@ -77,15 +77,15 @@ def run_launcher(*arguments, exit_code=0):
     assert done.returncode == exit_code, done.stdout + done.stderr
 
 
-def launch(mode, workers, *, interrupt=False, resume=False):
+def launch(mode, workers, *, interrupt=False, resume=False, program=train.__file__):
     options = [f"--workers={workers}", *["--groups=2"] * mode.startswith("groups")]
-    script = [train.__file__, mode, *["--interrupt"] * interrupt, *["--resume"] * resume]
+    script = [program, mode, *["--interrupt"] * interrupt, *["--resume"] * resume]
     run_launcher(*options, *["--resume"] * resume, *script, exit_code=75 if interrupt else 0)
 
 
-def resume_training(mode, workers):
+def resume_training(mode, workers, program=train.__file__):
     if workers:
-        launch(mode, workers, resume=True)
+        launch(mode, workers, resume=True, program=program)
     else:
         train.train(mode, resume=True)
     return read_results()

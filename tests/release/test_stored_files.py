@@ -65,7 +65,9 @@ def assert_matches(actual, expected, path="result"):
 def test_checkpoint_resumes(release, mode, workers):
     unpack(f"run_{mode}", release)
     expected = load_result("resumed_runs", release)[f"{mode}-{workers}"]
-    assert_matches(scenarios.resume_training(mode, workers), expected)
+    program = "rounded_weights.py" if mode == "local_sgd" and workers > 1 else "train.py"
+    found = scenarios.resume_training(mode, workers, str(scenarios.PROGRAMS / program))
+    assert_matches(found, expected)
 
 
 @pytest.mark.parametrize(
