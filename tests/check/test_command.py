@@ -92,11 +92,13 @@ def test_the_first_difference_is_reported(project, fault, scenario, step, quanti
     assert words in found["cause"] + found["detail"]
 
 
+@pytest.mark.nightly
 def test_a_plain_loop_that_clears_its_gradients_before_backward_passes(project):
     code, report = check(project, SCRIPT, "plain_loop")
     assert (code, report["verdict"]) == (0, "same"), report
 
 
+@pytest.mark.nightly
 def test_a_joiner_that_fails_is_reported_although_the_run_recovers(project):
     code, report = check(project, SCRIPT, "joiner_lacks_file")
     assert (code, report["scenario"]) == (1, "kill and join"), report

@@ -79,6 +79,7 @@ def test_loss_that_is_not_finite_stops_all_workers_and_keeps_the_checkpoint(
         assert max(row["step"] for row in journal.read(file)) <= 10  # type: ignore[type-var]
 
 
+@pytest.mark.nightly
 def test_resuming(tmp_path: Path) -> None:
     run = tmp_path / "run"
     status, text = shoal_run(run, "checkpointed", "--workers", "2")

@@ -117,6 +117,7 @@ def test_virtual_scripts(
 )
 @pytest.mark.slow
 @pytest.mark.timeout(360)
+@pytest.mark.nightly
 def test_threads(
     samples: int,
     workers: int,

@@ -68,6 +68,7 @@ def test_a_replacement_of_rank_zero_continues_its_set_up(launch):
     assert lightning == [[1, 1, 12, 1, []], [0, 0, 12, 1, [3]]]
 
 
+@pytest.mark.nightly
 def test_collectives_outside_training_equal_those_of_ddp(launch):
     ddp, results = launch("accelerate_outside-ddp", "accelerate_outside-shoal")
     assert results == ddp == [[[0, 1], [0], list("abc")]] * 2
