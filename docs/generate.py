@@ -12,7 +12,7 @@ from typing import Any
 import typer
 
 import shoal.cli
-from shoal.compat.patches import list_declared
+from shoal._support.patches import list_declared
 from shoal.sync.conflicts import CONFLICTS
 
 NOTICE = "Generated from the source by `make docs`. Do not edit."
@@ -34,7 +34,7 @@ API = {
     "Scaling rules": ["shoal.scaling"],
     "Schedules": ["shoal.schedules"],
     "Sync rules": ["shoal.sync"],
-    "Studies": ["shoal.study", "shoal.recipes"],
+    "Studies": ["shoal.study", "shoal.study.recipes"],
     "Data": ["shoal.data"],
     "Reports": ["shoal.report"],
 }
@@ -152,7 +152,7 @@ def describe_conflicts() -> Iterator[str]:
 
 
 def describe_patches() -> Iterator[str]:
-    yield "shoal makes these changes to torch, Python and the frameworks, each through `shoal.compat.patches`."
+    yield "shoal makes these changes to torch, Python and the frameworks."
     root = Path(shoal.__file__).parent
     rows = ["| What | When | Why |", "|---|---|---|"]
     for path in sorted(root.rglob("*.py")):

@@ -82,9 +82,9 @@ def measure(study: Path, data: str) -> Any:
 
 def train_baseline(kind: str, run_dir: Path, epochs: int, data: str) -> dict[str, float]:
     """Train on virtual workers, from the advised learning rate of one worker if there is a study."""
-    from shoal.recipes.config import parse_command
-    from shoal.recipes.training import open_workload, train
     from shoal.scaling.measured import interpolate_lr
+    from shoal.study.recipes.config import parse_command
+    from shoal.study.recipes.training import open_workload, train
 
     recipe = parse_command(str(RECIPE), format_settings(epochs, data))
     if (run_dir / "study").exists():
@@ -128,11 +128,11 @@ def run_baselines(run_dir: Path, epochs: int, data: str) -> dict[str, float]:
 
 def write_report(run_dir: Path, analysis: Any) -> Path:
     """Write one page with the study, the advice and the run, and save the run's overview figure."""
-    from shoal.report.advice import plot_saved_advice
     from shoal.report.figures import overview
     from shoal.report.run import load_run
     from shoal.report.run_page import write_run_page
-    from shoal.report.study_curves import plot_steps
+    from shoal.study.pages.advice import plot_saved_advice
+    from shoal.study.pages.curves import plot_steps
 
     run = load_run(run_dir)
     overview(run).savefig(run_dir / "overview.png", dpi=100)

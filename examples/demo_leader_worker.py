@@ -21,8 +21,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import shoal
+from shoal.distributed.socket_meter import SocketMeter
 from shoal.fleet.rounds.output_model import Which
-from shoal.fleet.socket_meter import SocketMeter
 
 Batch = tuple[Tensor, Tensor]
 

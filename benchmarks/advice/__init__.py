@@ -34,12 +34,12 @@ import torch
 from benchmarks.advice import overhead, workloads
 from benchmarks.pairing import Row, paired, print_row
 from shoal._support.journal import read
-from shoal.launcher.goal import list_reports
+from shoal.launcher.outputs.goal import list_reports
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
-from shoal.storage.store import fetch_count, with_rows
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialServer
 from shoal.study.spec_file import open_study
+from shoal.study.storage.store import fetch_count, with_rows
 
 GROUPS = ("overhead", *workloads.COMMANDS, "resnet8")
 SEEDS = range(1000, 1005)

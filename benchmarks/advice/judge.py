@@ -24,9 +24,9 @@ from typing import Any
 from benchmarks.advice import criteria
 from shoal._support.fs import write_json
 from shoal._support.journal import read
-from shoal.advise.short_runs import find_minimum
-from shoal.launcher.goal import list_reports
-from shoal.scaling.rate_search import search_rate
+from shoal.launcher.outputs.goal import list_reports
+from shoal.study.advise.short_runs import find_minimum
+from shoal.study.rate_search import search_rate
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer

@@ -46,7 +46,7 @@ def train_shoal(
     model: nn.Module, optimizer: torch.optim.Optimizer, batches: Tensor, loss: Loss
 ) -> Iterator[None]:
     import shoal  # DDP's workers do not pay for this import.
-    from shoal.fleet import staging
+    from shoal.fleet.state import staging
 
     if "SHORT_MEMORY" in os.environ:
         staging.MEMORY_SHARE = 0.0

@@ -19,7 +19,7 @@ from benchmarks.elastic.shoal_job import JournalCache
 from benchmarks.launch import environment, stop_process
 from benchmarks.pairing import Row, measured
 from shoal._support.journal import read
-from shoal.control.client import ControlClient
+from shoal.distributed.control.client import ControlClient
 from shoal.launcher.rundir import find_control
 
 WORKER = Path(__file__).with_name("counting_worker.py")

@@ -24,7 +24,7 @@ from benchmarks.models import LAYERS, mlp, sharded_batches
 from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE
 from benchmarks.slow_link.methods import METHODS, Method
 from benchmarks.torchft_baseline import start_lighthouse, torchft_manager
-from shoal.control.supervisor_client import connect
+from shoal.distributed.control.supervisor_client import connect
 from shoal.distributed.elastic.world import ElasticWorld
 
 Samples = tuple[Tensor, Tensor]

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from benchmarks.storage.archive_tables import budgets, goals, trials_asked
-from shoal.storage import queries
+from shoal.study.storage import queries
 from shoal.testing.synthetic_archive import SyntheticArchive, released_archive, small_archive
 
 Answers = dict[str, object]

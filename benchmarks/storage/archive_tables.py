@@ -8,13 +8,13 @@ import duckdb
 import numpy as np
 
 from benchmarks.storage.pandas_baseline import BUDGETS
-from shoal.storage import archive_views
-from shoal.storage.archive import ImportReport, finish_import
-from shoal.storage.statements import sql_identifier, sql_string
-from shoal.storage.store import connect, write_rows
+from shoal.study.storage import archive_views
+from shoal.study.storage.archive import ImportReport, finish_import
+from shoal.study.storage.statements import sql_identifier, sql_string
+from shoal.study.storage.store import connect, write_rows
+from shoal.study.trials.records import Goal
 from shoal.testing.synthetic_archive import SyntheticArchive
 from shoal.testing.synthetic_trials import SyntheticSearch, SyntheticWorkload
-from shoal.trials.records import Goal
 
 PART_ROWS = 1_000_000
 

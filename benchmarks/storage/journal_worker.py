@@ -6,8 +6,8 @@ import json
 import sys
 import time
 
-from shoal.storage.study_writer import StudyWriter
-from shoal.trials.records import Evaluation, Measured, SearchKey, Trial
+from shoal.study.storage.study_writer import StudyWriter
+from shoal.study.trials.records import Evaluation, Measured, SearchKey, Trial
 
 TICK_SECONDS = 0.01
 

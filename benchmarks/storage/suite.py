@@ -34,9 +34,9 @@ from benchmarks.storage import pandas_baseline
 from benchmarks.storage.analysis_worker import build_archive
 from benchmarks.storage.archive_tables import budgets, goals, key, trials_asked, write_tables
 from shoal._support.journal import JournalTail
-from shoal.storage.archive import import_archive
-from shoal.storage.compaction import compact
 from shoal.study.analysis.tables import read_study
+from shoal.study.storage.archive import import_archive
+from shoal.study.storage.compaction import compact
 from shoal.testing.synthetic_archive import SyntheticArchive
 
 GROUPS = ("import", "analysis", "writers")

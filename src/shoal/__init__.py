@@ -5,10 +5,15 @@ Public names are imported on first use, so the CLI and the supervisor start with
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from shoal._released import ReleasedPathFinder
+
 __version__ = "0.4.0"
+
+sys.meta_path.append(ReleasedPathFinder())
 
 if TYPE_CHECKING:
     from shoal import data, scaling, sync
@@ -20,19 +25,19 @@ if TYPE_CHECKING:
         ShoalError,
         UsageError,
     )
-    from shoal.fleet.batch_policy import Capped, Constant, Proportional
     from shoal.fleet.default_group import init_process_group
     from shoal.fleet.fleet import Fleet
     from shoal.fleet.init import init
+    from shoal.fleet.step.batch_policy import Capped, Constant, Proportional
     from shoal.scaling import schedules
 
 _LAZY_IMPORTS = {
-    "Capped": "shoal.fleet.batch_policy",
-    "Constant": "shoal.fleet.batch_policy",
+    "Capped": "shoal.fleet.step.batch_policy",
+    "Constant": "shoal.fleet.step.batch_policy",
     "DivergedError": "shoal.errors",
     "ExchangeFailed": "shoal.errors",
     "Fleet": "shoal.fleet.fleet",
-    "Proportional": "shoal.fleet.batch_policy",
+    "Proportional": "shoal.fleet.step.batch_policy",
     "ResumableStop": "shoal.errors",
     "ShoalError": "shoal.errors",
     "UsageError": "shoal.errors",

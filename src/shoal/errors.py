@@ -7,7 +7,7 @@ import os
 import sys
 from types import TracebackType
 
-from shoal.compat.patches import Patch
+from shoal._support.patches import Patch
 
 _EXCEPTHOOK = Patch(
     "`sys.excepthook`",

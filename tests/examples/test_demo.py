@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal.control import event_script
 from shoal.data import image_task
+from shoal.distributed.control import event_script
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

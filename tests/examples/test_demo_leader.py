@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from shoal.control.event_script import parse
+from shoal.distributed.control.event_script import parse
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 sys.path.insert(0, str(EXAMPLES))

@@ -22,8 +22,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from shoal._support.journal import Journal, read
-from shoal.fleet.checkpoint import Checkpointer
-from shoal.launcher.bucket import mirror
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.launcher.storage.bucket import mirror
 from shoal.report.run import load_run
 from tests.faults.cluster import BucketCluster, Cluster, enter_network, send
 from tests.faults.counting_worker import MODES

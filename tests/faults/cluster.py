@@ -13,9 +13,9 @@ from safetensors.torch import load_file
 
 from shoal._support.bucket import Bucket
 from shoal._support.journal import read
-from shoal.launcher.bucket.lease import read_lease
 from shoal.launcher.rundir import read_control
-from shoal.launcher.supervisor import Supervisor
+from shoal.launcher.storage.bucket.lease import read_lease
+from shoal.launcher.supervisor.loop import Supervisor
 from shoal.testing import forked
 from shoal.testing.processes import WorkerProcesses, reserve_port
 from tests.faults import counting_worker

@@ -21,12 +21,12 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 import shoal
 from shoal import sync
-from shoal.control.coordination_client import CoordinationClient
-from shoal.control.supervisor_client import HttpSupervisorClient
 from shoal.data.reading import SpanReader
-from shoal.fleet import balance
+from shoal.distributed.control.coordination_client import CoordinationClient
+from shoal.distributed.control.supervisor_client import HttpSupervisorClient
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.strategies import balance
 
 SAMPLES, LOCAL_BATCH, PERIOD = 200, 4, 4
 

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from shoal.control.client import ControlClient
+from shoal.distributed.control.client import ControlClient
 from shoal.launcher.rundir import find_control
 from shoal.testing.processes import reserve_port
 from tests.faults.cluster import Cluster, send

@@ -19,7 +19,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Tenso
 
 import shoal
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.fleet import balance, recorder
+from shoal.fleet.records import recorder
+from shoal.fleet.strategies import balance
 from shoal.testing.links import BoardLink
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier, digest, same_bits

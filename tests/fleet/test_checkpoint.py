@@ -19,10 +19,10 @@ from safetensors.torch import load_file
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
-from shoal.fleet import checkpoint as module
-from shoal.fleet import weights
-from shoal.fleet.checkpoint import Checkpointer
-from shoal.fleet.weights import write_final_weights, write_weights
+from shoal.fleet.state import checkpoint as module
+from shoal.fleet.state import weights
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.weights import write_final_weights, write_weights
 from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, count, digest, same_bits, train
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 import shoal
 from shoal.distributed.base import Membership
-from shoal.fleet.batch_policy import Constant
+from shoal.fleet.step.batch_policy import Constant
 from shoal.fleet.step.plan import Batching
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest

@@ -15,7 +15,7 @@ import pytest
 
 import shoal
 from shoal._support import journal
-from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.state.checkpoint import Checkpointer
 from tests.fleet.small_fleet import classifier, same_bits, train
 
 

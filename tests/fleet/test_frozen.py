@@ -8,7 +8,7 @@ from torch import nn
 
 import shoal
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.state.checkpoint import Checkpointer
 from tests.fleet.small_fleet import same_bits
 
 DATA = torch.linspace(-1, 1, 4096).view(8, 512)

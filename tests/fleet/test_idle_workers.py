@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal import VirtualEvent, VirtualWorld
+from shoal.check.doctor.training import batch_checks
 from shoal.data.shares import shares
-from shoal.doctor.training import batch_checks
-from shoal.fleet.batch_policy import idle_workers, micro_batch_for_all
+from shoal.fleet.step.batch_policy import idle_workers, micro_batch_for_all
 from shoal.testing.threads import run_workers
 from tests.fleet.small_fleet import classes, classifier, train
 

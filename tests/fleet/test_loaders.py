@@ -14,7 +14,7 @@ from torch.utils.data import (
 
 import shoal
 from shoal._support.journal import read
-from shoal.launcher.summary import sample_coverage
+from shoal.launcher.outputs.summary import sample_coverage
 from shoal.testing.threads import run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, train, train_plain
 

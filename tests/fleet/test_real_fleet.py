@@ -15,7 +15,7 @@ import torch
 import shoal
 from shoal._support.journal import read
 from shoal.distributed.single import SingleWorld
-from shoal.fleet.batch_policy import batch_policy
+from shoal.fleet.step.batch_policy import batch_policy
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess

@@ -14,8 +14,8 @@ import torch.nn.functional as F
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
+from shoal.distributed.transfer.serialization import decode, encode
 from shoal.testing.threads import Ended, ThreadScript, run_workers
-from shoal.transfer.serialization import decode, encode
 from tests.fleet.small_fleet import (
     OPTIMIZERS,
     Run,
@@ -324,7 +324,7 @@ def test_one_line_per_membership_change(caplog: pytest.LogCaptureFixture) -> Non
 
 def test_recorded_gaps_ignore_wall_clock_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     hours = itertools.count(start=1_000_000, step=-1)
-    monkeypatch.setattr("shoal.fleet.recorder.time.time", lambda: 3600.0 * next(hours))
+    monkeypatch.setattr("shoal.fleet.records.recorder.time.time", lambda: 3600.0 * next(hours))
     world = VirtualWorld(1, [VirtualEvent(kind="join", at_step=2)])
     events: list[dict[str, Any]] = []
     world.event = lambda row: events.append(dict(row))  # type: ignore[method-assign]

@@ -14,9 +14,9 @@ import torch
 
 import shoal
 from shoal._support.memory import available_memory_bytes
-from shoal.fleet import checkpoint, staging
-from shoal.fleet.checkpoint import Checkpointer, is_finite
-from shoal.fleet.staging import StagingBuffers, StagingFile
+from shoal.fleet.state import checkpoint, staging
+from shoal.fleet.state.checkpoint import Checkpointer, is_finite
+from shoal.fleet.state.staging import StagingBuffers, StagingFile
 from tests.fleet.small_fleet import classes, classifier, digest, same_bits, train
 
 

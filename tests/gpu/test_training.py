@@ -17,12 +17,12 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader
 
 import shoal
+from shoal.distributed.transfer.parameter_server import ParameterServerState, Push
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.step.device import to_device
 from shoal.scaling import AdaScale
 from shoal.sync import Leader, Lookahead, PowerSGD
 from shoal.testing.threads import run_workers
-from shoal.transfer.parameter_server import ParameterServerState, Push
 from tests.fleet.small_fleet import Run, classes, classifier, same_bits, train
 from tests.fleet.step.test_user_objects import DataclassOutput, DictOutput
 from tests.gpu.devices import CPU, GPU, GPUS, IS_SIMULATED, ON_GPU

@@ -10,7 +10,7 @@ import sys
 import time
 
 import shoal
-from shoal.control.client import ControlClient
+from shoal.distributed.control.client import ControlClient
 
 step = shoal.Fleet.step
 

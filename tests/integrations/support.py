@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 import shoal
-from shoal.testing.meeting import Over
+from shoal.testing.thread_coordinator import Over
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

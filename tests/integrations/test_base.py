@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import shoal
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.integrations.framework_names import TESTED_VERSIONS
 from shoal.integrations.packing import pack, unpack
-from shoal.transfer.serialization import copy_to_host
 
 
 @pytest.mark.parametrize("extra", ["accelerate", "lightning", "transformers"])

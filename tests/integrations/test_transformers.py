@@ -14,7 +14,7 @@ from transformers.trainer_callback import ExportableState
 
 import shoal
 from shoal.check import worker_script
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.integrations import transformers as adapter
 from shoal.integrations.transformers import ShoalTrainer, elastic
 from shoal.testing.threads import ThreadScript

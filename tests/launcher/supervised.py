@@ -11,7 +11,7 @@ from pathlib import Path
 
 import shoal
 from shoal._support.journal import read
-from shoal.control.client import ControlClient
+from shoal.distributed.control.client import ControlClient
 from shoal.errors import UsageError
 from shoal.launcher.rundir import find_control
 
@@ -31,8 +31,8 @@ WORKER = (
     + """
 import os, time
 from pathlib import Path
-from shoal.control.client import ControlClient
-from shoal.control.supervisor_client import connect
+from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.supervisor_client import connect
 
 here = Path(__file__).parent
 link = connect()

@@ -2,10 +2,10 @@
 
 import pytest
 
-from shoal.control.event_script import parse
+from shoal.distributed.control.event_script import parse
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, parse_workers
-from shoal.launcher.registry import NO_LIMIT
+from shoal.launcher.membership.registry import NO_LIMIT
 from shoal.launcher.worker_group import threads_per_worker, worker_environment
 
 

@@ -10,8 +10,8 @@ import termios
 
 import pytest
 
-from shoal.launcher import console
-from shoal.launcher.console import RunConsole
+from shoal.launcher.outputs import console
+from shoal.launcher.outputs.console import RunConsole
 from tests.launcher.supervised import PRELUDE, WORKER, until
 
 LABELS = {"w0": "rank 0", "w1": "rank 1"}

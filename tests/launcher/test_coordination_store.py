@@ -5,16 +5,16 @@ import threading
 
 import pytest
 
-from shoal.control import coordination_client
-from shoal.control.client import ControlClient, RequestRejected
-from shoal.control.coordination_client import CoordinationClient, PostedRow
-from shoal.control.supervisor_client import HttpSupervisorClient
 from shoal.data.coverage import Coverage
+from shoal.distributed.control import coordination_client
+from shoal.distributed.control.client import ControlClient, RequestRejected
+from shoal.distributed.control.coordination_client import CoordinationClient, PostedRow
+from shoal.distributed.control.supervisor_client import HttpSupervisorClient
 from shoal.errors import ResumableStop, ShoalError, UsageError
-from shoal.launcher import server
-from shoal.launcher.coordination_store import CoordinationStore
-from shoal.launcher.registry import WorkerRegistry
-from shoal.launcher.server import ControlHandlers, ControlServer
+from shoal.launcher.membership.coordination_store import CoordinationStore
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.supervisor import server
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from tests.launcher.supervised import until
 
 TOKEN = "a token"

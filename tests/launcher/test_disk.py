@@ -15,9 +15,9 @@ from shoal._support.journal import read
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher import rundir
-from shoal.launcher.outputs import BufferedJournal
+from shoal.launcher.outputs.summary import build_summary
+from shoal.launcher.outputs.writer import BufferedJournal
 from shoal.launcher.rundir import find_control
-from shoal.launcher.summary import build_summary
 from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, stop, until
 
 
@@ -134,7 +134,7 @@ def test_other_subcommands_report_disk_errors_in_one_line(tmp_path, capsys, monk
     def full(*_arguments, **_options):
         raise OSError(28, "No space left on device", "somewhere")
 
-    monkeypatch.setattr("shoal.launcher.supervisor.Supervisor.__init__", full)
+    monkeypatch.setattr("shoal.launcher.supervisor.loop.Supervisor.__init__", full)
     status, error = in_one_line(capsys, "run", "--run-dir", str(tmp_path / "run"), str(train))
     assert (status, error) == (1, "shoal run: somewhere: No space left on device\n")
 

@@ -2,13 +2,13 @@
 
 import io
 
-from shoal.launcher.display import (
+from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.outputs.display import (
     RunStatusTracker,
     label_workers,
     progress_line,
 )
-from shoal.launcher.messages import describe_event
-from shoal.launcher.registry import WorkerRecord
+from shoal.launcher.outputs.messages import describe_event
 
 
 class Terminal(io.StringIO):

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from shoal.launcher.registry import WorkerRegistry
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
 from tests.launcher.supervised import WORKER, until
 
@@ -97,7 +97,7 @@ import os, signal, time
 from pathlib import Path
 import torch
 import shoal
-from shoal.control.client import ControlClient
+from shoal.distributed.control.client import ControlClient
 
 here, name = Path(__file__).parent, os.environ["SHOAL_WORKER"]
 control = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])

@@ -2,8 +2,12 @@
 
 import pytest
 
-from shoal.control.client import RequestRejected, versions
-from shoal.launcher.registry import JOIN_BATCH_SECONDS, SHRINK_DELAY_SECONDS, WorkerRegistry
+from shoal.distributed.control.client import RequestRejected, versions
+from shoal.launcher.membership.registry import (
+    JOIN_BATCH_SECONDS,
+    SHRINK_DELAY_SECONDS,
+    WorkerRegistry,
+)
 from tests.launcher.supervised import TRAIN, WORKER
 
 pytestmark = pytest.mark.processes

@@ -7,7 +7,7 @@ import pytest
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.registry import WorkerRegistry
+from shoal.launcher.membership.registry import WorkerRegistry
 
 
 class Clock:

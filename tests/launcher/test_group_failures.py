@@ -5,12 +5,12 @@ import io
 import pytest
 
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.console import RunConsole
-from shoal.launcher.exit_handler import ExitHandler, RunShutdown
-from shoal.launcher.registry import WorkerRegistry
-from shoal.launcher.restart_policy import RESUMABLE, USER_ERROR
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.restart_policy import RESUMABLE, USER_ERROR
+from shoal.launcher.outputs.console import RunConsole
+from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import LocalWorkerGroup
-from shoal.launcher.worker_main import DIVERGED
 
 WORDS = "loss = not finite at step 20"
 

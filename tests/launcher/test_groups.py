@@ -7,13 +7,13 @@ import pytest
 
 from shoal._support.journal import Journal
 from shoal.cli import main
-from shoal.control.client import ControlClient, versions
-from shoal.control.supervisor_client import HttpSupervisorClient
+from shoal.distributed.control.client import ControlClient, versions
+from shoal.distributed.control.supervisor_client import HttpSupervisorClient
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.display import RunStatusTracker, progress_line
-from shoal.launcher.registry import WorkerRecord, WorkerRegistry, group_sizes
-from shoal.launcher.server import ControlHandlers, ControlServer
-from shoal.launcher.summary import build_summary
+from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, group_sizes
+from shoal.launcher.outputs.display import RunStatusTracker, progress_line
+from shoal.launcher.outputs.summary import build_summary
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from shoal.launcher.worker_group import worker_environment
 from tests.launcher.supervised import until
 

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from shoal.launcher.registry import WorkerRegistry
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
 from tests.launcher.supervised import WORKER, until
 

@@ -10,16 +10,16 @@ import pytest
 import torch
 
 from shoal._support.bucket import Bucket
-from shoal.control import failover
-from shoal.control.client import SUPERVISOR_FILE_VARIABLE
-from shoal.control.failover import LEASE_VARIABLE, is_revoked
-from shoal.fleet.checkpoint import Checkpointer
-from shoal.fleet.weights import write_weights
-from shoal.launcher.bucket.lease import BucketLease
-from shoal.launcher.directory import DirectoryStorage
-from shoal.launcher.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord
-from shoal.launcher.liveness import is_running
-from shoal.launcher.processes import ProcessManager
+from shoal.distributed.control import failover
+from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
+from shoal.distributed.control.failover import LEASE_VARIABLE, is_revoked
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.weights import write_weights
+from shoal.launcher.membership.liveness import is_running
+from shoal.launcher.storage.bucket.lease import BucketLease
+from shoal.launcher.storage.directory import DirectoryStorage
+from shoal.launcher.storage.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord
+from shoal.launcher.worker.processes import ProcessManager
 from shoal.testing.processes import WorkerProcesses
 from tests.launcher.bucket.conftest import memory_url, s3, url  # noqa: F401
 from tests.launcher.supervised import until

@@ -6,10 +6,10 @@ import subprocess
 
 import pytest
 
-from shoal.control.client import ControlClient
-from shoal.launcher.liveness import is_running
-from shoal.launcher.registry import WorkerRegistry
-from shoal.launcher.server import ControlHandlers, ControlServer
+from shoal.distributed.control.client import ControlClient
+from shoal.launcher.membership.liveness import is_running
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 
 
 def test_a_stopped_or_exited_child_is_not_running():

@@ -8,8 +8,8 @@ import torch
 
 import shoal
 from shoal.distributed.single import SingleWorld
-from shoal.fleet import recorder
-from shoal.launcher.display import RunStatusTracker
+from shoal.fleet.records import recorder
+from shoal.launcher.outputs.display import RunStatusTracker
 from tests.launcher.test_display import member
 
 

@@ -9,9 +9,9 @@ import socket
 import pytest
 
 from shoal.cli import main
-from shoal.launcher.registry import WorkerRegistry
+from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
-from shoal.launcher.server import ControlHandlers, ControlServer
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from tests.launcher.supervised import TRAIN, WORKER, is_running, stop, until
 
 pytestmark = pytest.mark.processes

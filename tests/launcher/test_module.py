@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from shoal.launcher.module_main import find_module_file
+from shoal.launcher.worker.module_main import find_module_file
 
 MAIN = """
 import pickle, sys

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from shoal.control.client import RequestRejected
-from shoal.doctor.machine import inspect_machine
+from shoal.check.doctor.machine import inspect_machine
+from shoal.distributed.control.client import RequestRejected
 from shoal.errors import UsageError
-from shoal.launcher import guard_main, worker_main
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.node import run_node
+from shoal.launcher.worker import guard_main, worker_main
 from tests.launcher.supervised import PRELUDE, TRAIN, WORKER, is_running, stop, until
 
 pytestmark = pytest.mark.processes
@@ -56,7 +56,7 @@ def test_complete_run(run, tmp_path):
 
 def test_killed_workers_shared_memory_is_freed(run):
     publishes = WORKER + (
-        "from shoal.transfer.leftovers import FOLDER, new_name\n"
+        "from shoal.distributed.transfer.leftovers import FOLDER, new_name\n"
         "path = FOLDER / new_name(os.environ['SHOAL_TOKEN'])\n"
         "path.write_bytes(b'weights')\n"
         "link.event({'kind': 'note', 'path': str(path)})\n"
@@ -77,7 +77,7 @@ def test_killed_workers_shared_memory_is_freed(run):
 
 def test_shared_memory_is_freed_after_the_supervisor_is_killed():
     publishes = (
-        "import time; from shoal.transfer.leftovers import FOLDER, new_name\n"
+        "import time; from shoal.distributed.transfer.leftovers import FOLDER, new_name\n"
         "path = FOLDER / new_name('a token'); path.write_bytes(b'weights')\n"
         "print(path, flush=True); time.sleep(600)\n"
     )
@@ -427,7 +427,7 @@ def test_resume_uses_new_worker_names(run, tmp_path):
 def test_worker_of_other_versions_is_refused(run):
     other = WORKER.replace(
         "link = connect()",
-        "import shoal.control.supervisor_client as module\n"
+        "import shoal.distributed.control.supervisor_client as module\n"
         "own = module.versions()\n"
         "module.versions = lambda: {**own, 'torch': '0.3.0'}\n"
         "link = connect()",

@@ -4,15 +4,15 @@ import signal
 
 import pytest
 
-from shoal.launcher.exit_handler import RunShutdown
-from shoal.launcher.registry import WorkerRecord
-from shoal.launcher.restart_policy import (
+from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.restart_policy import (
     RepeatedErrorDetector,
     RestartPolicy,
     SurvivorFailureTracker,
     classify_exit,
 )
-from shoal.launcher.worker_main import DIVERGED
+from shoal.launcher.supervisor.exit_handler import RunShutdown
+from shoal.launcher.worker.worker_main import DIVERGED
 
 
 def member(**fields):

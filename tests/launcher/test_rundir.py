@@ -8,8 +8,6 @@ import pytest
 from shoal._support.journal import Journal
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.launcher.directory import DirectoryStorage
-from shoal.launcher.lease import HeldLease, LeaseRecord
 from shoal.launcher.rundir import (
     RunLock,
     check_fresh,
@@ -18,6 +16,8 @@ from shoal.launcher.rundir import (
     find_control,
     latest_dir,
 )
+from shoal.launcher.storage.directory import DirectoryStorage
+from shoal.launcher.storage.lease import HeldLease, LeaseRecord
 
 
 def test_run_directories_are_numbered(tmp_path):

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from shoal.control.http import TOKEN_HEADER
-from tests.control.test_security import make_certificate
+from shoal.distributed.control.http import TOKEN_HEADER
+from tests.distributed.control.test_security import make_certificate
 from tests.launcher.supervised import until
 
 pytestmark = pytest.mark.processes

@@ -11,19 +11,19 @@ import zlib
 import pytest
 
 from shoal._support.journal import Journal
-from shoal.control import supervisor_client as client_module
-from shoal.control.client import (
+from shoal.distributed.control import supervisor_client as client_module
+from shoal.distributed.control.client import (
     ControlClient,
     RequestRejected,
     version_conflict,
     versions,
 )
-from shoal.control.http import MAX_BODY_BYTES, TOKEN_HEADER
-from shoal.control.supervisor_client import HttpSupervisorClient, connect
+from shoal.distributed.control.http import MAX_BODY_BYTES, TOKEN_HEADER
+from shoal.distributed.control.supervisor_client import HttpSupervisorClient, connect
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher.agent import MetricsForwarder
-from shoal.launcher.registry import REMOTE_SILENCE_SECONDS, WorkerRegistry
-from shoal.launcher.server import ControlHandlers, ControlServer
+from shoal.launcher.membership.registry import REMOTE_SILENCE_SECONDS, WorkerRegistry
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from tests.launcher.supervised import until
 
 TOKEN = "a token"
@@ -413,7 +413,8 @@ def test_long_bodies_are_compressed_between_machines(serve, monkeypatch):
     compressed = []
     for module in ("client", "http"):
         monkeypatch.setattr(
-            f"shoal.control.{module}.is_worth_compressing", lambda *_: not compressed.append(1)
+            f"shoal.distributed.control.{module}.is_worth_compressing",
+            lambda *_: not compressed.append(1),
         )
     served = serve(start=1)
     assert served.call("orders", names=["x9"])["kill"] == ["x9"]

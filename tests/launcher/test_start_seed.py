@@ -9,9 +9,9 @@ import pytest
 import torch
 
 import shoal
-from shoal.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
-from shoal.launcher import worker_main
+from shoal.launcher.worker import worker_main
 from tests.launcher.supervised import WORKER, stop
 
 DRAWS = (

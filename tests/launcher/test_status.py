@@ -7,8 +7,8 @@ import pytest
 from shoal._support.fs import write_json
 from shoal._support.journal import Journal
 from shoal.cli import main
-from shoal.launcher import status
-from shoal.launcher.summary import build_summary
+from shoal.launcher.outputs import status
+from shoal.launcher.outputs.summary import build_summary
 
 
 def write_run(directory, events, times):

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal._support.journal import Journal
-from shoal.launcher.summary import build_summary, committed_rows, sample_coverage, to_json
+from shoal.launcher.outputs.summary import build_summary, committed_rows, sample_coverage, to_json
 
 
 def row(name, parent, commits, first, last, time=0.0):

@@ -2,8 +2,8 @@
 
 import pytest
 
-from shoal.launcher.registry import WorkerRecord
-from shoal.launcher.watchdog import HangWatchdog
+from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.watchdog import HangWatchdog
 
 
 def member(**fields):

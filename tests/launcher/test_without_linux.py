@@ -11,7 +11,7 @@ import pytest
 SCRIPT = """
 import os, pathlib, signal, torch, shoal
 from shoal._support.cpu import available_cpus
-from shoal.transfer.shm import boot_identity
+from shoal.distributed.transfer.shm import boot_identity
 
 assert not hasattr(os, "waitid") and not boot_identity() and available_cpus()
 killed = pathlib.Path("killed")

@@ -1,7 +1,7 @@
 """Extracting errors from workers' logs."""
 
 from shoal._support.fs import last_line
-from shoal.launcher.processes import last_traceback
+from shoal.launcher.worker.processes import last_traceback
 
 
 def test_last_traceback_includes_its_chain(tmp_path):

@@ -1,10 +1,13 @@
 """Every import, call and command line that a release accepted is still accepted."""
 
+import importlib
+import inspect
 import json
 import pkgutil
 
 import pytest
 
+from shoal._released import MOVED, find_present_path
 from tests.release.interface import describe_commands, describe_signature
 from tests.release.scenarios import FIXTURES
 
@@ -72,3 +75,19 @@ def test_names_for_custom_worlds():
     assert {"meet", "adjourn", "settle"} <= set(dir(MeetingWorld))
     membership = Membership(names=("w0",), ranks=(0,), token="t")
     assert Meeting(membership=membership, notes={"w0": {}}).leaving == frozenset()
+
+
+@pytest.mark.parametrize("name", [*MOVED, "shoal.engines.contract", "shoal.recipes.config"])
+def test_a_released_path_holds_the_present_objects(name):
+    released = importlib.import_module(name)
+    present = importlib.import_module(find_present_path(name))
+    names = [key for key in vars(present) if not key.startswith("__") and key in vars(released)]
+    assert names or hasattr(present, "__path__")
+    is_module = inspect.ismodule  # A released package's modules are forwarded one by one.
+    differing = [key for key in names if getattr(released, key) is not getattr(present, key)]
+    assert all(is_module(getattr(present, key)) for key in differing)
+
+
+def test_a_module_that_never_existed_is_not_found():
+    with pytest.raises(ModuleNotFoundError, match=r"shoal\.engines\.missing"):
+        importlib.import_module("shoal.engines.missing")

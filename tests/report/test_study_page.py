@@ -16,18 +16,6 @@ import pytest
 from shoal.errors import UsageError
 from shoal.report.html import render_figures
 from shoal.report.plotting import format_tick
-from shoal.report.study_page import (
-    build_study_figures,
-    list_warnings,
-    write_comparison,
-    write_study_report,
-)
-from shoal.report.study_tables import (
-    tabulate_fits,
-    tabulate_ranges,
-    tabulate_steps,
-    tabulate_validation_noise,
-)
 from shoal.report.text import format_by_curve
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.intervals import ConfidenceInterval
@@ -35,8 +23,20 @@ from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
 from shoal.study.analysis.validation_noise import CurveNoise
+from shoal.study.pages.study import (
+    build_study_figures,
+    list_warnings,
+    write_comparison,
+    write_study_report,
+)
+from shoal.study.pages.tables import (
+    tabulate_fits,
+    tabulate_ranges,
+    tabulate_steps,
+    tabulate_validation_noise,
+)
 from shoal.study.summary import check_reliability
-from shoal.trials.records import Budget, Goal
+from shoal.study.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("study_page")]

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import shoal
+from shoal.check.doctor.diagnose import examine, outlook, read_run
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
-from shoal.doctor.diagnose import examine, outlook, read_run
 from shoal.report import write_run_report
 from shoal.report.run import load_run
 from shoal.report.text import summarize_run

@@ -10,7 +10,7 @@ import pytest
 from shoal.reproduce.harness import ReproductionOptions, run_paper
 from shoal.reproduce.loop.criteria import METHODS, LoopDesign, judge_prediction, judge_trace
 from shoal.reproduce.loop.run import build_paper
-from tests.advise.test_advise import STUDY, WORKLOAD
+from tests.study.advise.test_advise import STUDY, WORKLOAD
 
 
 @pytest.mark.parametrize(

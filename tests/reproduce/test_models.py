@@ -15,7 +15,7 @@ from shoal.reproduce.leader.long import LeaderLongSettings
 from shoal.reproduce.models import run, training, workloads
 from shoal.reproduce.models.linear_range import expected_loss
 from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
-from shoal.workloads.load import load_workload
+from shoal.study.workloads.load import load_workload
 
 
 @pytest.fixture

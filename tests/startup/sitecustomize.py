@@ -43,7 +43,7 @@ class TorchvisionSchemaHook:
 sys.meta_path.insert(0, TorchvisionSchemaHook())
 
 if gpus := int(os.environ.get("SIMULATED_GPUS", "0")):
-    from shoal.launcher.worker_main import after_import
+    from shoal.launcher.worker.worker_main import after_import
 
     sys.path.append(os.path.dirname(os.path.dirname(os.path.dirname(__file__))))
     after_import("torch", lambda _: importlib.import_module("tests.gpu.simulation").install(gpus))

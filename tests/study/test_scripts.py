@@ -12,18 +12,18 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.advise.script import follow_advice, open_branches, time_script
 from shoal.cli import main
-from shoal.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.report.run import load_run
 from shoal.scaling.measured import TrainingAdvice
+from shoal.study.advise.script import follow_advice, open_branches, time_script
 from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
 from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
-from shoal.trials.records import SearchKey, Trial
+from shoal.study.trials.records import SearchKey, Trial
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from shoal.errors import UsageError
-from shoal.simulation import collectives
-from shoal.simulation.network import NetworkTopology
+from shoal.study.simulation import collectives
+from shoal.study.simulation.network import NetworkTopology
 from shoal.sync import Stacked
 from shoal.sync.groups import even_groups, rebalance_groups
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferRecord, hops, link_bytes

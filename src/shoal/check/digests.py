@@ -19,13 +19,13 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from shoal.data.randomness import GlobalRandomState
-from shoal.fleet.plain_values import KEPT, ValueState
+from shoal.fleet.checks.variables import REGISTERED_NAME, ScriptVariables
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.plain_values import KEPT, ValueState
+from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.schedulers import SchedulerState
-from shoal.fleet.variables import REGISTERED_NAME, ScriptVariables
-from shoal.fleet.weights import unwrap_compiled
 
 _FOLD_WIDTH = 4093
 _PROJECTIONS = 3

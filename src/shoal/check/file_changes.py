@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
-from shoal.compat.patches import Patch
-from shoal.launcher.worker_main import after_import
+from shoal._support.patches import Patch
+from shoal.launcher.worker.worker_main import after_import
 
 # Module, function, and the position and keyword of its path.
 _NATIVE_WRITERS = (

@@ -17,9 +17,9 @@ from shoal.check.file_changes import undo_changes
 from shoal.check.trace import Instructions, Row, read_trace
 from shoal.errors import ShoalError
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.restart_policy import INTERRUPTED
 from shoal.launcher.node import run_node
-from shoal.launcher.processes import STOP_SIGNALS
-from shoal.launcher.restart_policy import INTERRUPTED
+from shoal.launcher.worker.processes import STOP_SIGNALS
 
 # An epoch of more than WHOLE_EPOCH_STEPS is cut to CUT_EPOCH_STEPS.
 WHOLE_EPOCH_STEPS = 16

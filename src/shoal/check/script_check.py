@@ -25,11 +25,11 @@ from shoal.check.scenarios import (
     run_scenario,
 )
 from shoal.check.trace import TEXT, Instructions, Row
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.forking.client import ForkServer
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.forking.client import ForkServer
 
 WORKER_SCRIPT = Path(__file__).with_name("worker_script.py")
 SURVEY_STEPS = 7

@@ -15,11 +15,11 @@ import sys
 import traceback
 from typing import Any
 
+from shoal._support.patches import Patch
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
-from shoal.compat.patches import Patch
 from shoal.errors import ShoalError
-from shoal.launcher.worker_main import (
+from shoal.launcher.worker.worker_main import (
     RESUMABLE,
     START_SEED_VARIABLE,
     after_import,

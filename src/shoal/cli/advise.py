@@ -19,10 +19,10 @@ from shoal._support.console import echo
 from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:
-    from shoal.advise.advice import Advice
-    from shoal.advise.step_time import StepTime
-    from shoal.advise.steps import StepsPredictor
-    from shoal.control.overrides import RunOverrides
+    from shoal.distributed.control.overrides import RunOverrides
+    from shoal.study.advise.advice import Advice
+    from shoal.study.advise.step_time import StepTime
+    from shoal.study.advise.steps import StepsPredictor
     from shoal.study.spec import StudySpec
 
 
@@ -139,14 +139,14 @@ def advise(
     ] = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
-    from shoal.advise.advice import advise_workers, format_options, parse_duration
-    from shoal.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
-    from shoal.advise.script import describe_length, time_script
-    from shoal.advise.slow_links import format_rules
-    from shoal.advise.steps import select_curve
     from shoal.cli.advise_link import compare_for_study
-    from shoal.report.advice import save_advice_inputs
     from shoal.report.run import find_run
+    from shoal.study.advise.advice import advise_workers, format_options, parse_duration
+    from shoal.study.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
+    from shoal.study.advise.script import describe_length, time_script
+    from shoal.study.advise.slow_links import format_rules
+    from shoal.study.advise.steps import select_curve
+    from shoal.study.pages.advice import save_advice_inputs
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
@@ -292,7 +292,7 @@ def advise(
     advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])
     save_advice_inputs(study, summary.analysis, advice, step_time, limits)
     if report:
-        from shoal.report.study_page import write_study_report
+        from shoal.study.pages.study import write_study_report
 
         try:
             advice.notes.append(f"Report: {write_study_report(summary.analysis, study)}")
@@ -314,7 +314,7 @@ def advise(
 def _download(run: Path, *, checkpoints: bool) -> Path:
     """Return a local copy of a run that is given by its URL, and any other path unchanged."""
     from shoal._support.urls import parse_url
-    from shoal.launcher.bucket.copy import open_run
+    from shoal.launcher.storage.bucket.copy import open_run
 
     if parse_url(run) is None:
         return run
@@ -325,11 +325,11 @@ def _download(run: Path, *, checkpoints: bool) -> Path:
 def _report_run(
     run: Path, as_json: bool, link: str | None, others: list[Path], **given: Any
 ) -> None:
-    from shoal.advise.slow_links import format_rules
-    from shoal.advise.steps import InconclusiveStudyError
     from shoal.cli.advise_link import compare_for_run
-    from shoal.launcher.noise_scale import FEWEST_MEASUREMENTS, format_noise
+    from shoal.launcher.outputs.noise_scale import FEWEST_MEASUREMENTS, format_noise
     from shoal.report.run import load_run
+    from shoal.study.advise.slow_links import format_rules
+    from shoal.study.advise.steps import InconclusiveStudyError
 
     data = load_run(run)
     if data.noise_scale is None:
@@ -348,9 +348,9 @@ def _report_run(
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:
-    from shoal.advise.probe import format_probe, probe_run
-    from shoal.launcher.summary import to_json
+    from shoal.launcher.outputs.summary import to_json
     from shoal.report.run import load_run
+    from shoal.study.advise.probe import format_probe, probe_run
 
     sys.path.insert(0, str(Path.cwd()))  # The run's workers found modules there too.
     with redirect_stdout(sys.stderr):
@@ -370,8 +370,8 @@ def _time_step(
     source: str,
 ) -> tuple[int, StepTime, list[str]]:
     """Return the local batch, the step time and its assumptions. ``source`` is that of ``seconds``."""
-    from shoal.advise.step_time import StepTime, summarize_steps
     from shoal.report.run import find_run, load_run
+    from shoal.study.advise.step_time import StepTime, summarize_steps
 
     if run is not None:
         steps = load_run(find_run(run)).steps
@@ -413,7 +413,7 @@ def _time_step(
 def _measure_steps(
     spec: StudySpec, predictor: StepsPredictor, local_batch: int, workers: int
 ) -> tuple[dict[int, float], str]:
-    from shoal.advise.timing_run import count_devices, measure_step_times
+    from shoal.study.advise.timing_run import count_devices, measure_step_times
     from shoal.study.planning.probe import step_seconds
 
     devices = count_devices()
@@ -430,7 +430,7 @@ def _measure_steps(
 
 def _prepare_command(study: Path, spec: StudySpec | None, advice: Advice, notes: list[str]) -> str:
     """Write the recipe if there is one, and return the command that trains."""
-    from shoal.advise.recipe import format_recipe
+    from shoal.study.advise.recipe import format_recipe
 
     if spec is not None and (text := format_recipe(spec, advice, study)):
         target = study / "advice.toml"
@@ -448,9 +448,9 @@ def apply_advice(
     study: Path, reference: str, arguments: tuple[str, ...], resumed: Path | None
 ) -> tuple[str, ...]:
     """Return a recipe's arguments under ``shoal run --advice``. The user's own ``--set`` wins."""
-    from shoal.advise.recipe import check_recipe, format_overrides
-    from shoal.recipes.config import parse_command
     from shoal.scaling.measured import ADVICE_FILE
+    from shoal.study.advise.recipe import check_recipe, format_overrides
+    from shoal.study.recipes.config import parse_command
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive
 
@@ -475,8 +475,8 @@ def advise_script(
     study: Path, command: list[str], workers: int, given: RunOverrides
 ) -> RunOverrides:
     """Return a script's overrides under ``shoal run --advice``."""
-    from shoal.advise.script import follow_advice
     from shoal.scaling.measured import ADVICE_FILE
+    from shoal.study.advise.script import follow_advice
     from shoal.study.spec_file import open_study
 
     spec = open_study(study)[1] if (study / "study.json").exists() else None

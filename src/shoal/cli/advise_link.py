@@ -8,7 +8,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
-from shoal.advise.slow_links import (
+from shoal.check.doctor.run_config import get_section
+from shoal.errors import UsageError
+from shoal.launcher.outputs.noise_scale import TOO_SHORT, predict_step_ratio
+from shoal.report.run import RunData, as_list, find_run, load_run, to_float
+from shoal.study.advise.slow_links import (
     DEFAULT_WORKERS,
     MAX_WORKERS,
     ROUND_SHARE,
@@ -16,12 +20,8 @@ from shoal.advise.slow_links import (
     compare_rules,
     count_steps_to_common_loss,
 )
-from shoal.advise.step_time import StepTime, parse_link
-from shoal.advise.steps import InconclusiveStudyError, StepsPredictor
-from shoal.doctor.run_config import get_section
-from shoal.errors import UsageError
-from shoal.launcher.noise_scale import TOO_SHORT, predict_step_ratio
-from shoal.report.run import RunData, as_list, find_run, load_run, to_float
+from shoal.study.advise.step_time import StepTime, parse_link
+from shoal.study.advise.steps import InconclusiveStudyError, StepsPredictor
 from shoal.sync.registry import RULES
 
 _NEXT_STEP = (

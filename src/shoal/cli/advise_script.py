@@ -18,7 +18,11 @@ from typing import Any
 from shoal._support.console import echo
 from shoal._support.fs import atomic_write
 from shoal._support.journal import read
-from shoal.advise.advice import (
+from shoal.errors import UsageError
+from shoal.launcher.outputs.goal import list_reports
+from shoal.launcher.outputs.summary import to_json
+from shoal.report.run import find_run, load_run
+from shoal.study.advise.advice import (
     Forecast,
     _choose,
     format_duration,
@@ -26,13 +30,9 @@ from shoal.advise.advice import (
     format_table,
     parse_duration,
 )
-from shoal.advise.script_runs import EarlierRun, ScriptMeasurement, measure_script
-from shoal.advise.short_runs import LARGE, MARGIN, SHORT
-from shoal.advise.step_time import StepTime
-from shoal.errors import UsageError
-from shoal.launcher.goal import list_reports
-from shoal.launcher.summary import to_json
-from shoal.report.run import find_run, load_run
+from shoal.study.advise.script_runs import EarlierRun, ScriptMeasurement, measure_script
+from shoal.study.advise.short_runs import LARGE, MARGIN, SHORT
+from shoal.study.advise.step_time import StepTime
 
 _BATCH_FACTORS = (1, 2, 4, 8)
 _LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)

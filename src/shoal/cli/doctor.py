@@ -15,7 +15,7 @@ from shoal._support.console import echo
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from shoal.doctor.diagnose import Check, Outlook
+    from shoal.check.doctor.diagnose import Check, Outlook
 
 TRAP_EXIT = 2
 _LABELS = {"ok": ("ok", None), "warn": ("warn", "yellow"), "trap": ("TRAP", "red")}
@@ -32,7 +32,7 @@ def doctor(
     Covers versions, threads, ports, batch sizes and BatchNorm, and shows the learning rate with one
     worker more or fewer.
     """
-    from shoal.doctor.diagnose import examine, outlook, read_run, worst
+    from shoal.check.doctor.diagnose import examine, outlook, read_run, worst
     from shoal.errors import UsageError
     from shoal.report.run import find_run
 

@@ -19,7 +19,7 @@ def report(
 ) -> None:
     """Write a run's self-contained HTML report to RUN/report.html and print its path."""
     from shoal.errors import UsageError
-    from shoal.launcher.bucket.copy import open_run
+    from shoal.launcher.storage.bucket.copy import open_run
     from shoal.report.run import load_run
     from shoal.report.run_page import write_run_page
     from shoal.report.text import summarize_run

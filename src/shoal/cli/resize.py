@@ -20,10 +20,10 @@ def resize(
 ) -> None:
     """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
     from shoal._support.urls import parse_url
-    from shoal.control.client import ControlClient, RequestRejected
+    from shoal.distributed.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
-    from shoal.launcher.bucket.copy import open_run
     from shoal.launcher.rundir import find_control, read_control
+    from shoal.launcher.storage.bucket.copy import open_run
 
     with open_run(Path(run), files=False, keep=False) as directory:
         if parse_url(run) and not read_control(directory):

@@ -316,9 +316,9 @@ def run(
     Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
     """
     from shoal._support.urls import parse_url
-    from shoal.control.http import join_address
-    from shoal.control.overrides import RunOverrides
-    from shoal.control.security import enable_tls
+    from shoal.distributed.control.http import join_address
+    from shoal.distributed.control.overrides import RunOverrides
+    from shoal.distributed.control.security import enable_tls
     from shoal.distributed.elastic.timeouts import parse_timeouts
     from shoal.launcher.config import choose_hash_seed
     from shoal.launcher.rundir import latest_dir
@@ -458,11 +458,11 @@ def _build_config(
     workers: str, script: Path | None, recipe_options: list[str], **fields: Any
 ) -> LaunchConfig:
     from shoal._support.urls import parse_url
-    from shoal.control import event_script as scripts
+    from shoal.distributed.control import event_script as scripts
     from shoal.launcher import rundir
     from shoal.launcher.config import LaunchConfig, parse_workers
-    from shoal.launcher.module_main import find_module_file
-    from shoal.recipes.config import WORKER_SCRIPT, is_recipe, parse_command
+    from shoal.launcher.worker.module_main import find_module_file
+    from shoal.study.recipes.config import WORKER_SCRIPT, is_recipe, parse_command
 
     if module := fields.get("module"):
         fields["train_script"] = find_module_file(module)
@@ -498,7 +498,7 @@ def _build_config(
 
 def _follow_advice(config: LaunchConfig, study: Path, *, is_joining: bool) -> LaunchConfig:
     from shoal.cli.advise import advise_script, apply_advice
-    from shoal.launcher.bucket.copy import fetch_study
+    from shoal.launcher.storage.bucket.copy import fetch_study
 
     if config.runner is None:
         if is_joining or (config.resume and config.with_stored_fields().overrides.goal):
@@ -526,8 +526,8 @@ def _launch(
     ray_resources: list[str],
 ) -> int:
     from shoal.launcher.node import run_node
+    from shoal.launcher.outputs.summary import to_json
     from shoal.launcher.rundir import read_token
-    from shoal.launcher.summary import to_json
 
     stream = sys.stderr if as_json else sys.stdout
     on_finish = partial(_write_report, stream) if report else None

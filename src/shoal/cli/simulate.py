@@ -13,7 +13,7 @@ from shoal._support.console import echo
 from shoal._support.names import safe_filename
 
 if TYPE_CHECKING:
-    from shoal.simulation.record import SimulatedRun
+    from shoal.study.simulation.record import SimulatedRun
 
 
 def simulate(
@@ -48,9 +48,9 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
 
     from shoal.launcher.rundir import check_writable
     from shoal.report.html import require_packages
-    from shoal.report.simulation_page import summarize_simulation, write_simulation
-    from shoal.simulation.recipe import read_recipe
-    from shoal.simulation.simulate import simulate as simulated
+    from shoal.study.pages.simulation import summarize_simulation, write_simulation
+    from shoal.study.simulation.recipe import read_recipe
+    from shoal.study.simulation.simulate import simulate as simulated
 
     recipe = read_recipe(path)
     directory = out if out is not None else Path("simulations") / safe_filename(recipe.name)

@@ -35,8 +35,8 @@ def status(
 def _show(run: Path, cache: Path, *, watch: bool, as_json: bool) -> None:
     from rich.console import Console
 
-    from shoal.launcher.bucket.copy import open_run
-    from shoal.launcher.status import format_status, read_status
+    from shoal.launcher.outputs.status import format_status, read_status
+    from shoal.launcher.storage.bucket.copy import open_run
 
     found = None
     while True:

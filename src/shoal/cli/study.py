@@ -163,8 +163,8 @@ def run(
 ) -> None:
     """Run a study. Repeat the command to resume after an interruption."""
     with one_line("run"), contextlib.ExitStack() as cleanup:
-        from shoal.advise.advice import parse_duration
         from shoal.errors import UsageError
+        from shoal.study.advise.advice import parse_duration
         from shoal.study.directory import StudyDirectory
         from shoal.study.execution.device import count_runner_slots, resolve_device
         from shoal.study.execution.runner import confirm_seeds
@@ -363,10 +363,10 @@ def export(
 ) -> None:
     """Export a study's measurements in the archive layout of Shallue et al. (2019), or as CSV."""
     with one_line("export"):
-        from shoal.storage.plain_csv import export_csv
         from shoal.study.analysis.tables import read_study
         from shoal.study.archive.export import export as export_archive
         from shoal.study.run import open_study
+        from shoal.study.storage.plain_csv import export_csv
 
         directory, _ = open_study(study)
         if as_csv:
@@ -420,7 +420,7 @@ def import_(
 ) -> None:
     """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed."""
     with one_line("import"):
-        from shoal.storage.user_results import import_results
+        from shoal.study.storage.user_results import import_results
 
         report = import_results(
             archive,
@@ -537,8 +537,8 @@ def compare(
 ) -> None:
     """Test whether the curves of several studies differ, and write a comparison report."""
     with one_line("compare"):
-        from shoal.report.study_page import write_comparison
         from shoal.study.analysis.compare_studies import compare_studies
+        from shoal.study.pages.study import write_comparison
         from shoal.study.summary import load_for_comparison, parse_goal
 
         found = load_for_comparison(
@@ -559,7 +559,7 @@ def compare(
 
 def _write_report(summary: StudySummary, out: Path, *, as_json: bool) -> Path:
     """Write the report and print the summary."""
-    from shoal.report.study_page import write_study_report
+    from shoal.study.pages.study import write_study_report
 
     report = write_study_report(summary.analysis, out, noise_scales=summary.noise_scales)
     _print(summary.to_dict(report), summary.lines(report), as_json=as_json)

@@ -79,8 +79,8 @@ class TorchrunOptions:
 
     def find_endpoint(self) -> tuple[str, int] | None:
         """Return the host and port of the first machine, or None if the run has only one."""
-        from shoal.control.client import MAX_PORT
-        from shoal.control.http import join_address
+        from shoal.distributed.control.client import MAX_PORT
+        from shoal.distributed.control.http import join_address
 
         if self._parse_nodes()[1] == 1:
             return None
@@ -118,7 +118,7 @@ class TorchrunOptions:
 
         The supervisor is node 0, or without ``--node-rank`` the machine that has the address ``host``.
         """
-        from shoal.control.http import listen
+        from shoal.distributed.control.http import listen
         from shoal.launcher.config import is_loopback
 
         if self.node_rank:

@@ -22,7 +22,7 @@ from typing import Any, cast
 import torch
 from torch.utils.data import DataLoader
 
-from shoal.compat.torch_internals import pin_batch, stop_loader_processes
+from shoal._support.torch_internals import pin_batch, stop_loader_processes
 from shoal.data.order import Order
 from shoal.data.randomness import LOADER_STREAM, sample_seed
 from shoal.data.reading import (

@@ -23,9 +23,9 @@ from typing import Any, NoReturn
 
 import torch
 
+from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent, release_descriptors
-from shoal.compat.patches import Patch
-from shoal.compat.torch_internals import native
+from shoal._support.torch_internals import native
 
 _REFUSED_EVENTS = frozenset(
     {"os.remove", "os.rename", "os.rmdir", "os.truncate", "os.link", "os.symlink"}

@@ -31,7 +31,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from shoal.compat.torch_internals import iterator_of, stop_loader_processes, tree_map_only
+from shoal._support.torch_internals import iterator_of, stop_loader_processes, tree_map_only
 from shoal.data.draws import loader_process_options, start_loader
 from shoal.data.loaders import LoaderSettings, set_epoch
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed

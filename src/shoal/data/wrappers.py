@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from shoal.compat.patches import Patch
+from shoal._support.patches import Patch
 from shoal.errors import UsageError
 
 _END = object()

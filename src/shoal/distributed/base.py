@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.released import alias_released_methods
-from shoal.transfer.serialization import Tree as Tree
+from shoal.distributed.transfer.serialization import Tree as Tree
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from shoal.control.failover import handle_signal
 from shoal.distributed.base import (
     Membership,
     PendingWork,
@@ -30,10 +29,11 @@ from shoal.distributed.base import (
     Work,
     receive_on_host,
 )
+from shoal.distributed.control.failover import handle_signal
 from shoal.distributed.election import elect
 from shoal.distributed.released import alias_released_methods
+from shoal.distributed.transfer.serialization import EncodedState, decode, encode, read_exactly
 from shoal.errors import ShoalError, UsageError
-from shoal.transfer.serialization import EncodedState, decode, encode, read_exactly
 
 _CHUNK_BYTES = 16 * 2**20
 _VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")

@@ -14,7 +14,6 @@ from typing import Protocol, cast
 
 from torch import Tensor
 
-from shoal.control import event_script
 from shoal.distributed.base import (
     DONE,
     Change,
@@ -23,6 +22,7 @@ from shoal.distributed.base import (
     StateHolder,
     UnsupervisedWorld,
 )
+from shoal.distributed.control import event_script
 from shoal.distributed.released import alias_released_methods
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 

@@ -17,34 +17,35 @@ from typing import Any
 from torch import Tensor, nn
 
 from shoal._support.processes import set_exit_code
-from shoal.control.overrides import RunOverrides
 from shoal.data.loaders import WorkerData, parse_loader
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
-from shoal.fleet import bucket_files, default_group
+from shoal.fleet import default_group
 from shoal.fleet.arguments import check_count, reject_unknown
-from shoal.fleet.batch_counter import BatchCounter
-from shoal.fleet.batch_policy import BatchPolicy
-from shoal.fleet.evaluation import Evaluator, gather_in_step, gather_values, reduce_values
-from shoal.fleet.fingerprint import DataCheck
+from shoal.fleet.checks.variables import ScriptVariables
+from shoal.fleet.evaluation.evaluator import Evaluator, gather_in_step, gather_values, reduce_values
+from shoal.fleet.evaluation.metrics import warn_about_local_metrics
+from shoal.fleet.evaluation.trackers import ExperimentTrackers, to_scalars
 from shoal.fleet.loop import TrainingLoop
-from shoal.fleet.metrics import warn_about_local_metrics
-from shoal.fleet.optimizer_proxy import OptimizerProxy
-from shoal.fleet.plain_loop import PlainLoop
-from shoal.fleet.plain_values import make_stateful
-from shoal.fleet.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
+from shoal.fleet.plain_loop.batch_counter import BatchCounter
+from shoal.fleet.plain_loop.loop import PlainLoop
+from shoal.fleet.plain_loop.optimizer_proxy import OptimizerProxy
 from shoal.fleet.rounds.output_model import Which, check_which
 from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.sequence import FinishedWorld
-from shoal.fleet.shard_source import ShardSource
-from shoal.fleet.source import BatchSource, EpochBatches
+from shoal.fleet.sources.fingerprint import DataCheck
+from shoal.fleet.sources.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
+from shoal.fleet.sources.shard_source import ShardSource
+from shoal.fleet.sources.source import BatchSource, EpochBatches
+from shoal.fleet.state import bucket_files
+from shoal.fleet.state.plain_values import make_stateful
+from shoal.fleet.state.weights import write_weights
+from shoal.fleet.step.batch_policy import BatchPolicy
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.base import SyncStrategy
-from shoal.fleet.trackers import ExperimentTrackers, to_scalars
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.fleet.variables import ScriptVariables
-from shoal.fleet.weights import write_weights
 from shoal.sync.scoring import check_probe
 
 Collate = Callable[[list[Any]], Any]

@@ -15,14 +15,13 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from shoal._support.open_files import require_open_files
+from shoal._support.patches import Patch
 from shoal._support.urls import parse_url
-from shoal.compat.patches import Patch
-from shoal.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.base import World
+from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.released import adopt_released_methods
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
-from shoal.fleet.advice import AdviceRecorder, resolve_advice
 from shoal.fleet.arguments import (
     as_list,
     check_count,
@@ -35,22 +34,28 @@ from shoal.fleet.arguments import (
     check_sync,
     reject_unknown,
 )
-from shoal.fleet.batch_policy import Advised, BatchPolicy, Constant
-from shoal.fleet.batch_policy import batch_policy as _policy
-from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.evaluation.trackers import ExperimentTrackers, check_trackers
 from shoal.fleet.fleet import Fleet, close_fleets_of
 from shoal.fleet.groups.link import GroupLink, group_link
-from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.recorder import RunRecorder
-from shoal.fleet.run_overrides import EndAtStep, ScaledSchedule, StopAtStep, impose_schedule
-from shoal.fleet.scheduler_length import ScheduleLengthCheck, StretchedClock
+from shoal.fleet.overrides.advice import AdviceRecorder, resolve_advice
+from shoal.fleet.overrides.run_overrides import (
+    EndAtStep,
+    ScaledSchedule,
+    StopAtStep,
+    impose_schedule,
+)
+from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck, StretchedClock
+from shoal.fleet.records.recorder import RunRecorder
 from shoal.fleet.sequence import FinishedWorld, sequence
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.progress import TrainingProgress
+from shoal.fleet.step.batch_policy import Advised, BatchPolicy, Constant
+from shoal.fleet.step.batch_policy import batch_policy as _policy
 from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
 from shoal.fleet.step.norm import check_batch_norm
 from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
-from shoal.fleet.trackers import ExperimentTrackers, check_trackers
 from shoal.scaling import Measured, Rule, Schedule, Unscaled
 from shoal.sync import SyncRule
 from shoal.sync.conflicts import Feature
@@ -363,7 +368,7 @@ def _world(device: torch.device, model: nn.Module) -> World:
 
 
 def _join_fleet(device: torch.device, model: nn.Module) -> World:
-    from shoal.control.supervisor_client import connect
+    from shoal.distributed.control.supervisor_client import connect
     from shoal.distributed.elastic.timeouts import ElasticTimeouts
     from shoal.distributed.elastic.world import ElasticWorld
 

@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from typing import Any
 
 from shoal.distributed.single import SingleWorld
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ResumableStop, ShoalError, UsageError
-from shoal.fleet.generators import GlobalGenerators
-from shoal.fleet.progress import StopPoint
 from shoal.fleet.session import Lifecycle
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.generators import GlobalGenerators
+from shoal.fleet.state.progress import StopPoint
+from shoal.fleet.state.weights import write_final_weights
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.fleet.weights import write_final_weights
-from shoal.transfer.serialization import copy_to_host
 
 _log = logging.getLogger(__name__)
 

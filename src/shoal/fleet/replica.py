@@ -14,20 +14,17 @@ import torch
 from torch import Tensor
 
 from shoal._support.tensors import states_equal
-from shoal.compat.torch_internals import STATE_METADATA, tree_leaves, version_of
+from shoal._support.torch_internals import STATE_METADATA, tree_leaves, version_of
 from shoal.distributed.base import Position, Tree
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
-from shoal.fleet.attributes import ChangedAttributes
-from shoal.fleet.checkpoint import is_finite
-from shoal.fleet.frozen import copy_snapshot, list_frozen
-from shoal.fleet.plain_values import InPlaceState
-from shoal.fleet.progress import FORMAT, EvaluationState, TrainingProgress
-from shoal.fleet.staging import StagingBuffers, StagingFile, open_staging_file
-from shoal.fleet.step.combined import split
-from shoal.fleet.step.executor import StepExecutor
-from shoal.fleet.step.loss_scale import LossScale
-from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
-from shoal.fleet.weights import (
+from shoal.fleet.state.attributes import ChangedAttributes
+from shoal.fleet.state.checkpoint import is_finite
+from shoal.fleet.state.frozen import copy_snapshot, list_frozen
+from shoal.fleet.state.plain_values import InPlaceState
+from shoal.fleet.state.progress import FORMAT, EvaluationState, TrainingProgress
+from shoal.fleet.state.staging import StagingBuffers, StagingFile, open_staging_file
+from shoal.fleet.state.weights import (
     WeightOverlay,
     find_copied_parameter,
     list_masked,
@@ -40,8 +37,11 @@ from shoal.fleet.weights import (
     name_parameters,
     unwrap_compiled,
 )
+from shoal.fleet.step.combined import split
+from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.step.loss_scale import LossScale
+from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
 from shoal.scaling.base import optimizer_kind
-from shoal.transfer.serialization import copy_to_host
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ import functools
 import os
 import socket
 
-from shoal.control.setup_client import wait_for_fleet
+from shoal.distributed.control.setup_client import wait_for_fleet
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.strategies.base import SyncStrategy

@@ -11,19 +11,19 @@ from typing import Any, Literal, NoReturn
 import torch
 
 from shoal._support.tensors import byte_view, is_dense
-from shoal.control.failover import check_supervisor
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
+from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop, UsageError
-from shoal.fleet.caller import find_caller
-from shoal.fleet.checkpoint import Checkpointer
-from shoal.fleet.describe import describe, learning_rate
-from shoal.fleet.progress import StopPoint, TrainingProgress
-from shoal.fleet.recorder import RunRecorder, resize_on_resume
+from shoal.fleet.records.describe import describe, learning_rate
+from shoal.fleet.records.recorder import RunRecorder, resize_on_resume
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.source import BatchSource
+from shoal.fleet.script.caller import find_caller
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.progress import StopPoint, TrainingProgress
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from shoal.data.randomness import GlobalRandomState
 from shoal.errors import UsageError
-from shoal.fleet.generators import GlobalGenerators
+from shoal.fleet.state.generators import GlobalGenerators
 from shoal.fleet.step.device import to_device
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import SyncStrategy

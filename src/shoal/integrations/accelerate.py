@@ -39,8 +39,9 @@ from accelerate.utils import DistributedType
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from shoal.compat.patches import Patch
-from shoal.control.overrides import RunOverrides
+from shoal._support.patches import Patch
+from shoal.distributed.control.overrides import RunOverrides
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -50,7 +51,6 @@ from shoal.integrations.accelerate_functions import redirect_functions
 from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
 from shoal.integrations.packing import PackedState, capture_files, extracted
-from shoal.transfer.serialization import copy_to_host
 
 __all__ = ["Accelerator"]
 

@@ -16,9 +16,9 @@ import torch
 from accelerate.utils import concatenate, find_device, recursively_apply, send_to_device
 from torch import Tensor
 
-from shoal.compat.patches import Patch
-from shoal.compat.torch_internals import tree_leaves
-from shoal.control.setup_client import releasing_turn
+from shoal._support.patches import Patch
+from shoal._support.torch_internals import tree_leaves
+from shoal.distributed.control.setup_client import releasing_turn
 from shoal.fleet import default_group
 from shoal.integrations.base import count_start_workers, overriding, read_start_rank
 from shoal.integrations.workers import Workers, from_bytes, to_bytes

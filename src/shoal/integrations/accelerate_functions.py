@@ -20,7 +20,7 @@ import accelerate.utils
 import torch
 from accelerate.utils import recursively_apply
 
-from shoal.compat.patches import Patch, list_active
+from shoal._support.patches import Patch, list_active
 from shoal.integrations.accelerate_collectives import Collectives
 
 _FUNCTIONS = Patch(

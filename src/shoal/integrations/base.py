@@ -24,22 +24,22 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import BatchSampler, DataLoader
 
+from shoal._support.patches import Patch
 from shoal._support.tensors import states_equal
-from shoal.compat.patches import Patch
-from shoal.compat.torch_internals import inner_schedulers_of
-from shoal.control.overrides import RunOverrides, is_under_torchrun
-from shoal.control.setup_client import holding_turn, read_start_position
+from shoal._support.torch_internals import inner_schedulers_of
+from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
+from shoal.distributed.control.setup_client import holding_turn, read_start_position
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
-from shoal.fleet.batch_policy import Constant, batch_policy
+from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.init import init
 from shoal.fleet.replica import Stateful
-from shoal.fleet.trackers import to_scalars
+from shoal.fleet.step.batch_policy import Constant, batch_policy
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.packing import pack, unpack
 from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
-from shoal.transfer.serialization import copy_to_host
 
 _log = logging.getLogger(__name__)
 

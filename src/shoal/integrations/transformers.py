@@ -47,10 +47,10 @@ from transformers.trainer_utils import (
     get_last_checkpoint,
 )
 
-from shoal.compat.patches import Patch
+from shoal._support.patches import Patch
 from shoal.errors import UsageError
-from shoal.fleet import bucket_files
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.state import bucket_files
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator
 from shoal.integrations.accelerate_functions import redirect_functions

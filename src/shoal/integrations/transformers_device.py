@@ -7,7 +7,7 @@ import sys
 from functools import cached_property
 from typing import Any
 
-from shoal.compat.patches import Patch
+from shoal._support.patches import Patch
 
 _DEVICE = Patch(
     "`transformers.TrainingArguments._setup_devices`, and during it `torch.cuda.set_device`",

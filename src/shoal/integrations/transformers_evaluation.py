@@ -11,7 +11,7 @@ import torch
 from transformers.trainer_pt_utils import find_batch_size, nested_concat
 from transformers.trainer_utils import EvalLoopOutput, EvalPrediction, denumpify_detensorize
 
-from shoal.compat.torch_internals import tree_map_only
+from shoal._support.torch_internals import tree_map_only
 from shoal.integrations.base import overriding
 from shoal.integrations.workers import SharedPass
 

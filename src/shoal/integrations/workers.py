@@ -14,14 +14,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 
+from shoal.distributed.transfer.serialization import decode, encode
 from shoal.fleet.default_group.peers import FleetPeers
-from shoal.fleet.evaluation import run_rounds
+from shoal.fleet.evaluation.evaluator import run_rounds
 from shoal.fleet.fleet import Fleet
-from shoal.fleet.progress import GatherMessage, MessageKind
+from shoal.fleet.state.progress import GatherMessage, MessageKind
+from shoal.fleet.state.weights import WeightOverlay
 from shoal.fleet.step.schedulers import SchedulerState
-from shoal.fleet.weights import WeightOverlay
 from shoal.integrations.packing import pack, unpack
-from shoal.transfer.serialization import decode, encode
 
 
 class Workers:

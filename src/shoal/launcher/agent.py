@@ -18,20 +18,23 @@ from typing import Any
 
 from shoal._support.fs import last_line
 from shoal._support.journal import Journal, decode
-from shoal.control.client import TIMEOUT_SECONDS, ControlClient, RequestRejected, versions
-from shoal.control.failover import SUPERVISOR_LOST_SIGNAL
-from shoal.control.http import listen
+from shoal.distributed.control.client import (
+    TIMEOUT_SECONDS,
+    ControlClient,
+    RequestRejected,
+    versions,
+)
+from shoal.distributed.control.failover import SUPERVISOR_LOST_SIGNAL
+from shoal.distributed.control.http import listen
 from shoal.errors import ResumableStop, UsageError
-from shoal.launcher import grouping, rundir
+from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.exit_handler import advise_on
 from shoal.launcher.file_watchers import ScriptChangeWatcher
-from shoal.launcher.lease import RUNNING_FRACTION
-from shoal.launcher.liveness import Heartbeat
 from shoal.launcher.machine import Machine
-from shoal.launcher.processes import last_traceback
-from shoal.launcher.registry import get_number
-from shoal.launcher.restart_policy import (
+from shoal.launcher.membership import grouping
+from shoal.launcher.membership.liveness import Heartbeat
+from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.restart_policy import (
     FAILURE,
     INTERRUPTED,
     MIN_PROGRESS_STEPS,
@@ -40,8 +43,11 @@ from shoal.launcher.restart_policy import (
     USER_ERROR,
     RepeatedErrorDetector,
 )
+from shoal.launcher.storage.lease import RUNNING_FRACTION
+from shoal.launcher.supervisor.exit_handler import advise_on
+from shoal.launcher.worker.processes import last_traceback
+from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import Endpoint
-from shoal.launcher.worker_main import DIVERGED
 
 ROWS_PER_POST = 500  # about 300 kB
 POLL_TIMEOUT_SECONDS = 2.0

@@ -16,13 +16,13 @@ from typing import Any
 
 from shoal._support.cpu import available_cpus
 from shoal._support.journal import read
-from shoal.control.client import MAX_PORT
-from shoal.control.event_script import ScriptedEvent
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.client import MAX_PORT
+from shoal.distributed.control.event_script import ScriptedEvent
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.launcher import module_main
-from shoal.launcher.grouping import GROUP_BY, LEAVE, MACHINE, NEVER, REBALANCE, SIZE
-from shoal.launcher.registry import NO_LIMIT
+from shoal.launcher.membership.grouping import GROUP_BY, LEAVE, MACHINE, NEVER, REBALANCE, SIZE
+from shoal.launcher.membership.registry import NO_LIMIT
+from shoal.launcher.worker import module_main
 
 MIN_HANG_SECONDS = 2.0
 # A join timeout of this length is unlimited.

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TextIO
 
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.console import RunConsole
 from shoal.launcher.notices import PreemptionNotices
-from shoal.launcher.processes import ProcessManager, SignalQueue
+from shoal.launcher.outputs.console import RunConsole
+from shoal.launcher.worker.processes import ProcessManager, SignalQueue
 from shoal.launcher.worker_group import LocalWorkerGroup
 
 

@@ -29,11 +29,17 @@ from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.agent import JoinRefused, NodeAgent
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.directory import DirectoryStorage
-from shoal.launcher.lease import RENEWALS_PER_LEASE, LeaseLost, LeaseObserver, LeaseView, Repeater
 from shoal.launcher.machine import Machine
-from shoal.launcher.storage import RunStorage
-from shoal.launcher.supervisor import Supervisor, WorkerFactory
+from shoal.launcher.storage.base import RunStorage
+from shoal.launcher.storage.directory import DirectoryStorage
+from shoal.launcher.storage.lease import (
+    RENEWALS_PER_LEASE,
+    LeaseLost,
+    LeaseObserver,
+    LeaseView,
+    Repeater,
+)
+from shoal.launcher.supervisor.loop import Supervisor, WorkerFactory
 
 TICK_SECONDS = 0.1
 # The primary's machine has the newest files, so other agents give it this long to take over.
@@ -70,7 +76,7 @@ def run_node(
     with contextlib.ExitStack() as stack:
         if config.bucket_url:
             from shoal._support.bucket import Bucket
-            from shoal.launcher.bucket.storage import BucketStorage, claim_directory
+            from shoal.launcher.storage.bucket.storage import BucketStorage, claim_directory
 
             bucket = Bucket(config.bucket_url)
 

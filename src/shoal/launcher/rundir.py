@@ -15,7 +15,7 @@ from pathlib import Path
 from shoal._support.fs import atomic_write
 from shoal._support.journal import read
 from shoal._support.urls import parse_url
-from shoal.control.failover import LOCK_FILE
+from shoal.distributed.control.failover import LOCK_FILE
 from shoal.errors import UsageError
 
 RUNS = Path("runs")

@@ -12,16 +12,16 @@ from typing import Protocol, TypeVar
 
 from shoal._support.cpu import available_cpus
 from shoal._support.fs import write_json
-from shoal.control.client import SUPERVISOR_FILE_VARIABLE
-from shoal.control.event_script import worker_counts
-from shoal.control.failover import LEASE_VARIABLE
-from shoal.control.overrides import OVERRIDES_VARIABLE
-from shoal.forking.client import FORK_VARIABLE, ChildProcess
+from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
+from shoal.distributed.control.event_script import worker_counts
+from shoal.distributed.control.failover import LEASE_VARIABLE
+from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.processes import ProcessManager
-from shoal.launcher.registry import NO_LIMIT
+from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
+from shoal.launcher.membership.registry import NO_LIMIT
 from shoal.launcher.rundir import log_file
-from shoal.launcher.worker_main import START_SEED_VARIABLE
+from shoal.launcher.worker.processes import ProcessManager
+from shoal.launcher.worker.worker_main import START_SEED_VARIABLE
 
 # Lets backward reuse one gradient's memory for the next. glibc's thread cache keeps the padding of
 # aligned allocations, which leaves a freed block too small, so the heap grows by the model's size.

@@ -15,9 +15,9 @@ from typing import cast
 import numpy as np
 from numpy.typing import NDArray
 
-from shoal.doctor.run_config import configuration
+from shoal.check.doctor.run_config import configuration
 from shoal.errors import UsageError
-from shoal.launcher.noise_scale import summarize_noise
+from shoal.launcher.outputs.noise_scale import summarize_noise
 
 MEMBERSHIP_EVENTS = ("join", "leave", "kill")
 MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
@@ -170,7 +170,7 @@ def _read_journal(path: Path, notes: list[str]) -> list[Row]:
 
 
 def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
-    from shoal.launcher.summary import NEW_STARTS, committed_rows
+    from shoal.launcher.outputs.summary import NEW_STARTS, committed_rows
 
     whole = [row for row in rows if "row" in row and math.isfinite(to_float(row.get("commits")))]
     start_times = [to_float(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]

@@ -13,7 +13,7 @@ import numpy as np
 
 from shoal._support.format import format_duration
 from shoal._support.names import format_csv
-from shoal.launcher.noise_scale import format_noise
+from shoal.launcher.outputs.noise_scale import format_noise
 from shoal.report.figures import overview
 from shoal.report.html import (
     NARROW_INCHES,

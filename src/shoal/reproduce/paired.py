@@ -12,7 +12,7 @@ from shoal.reproduce.harness import ExperimentContext, ExperimentResult
 from shoal.reproduce.jobs import JobPool, JobResult, ResultCache, TrainingJob
 from shoal.reproduce.result import ClaimSpec, ResultTable
 from shoal.reproduce.statistics import Array, format_mean_error, standard_error
-from shoal.scaling.rate_search import Score, tune
+from shoal.study.rate_search import Score, tune
 
 Measurements = Mapping[str, Mapping[str, Array]]
 """One value per seed, by metric and method. NaN marks a run that diverged or missed its goal."""

@@ -16,7 +16,15 @@ from dataclasses import dataclass
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.trials.records import Curve, Evaluation, Goal, Outcome, Trial, easiest_first, hardest
+from shoal.study.trials.records import (
+    Curve,
+    Evaluation,
+    Goal,
+    Outcome,
+    Trial,
+    easiest_first,
+    hardest,
+)
 
 DEFAULT_CONFIRM_SEEDS = 10
 MAX_STEPS_FACTOR = 10.0

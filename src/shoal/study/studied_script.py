@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.config import ConfigTable
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.measured import interpolate_lr
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.storage.user_results import BATCH_DOUBT, STEP_DOUBT
 from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.analysis.fit import RESAMPLES, FitEstimate, TradeoffFit
 from shoal.study.analysis.noise_scale import NoiseScale
@@ -23,7 +22,8 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
-from shoal.trials.records import TABLE_GOAL, Goal, SearchKey
+from shoal.study.storage.user_results import BATCH_DOUBT, STEP_DOUBT
+from shoal.study.trials.records import TABLE_GOAL, Goal, SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -136,7 +136,7 @@ def summarize_study(
     Raises:
         UsageError: There are no measurements, or an optional dependency is missing.
     """
-    from shoal.storage.compaction import compact
+    from shoal.study.storage.compaction import compact
 
     compact(directory.path)
     directory, spec, analysis = load_analysis(directory.path, goals=goals)

@@ -26,7 +26,7 @@ from typing import Any, TypeAlias, TypeVar
 import torch
 from torch import Tensor, nn
 
-from shoal.compat.torch_internals import BatchNormBase
+from shoal._support.torch_internals import BatchNormBase
 from shoal.errors import UsageError
 from shoal.sync.base import Exchange, Outcome, Pull, SyncRule
 from shoal.sync.pulling import interpolate

@@ -6,9 +6,9 @@ import socket
 import threading
 from time import monotonic
 
-from shoal.control.http import HttpServer, json_routes
-from shoal.control.security import SUPERVISOR
-from shoal.launcher.quorums import QuorumService
+from shoal.distributed.control.http import HttpServer, json_routes
+from shoal.distributed.control.security import SUPERVISOR
+from shoal.launcher.membership.quorums import QuorumService
 
 TOKEN = "a secret for tests"
 

@@ -17,10 +17,10 @@ from collections.abc import Callable, Mapping, Sequence
 import torch
 from torch import Tensor
 
-from shoal.engines.contract import Engine, SavedTrial
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
-from shoal.engines.verification import (
+from shoal.study.engines.contract import Engine, SavedTrial
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
+from shoal.study.engines.verification import (
     TOLERANCE,
     copied,
     largest_difference,
@@ -28,7 +28,7 @@ from shoal.engines.verification import (
     trained,
     trials_of,
 )
-from shoal.trials.records import Trial
+from shoal.study.trials.records import Trial
 
 MakeEngine = Callable[[Task], Engine]
 

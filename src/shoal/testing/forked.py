@@ -19,9 +19,9 @@ import traceback
 from collections.abc import Sequence
 from typing import NoReturn
 
-from shoal.forking.client import ForkServer
-from shoal.forking.server import serve
-from shoal.launcher import worker_main
+from shoal.launcher.forking.client import ForkServer
+from shoal.launcher.forking.server import serve
+from shoal.launcher.worker import worker_main
 from shoal.testing.processes import PRELOAD
 
 

@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from time import monotonic, sleep
 
-from shoal.control.client import ControlClient
-from shoal.control.quorum import name_group_quorum
+from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.quorum import name_group_quorum
 from shoal.errors import ResumableStop
 from shoal.testing.coordinator import TOKEN
 

@@ -28,11 +28,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.contract import Engine, SavedTrial
+from shoal.study.engines.contract import Engine, SavedTrial
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.search_run import SearchEvaluator
-from shoal.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
-from shoal.workloads.study_workload import Workload, classification_error, cross_entropy
+from shoal.study.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
+from shoal.study.workloads.workload import Workload, classification_error, cross_entropy
 
 _MODULUS = 2**61 - 1
 _LUCK = -1

@@ -10,9 +10,9 @@ from typing import Any
 
 from torch import Tensor
 
-from shoal.control.quorum import QuorumRule
 from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Position, StateHolder
+from shoal.distributed.control.quorum import QuorumRule
 from shoal.distributed.elastic.membership import changes_between
 
 

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from shoal.control.http import join_address, listen
 from shoal.distributed.base import Position
+from shoal.distributed.control.http import join_address, listen
 from shoal.distributed.elastic.peers import RendezvousError
 from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.elastic.rendezvous import ConnectivityCheck

@@ -21,8 +21,8 @@ from shoal.distributed.elastic.process_group import (
 )
 from shoal.distributed.elastic.state_server import StateServer
 from shoal.distributed.elastic.store import RemoteStore
-from shoal.transfer import sockets
-from shoal.transfer.sockets import any_closed, shut_down
+from shoal.distributed.transfer import sockets
+from shoal.distributed.transfer.sockets import any_closed, shut_down
 
 
 class Attempt:

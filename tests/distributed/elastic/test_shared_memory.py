@@ -15,7 +15,7 @@ import torch
 from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.process_group import GroupResources, form_group
 from shoal.distributed.elastic.state_server import StateServer
-from shoal.transfer import shared_sums, shm
+from shoal.distributed.transfer import shared_sums, shm
 
 LIMIT_SECONDS = 60.0
 

@@ -9,7 +9,7 @@ from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.rendezvous import transfer_state
 from shoal.distributed.elastic.state_server import StateServer
 from shoal.distributed.election import elect
-from shoal.transfer.serialization import TransferError, state_hash
+from shoal.distributed.transfer.serialization import TransferError, state_hash
 from tests.distributed.toy import Toy
 
 HOSTS = {f"w{rank}": f"127.0.0.{host}" for rank, host in enumerate([1, 2, 2, 3, 3, 4])}

@@ -11,23 +11,23 @@ import time
 import pytest
 import torch
 
-from shoal.control.http import (
+from shoal.distributed.base import Tree
+from shoal.distributed.control.http import (
     listen,
 )
-from shoal.distributed.base import Tree
 from shoal.distributed.elastic.state_server import (
     StateServer,
     await_exchanges,
     fetch_state,
     fetch_status,
 )
-from shoal.transfer.serialization import (
+from shoal.distributed.transfer.serialization import (
     BLOCK_BYTES,
     TransferError,
     encode,
 )
-from tests.transfer.faulty_server import Fault, FaultyServer
-from tests.transfer.test_serialization import same, state
+from tests.distributed.transfer.faulty_server import Fault, FaultyServer
+from tests.distributed.transfer.test_serialization import same, state
 
 TOKEN = "the run's secret"
 
@@ -192,7 +192,7 @@ def test_a_silent_connection_is_closed(server: StateServer, monkeypatch) -> None
 
 
 def test_connections_are_limited(server: StateServer, monkeypatch) -> None:
-    monkeypatch.setattr("shoal.control.http.MAX_CONNECTIONS", 8)
+    monkeypatch.setattr("shoal.distributed.control.http.MAX_CONNECTIONS", 8)
     with contextlib.ExitStack() as stack:
         for _ in range(8):
             stack.enter_context(socket.create_connection(("127.0.0.1", server.port), 10))

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 import shoal
-from shoal.control.setup_client import SetupClient
+from shoal.distributed.control.setup_client import SetupClient
 from shoal.distributed.election import assign_ranks
 from shoal.fleet.default_group.peers import SetupPeers
 from shoal.fleet.default_group.registration import _replay
-from shoal.launcher.registry import WorkerRegistry
-from shoal.launcher.setup_exchange import SetupExchange
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.setup_exchange import SetupExchange
 
 
 class Run:
@@ -78,7 +78,9 @@ def test_an_additional_worker_is_not_the_main_process_of_a_run_that_started_with
     assert run.exchange.position("w0") == (0, 1)
     run.names.append("w1")
     assert run.exchange.position("w1") == (1, 1)
-    monkeypatch.setattr("shoal.control.setup_client.read_start_position", lambda: (1, 1))
+    monkeypatch.setattr(
+        "shoal.distributed.control.setup_client.read_start_position", lambda: (1, 1)
+    )
     assert SetupClient().rank == 0  # torch.distributed needs a rank below the size.
 
 

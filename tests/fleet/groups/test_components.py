@@ -16,6 +16,7 @@ from shoal.data.coverage import Coverage
 from shoal.data.segment import GroupSegment
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.groups.broadcast import deserialize_result, poll_operation, serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
@@ -34,7 +35,6 @@ from shoal.fleet.rounds.flat import (
 )
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync.traffic import TransferRecord
-from shoal.transfer.serialization import copy_to_host
 
 
 @given(samples=st.integers(1, 200), groups=st.integers(1, 9), epoch=st.integers(0, 3))

@@ -9,7 +9,7 @@ import shoal
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.fleet.groups.messages import GroupReport
 from shoal.fleet.groups.samples import GroupSamples
-from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.state.progress import TrainingProgress
 
 
 def test_claims_are_not_split_again_while_a_live_group_is_missing():

@@ -17,18 +17,18 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.control import failover
+from shoal.distributed.control import failover
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
+from shoal.distributed.transfer import shm
+from shoal.distributed.transfer.serialization import state_hash
+from shoal.distributed.transfer.shm import SharedTensorPool
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.strategies import deferred_leave
 from shoal.sync import SyncRule
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
-from shoal.transfer import shm
-from shoal.transfer.serialization import state_hash
-from shoal.transfer.shm import SharedTensorPool
 from tests.fleet.real_fleet import FailsOnce
 
 HOLD_SECONDS = 30.0

@@ -17,11 +17,11 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.control.supervisor_client import HttpSupervisorClient
+from shoal.distributed.control.supervisor_client import HttpSupervisorClient
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.launcher.registry import WorkerRegistry
-from shoal.launcher.server import ControlHandlers, ControlServer
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 from shoal.sync import SyncRule
 from shoal.testing.processes import Child, WorkerProcesses
 from tests.fleet.rounds import rounds_fleet

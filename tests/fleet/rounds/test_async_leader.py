@@ -12,10 +12,12 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.control.coordination_client import PostedRow
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import Membership, SyncPoint
+from shoal.distributed.control.coordination_client import PostedRow
 from shoal.distributed.single import SingleWorld
+from shoal.distributed.transfer.client import BackgroundFetcher
+from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import LeaderSnapshot, SyncDriver
@@ -23,11 +25,9 @@ from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
-from shoal.launcher.coordination_store import CoordinationStore
+from shoal.launcher.membership.coordination_store import CoordinationStore
 from shoal.sync import Independent, Leader
 from shoal.sync.traffic import SCORE_BYTES
-from shoal.transfer.client import BackgroundFetcher
-from shoal.transfer.server import WeightServer
 from tests.fleet.rounds.rounds_fleet import Net
 from tests.launcher.supervised import until
 

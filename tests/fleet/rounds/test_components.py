@@ -16,14 +16,14 @@ import shoal
 from shoal.distributed.base import Membership, SyncMetadata, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
-from shoal.fleet.describe import learning_rate
-from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.records.describe import learning_rate
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import ProbeScorer
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.rounds.trigger import TotalCountTrigger
+from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan

@@ -15,10 +15,10 @@ from shoal.data.ledger import SampleLedger
 from shoal.data.shards import ShardedOrder
 from shoal.data.spans import LostPolicy
 from shoal.errors import UsageError
-from shoal.fleet.batch_policy import batch_policy
 from shoal.fleet.rounds.leases import ShardAssignment
+from shoal.fleet.step.batch_policy import batch_policy
 from shoal.fleet.step.plan import Batching
-from shoal.simulation.leases import ShardedSampler
+from shoal.study.simulation.leases import ShardedSampler
 
 SEED = 7
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file
 import shoal
-from shoal.fleet.checkpoint import Checkpointer
+from shoal.fleet.state.checkpoint import Checkpointer
 
 here, notices = Path(__file__).parent, logging.handlers.BufferingHandler(1000)
 logging.getLogger("shoal").addHandler(notices)

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 
-from shoal.control.coordination_client import PostedRow
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import Membership, SyncPoint
+from shoal.distributed.control.coordination_client import PostedRow
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.driver import SyncDriver

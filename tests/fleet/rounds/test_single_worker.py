@@ -14,6 +14,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import shoal
+from shoal.distributed.transfer.serialization import state_hash
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.driver import LeaderSnapshot
@@ -29,7 +30,6 @@ from shoal.sync import (
     Lookahead,
     SyncRule,
 )
-from shoal.transfer.serialization import state_hash
 
 SAMPLES, LOCAL_BATCH = 60, 4
 PLAIN = [rule for rule in RULES.values() if rule.is_plain_alone and rule.name != "allreduce"]

@@ -12,10 +12,10 @@ import torch.nn.functional as F
 from torch.testing._internal.two_tensor import TwoTensor
 
 import shoal
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.fleet.step.packing import StatePacker
 from shoal.testing.threads import ThreadScript, run_workers
-from shoal.transfer.serialization import copy_to_host
 from tests.fleet.small_fleet import classes, classifier
 
 DATA = classes(25)  # an epoch's last step has one sample, which leaves a worker idle

@@ -14,10 +14,10 @@ import pytest
 from shoal._support.bucket import Bucket, BucketError
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.fleet import bucket_files
-from shoal.launcher.bucket import mirror
-from shoal.launcher.bucket.copy import fetch_study, name_directory, open_run
-from shoal.launcher.lease import LeaseLost
+from shoal.fleet.state import bucket_files
+from shoal.launcher.storage.bucket import mirror
+from shoal.launcher.storage.bucket.copy import fetch_study, name_directory, open_run
+from shoal.launcher.storage.lease import LeaseLost
 
 HOUR = 3600.0
 

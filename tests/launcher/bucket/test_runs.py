@@ -6,7 +6,7 @@ import signal
 import pytest
 
 from shoal.cli import main
-from shoal.launcher.bucket.lease import read_lease
+from shoal.launcher.storage.bucket.lease import read_lease
 from tests.faults.cluster import BucketCluster, send
 from tests.launcher.bucket.server import KEY_ID, SECRET
 

@@ -13,7 +13,7 @@ from shoal._support.bucket import Bucket
 from shoal._support.urls import parse_url
 from shoal.cli import main
 from shoal.errors import ResumableStop, UsageError
-from shoal.launcher.status import format_status
+from shoal.launcher.outputs.status import format_status
 from tests.launcher.bucket.server import KEY_ID, SECRET
 
 pytestmark = pytest.mark.slow

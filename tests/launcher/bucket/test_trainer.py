@@ -16,7 +16,7 @@ from shoal._support.bucket import Bucket
 from shoal.errors import UsageError
 from shoal.integrations import transformers_checkpoints
 from shoal.integrations.transformers import elastic
-from shoal.launcher.bucket import mirror
+from shoal.launcher.storage.bucket import mirror
 from shoal.testing.threads import ThreadScript
 from tests.faults.cluster import BucketCluster, send
 from tests.integrations.support import assert_close, survivors

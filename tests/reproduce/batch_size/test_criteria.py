@@ -18,7 +18,7 @@ from shoal.reproduce.result import ClaimResult, ClaimVerdict
 from shoal.study import Budget, Grid, Log, Space, StudySpec
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.testing.synthetic_curves import SyntheticCurves
-from tests.workloads.synthetic_study import analysed
+from tests.study.workloads.synthetic_study import analysed
 
 # Keep the module on one worker so that its fixtures are built once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_judges")]

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.recipes.smoke_data import write_smoke_data
 from shoal.reproduce.cifar10 import criteria, training
 from shoal.reproduce.cifar10.run import build_paper, merge, read_experiments
 from shoal.reproduce.harness import ReproductionOptions, run_paper
+from shoal.study.recipes.smoke_data import write_smoke_data
 
 NARROW = {"settings": {"workload_parameters": {"verify": False, "width": 2, "holdout": 16}}}
 SIMULATED = {

@@ -33,7 +33,7 @@ from shoal.reproduce.leader.training import round_bytes
 from shoal.reproduce.problems.double_well import DoubleWell
 from shoal.reproduce.result import ClaimVerdict
 from shoal.reproduce.statistics import format_mean_error, standard_error
-from shoal.scaling.rate_search import TuningResult, tune
+from shoal.study.rate_search import TuningResult, tune
 
 SHOWN, NOT_SHOWN = ClaimVerdict.SHOWN, ClaimVerdict.NOT_SHOWN
 

@@ -19,7 +19,7 @@ from shoal.reproduce.harness import (
     ExperimentResult,
 )
 from shoal.reproduce.leader import criteria, landscapes, long, run
-from shoal.workloads.load import load_workload
+from shoal.study.workloads.load import load_workload
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,6 @@ from dataclasses import replace
 import pytest
 
 from shoal.errors import UsageError
-from shoal.report.study_page import list_warnings
-from shoal.report.study_tables import tabulate_late_divergence
 from shoal.study.analysis.budgets import (
     best_errors,
     choose_budgets,
@@ -20,7 +18,9 @@ from shoal.study.analysis.budgets import (
 from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import StudyTables
-from shoal.trials.records import Budget, Curve, Outcome
+from shoal.study.pages.study import list_warnings
+from shoal.study.pages.tables import tabulate_late_divergence
+from shoal.study.trials.records import Budget, Curve, Outcome
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 FULL = Planted(

@@ -11,16 +11,16 @@ from typing import Any
 
 import pytest
 
-from shoal.report.study_curves import plot_samples
-from shoal.report.study_searches import plot_optima
-from shoal.report.study_tables import tabulate_steps
 from shoal.study.analysis.compare import RatioVerdict
 from shoal.study.analysis.compare_studies import CurveComparison, compare_studies
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
+from shoal.study.pages.curves import plot_samples
+from shoal.study.pages.searches import plot_optima
+from shoal.study.pages.tables import tabulate_steps
 from shoal.study.summary import noise_scales
-from shoal.trials.records import Budget, Goal
-from shoal.trials.space import Log, Space
+from shoal.study.trials.records import Budget, Goal
+from shoal.study.trials.space import Log, Space
 from tests.study.planted import METRIC, Planted, Truth
 
 # Keep the module on one worker so its fixtures are built once.

@@ -12,7 +12,7 @@ from shoal.study.analysis.confirmation import median_interval, summarize_confirm
 from shoal.study.analysis.curve_table import curve_table
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData
-from shoal.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
+from shoal.study.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
 from tests.study.planted import METRIC, Planted, Truth
 
 STUDY = Planted(truths={"sgd": Truth(luck=0.3)}, batches=(8, 64), repeats=2)

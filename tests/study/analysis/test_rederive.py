@@ -10,12 +10,12 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from shoal.storage.compaction import compact
-from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
-from shoal.trials.records import Budget, Goal, SearchKey
-from shoal.trials.space import Log, Space
+from shoal.study.storage.compaction import compact
+from shoal.study.storage.study_writer import StudyWriter
+from shoal.study.trials.records import Budget, Goal, SearchKey
+from shoal.study.trials.space import Log, Space
 from tests.study import rederive, rederive_fits
 from tests.study.planted import METRIC, MOMENTUM_SPACE, TEST, Planted, Truth
 

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.tables import SearchData, StudyTables, read_study
-from shoal.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
+from shoal.study.storage.study_writer import StudyWriter
+from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 KEY = SearchKey(curve="sgd", global_batch=8, repeat=0)
 ERROR = "val/classification_error"

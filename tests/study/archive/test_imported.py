@@ -9,13 +9,13 @@ import pytest
 
 from shoal.cli import main
 from shoal.errors import UsageError
-from shoal.storage.archive import import_archive
 from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.archive.imported import analyse_archive
+from shoal.study.storage.archive import import_archive
 from shoal.study.summary import load_for_comparison, summarize_archive
+from shoal.study.trials.records import Goal
 from shoal.testing.synthetic_archive import SyntheticArchive
 from shoal.testing.synthetic_trials import SyntheticWorkload
-from shoal.trials.records import Goal
 
 # Keep the module on one worker so its fixtures are built once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("archive_analysis")]

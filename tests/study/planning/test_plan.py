@@ -15,7 +15,6 @@ from torch import Tensor, nn
 
 from shoal._support.format import format_bytes, format_duration
 from shoal.errors import UsageError
-from shoal.storage.study_writer import StudyWriter, pack_samples
 from shoal.study import (
     Budget,
     CurveSpec,
@@ -45,7 +44,8 @@ from shoal.study.planning.plan import (
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
 from shoal.study.planning.warnings import needed_for_loss, needed_val_samples
 from shoal.study.run import begin, run_study
-from shoal.trials.records import Evaluation, Measured
+from shoal.study.storage.study_writer import StudyWriter, pack_samples
+from shoal.study.trials.records import Evaluation, Measured
 
 LR = Log(min=1e-3, max=1.0)
 SPACE = Space({"lr": LR, "momentum": ReverseLog(min=0.0, max=0.99)})

@@ -29,11 +29,11 @@ import torch
 import torch.distributed
 from torch import Tensor
 
-from shoal.compat.torch_internals import c10d as dist
-from shoal.compat.torch_internals import find_nccl_backend, set_option
+from shoal._support.torch_internals import c10d as dist
+from shoal._support.torch_internals import find_nccl_backend, set_option
 from shoal.distributed.elastic import threads
+from shoal.distributed.transfer.sockets import interface_of
 from shoal.errors import ResumableStop, UsageError
-from shoal.transfer.sockets import interface_of
 
 _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 20e-6

@@ -27,14 +27,14 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from shoal.compat.torch_internals import c10d as dist
-from shoal.compat.torch_internals import create_gloo_options
+from shoal._support.torch_internals import c10d as dist
+from shoal._support.torch_internals import create_gloo_options
 from shoal.distributed.elastic import nccl, threads
 from shoal.distributed.elastic.peers import PeerInfo, RendezvousError, RendezvousMonitor
 from shoal.distributed.elastic.store import RemoteStore
 from shoal.distributed.elastic.timeouts import fleet_scale
-from shoal.transfer.shared_sums import SharedMemorySums, share_memory
-from shoal.transfer.sockets import (
+from shoal.distributed.transfer.shared_sums import SharedMemorySums, share_memory
+from shoal.distributed.transfer.sockets import (
     any_closed,
     close_sockets,
     connections_of,

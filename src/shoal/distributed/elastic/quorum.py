@@ -1,4 +1,4 @@
-"""A worker's side of a quorum. The supervisor applies :mod:`shoal.control.quorum` to the requests."""
+"""A worker's side of a quorum. :mod:`shoal.distributed.control.quorum` has the supervisor's rule."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
-from shoal.control.base import SupervisorClient
-from shoal.control.client import ControlClient, RequestRejected
 from shoal.distributed.base import Position
+from shoal.distributed.control.base import SupervisorClient
+from shoal.distributed.control.client import ControlClient, RequestRejected
 from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.timeouts import ElasticTimeouts, WaitDeadline
 from shoal.distributed.election import rank_order

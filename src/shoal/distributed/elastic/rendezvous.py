@@ -10,11 +10,11 @@ from dataclasses import replace
 from functools import partial
 from time import monotonic, sleep
 
-from shoal.control.base import SupervisorClient
-from shoal.control.client import versions
-from shoal.control.failover import check_supervisor
-from shoal.control.http import join_address, split_address
 from shoal.distributed.base import Change, Membership, StateHolder
+from shoal.distributed.control.base import SupervisorClient
+from shoal.distributed.control.client import versions
+from shoal.distributed.control.failover import check_supervisor
+from shoal.distributed.control.http import join_address, split_address
 from shoal.distributed.elastic import nccl
 from shoal.distributed.elastic.membership import (
     DEVICE,
@@ -50,8 +50,8 @@ from shoal.distributed.elastic.state_server import (
 )
 from shoal.distributed.elastic.timeouts import Backoff, ElasticTimeouts, WaitDeadline, fleet_scale
 from shoal.distributed.election import plan_transfers, rank_order
+from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import ResumableStop, ShoalError, UsageError
-from shoal.transfer.serialization import TransferError
 
 _log = logging.getLogger(__name__)
 _REFUSED_PAUSE_SECONDS = 0.1

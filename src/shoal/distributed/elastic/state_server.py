@@ -21,20 +21,20 @@ from functools import partial
 from time import monotonic, sleep
 from typing import Any
 
-from shoal.control.connection import request
-from shoal.control.http import HttpError, HttpRequest, HttpServer, json_routes, listen
 from shoal.distributed.base import Tree
+from shoal.distributed.control.connection import request
+from shoal.distributed.control.http import HttpError, HttpRequest, HttpServer, json_routes, listen
 from shoal.distributed.elastic import threads
 from shoal.distributed.elastic.store import StoreRoutes
-from shoal.transfer.chain import relay
-from shoal.transfer.client import FetchedSnapshot, fetch
-from shoal.transfer.serialization import (
+from shoal.distributed.transfer.chain import relay
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch
+from shoal.distributed.transfer.serialization import (
     TransferError,
     state_from_tensors,
     state_to_tensors,
 )
-from shoal.transfer.server import WeightServer
-from shoal.transfer.snapshot_store import Snapshot
+from shoal.distributed.transfer.server import WeightServer
+from shoal.distributed.transfer.snapshot_store import Snapshot
 
 # Long polls return this often, so that the client can cancel.
 _FIND_SECONDS = 1.0

@@ -13,9 +13,9 @@ from datetime import timedelta
 from time import monotonic
 from typing import Any
 
-from shoal.compat.torch_internals import c10d as dist
-from shoal.control.client import TIMEOUT_SECONDS, JsonClient, RequestRejected
-from shoal.control.http import Text
+from shoal._support.torch_internals import c10d as dist
+from shoal.distributed.control.client import TIMEOUT_SECONDS, JsonClient, RequestRejected
+from shoal.distributed.control.http import Text
 
 # Older tables belong to memberships that have connected or were abandoned.
 _KEPT_TABLES = 16
@@ -30,7 +30,7 @@ class _Entry(threading.Event):
 
 
 class StoreRoutes:
-    """The server's side. See :func:`shoal.control.http.json_routes`."""
+    """The server's side. See :func:`shoal.distributed.control.http.json_routes`."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()

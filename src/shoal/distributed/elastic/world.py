@@ -16,9 +16,6 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from shoal.control.base import SupervisorClient
-from shoal.control.coordination_client import CoordinationClient
-from shoal.control.http import split_address
 from shoal.distributed.base import (
     DONE,
     Change,
@@ -31,6 +28,9 @@ from shoal.distributed.base import (
     Work,
     receive_on_host,
 )
+from shoal.distributed.control.base import SupervisorClient
+from shoal.distributed.control.coordination_client import CoordinationClient
+from shoal.distributed.control.http import split_address
 from shoal.distributed.elastic.peers import PeerInfo, PeerMonitor, RendezvousError
 from shoal.distributed.elastic.process_group import ElasticProcessGroup
 from shoal.distributed.elastic.reconfiguration import ReconfigurationProtocol
@@ -38,8 +38,8 @@ from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.state_server import StateServer, fetch_first_reduction
 from shoal.distributed.elastic.timeouts import AdaptiveTimeout, ElasticTimeouts
 from shoal.distributed.released import alias_released_methods
+from shoal.distributed.transfer.mesh import SocketMesh
 from shoal.errors import ExchangeFailed, ShoalError, UsageError
-from shoal.transfer.mesh import SocketMesh
 
 _log = logging.getLogger(__name__)
 _NO_REDUCTION = torch.empty(0, dtype=torch.uint8, device="cpu")

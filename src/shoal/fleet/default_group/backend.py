@@ -15,10 +15,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from shoal._support.tensors import byte_view
-from shoal.compat.torch_internals import create_work_from_future, name_of_group
+from shoal._support.torch_internals import create_work_from_future, name_of_group
 from shoal.errors import UsageError
-from shoal.fleet.caller import find_caller
 from shoal.fleet.default_group.peers import Peers, warn_about_missing
+from shoal.fleet.script.caller import find_caller
 from shoal.fleet.step.collectives import INLINE_BYTES, SUM_DTYPES
 
 BACKEND = "shoal"

@@ -19,12 +19,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from shoal._support.patches import Patch, Undo
 from shoal._support.tensors import byte_view, is_dense
-from shoal.compat.patches import Patch, Undo
-from shoal.compat.torch_internals import ignored_by_ddp, version_of
+from shoal._support.torch_internals import ignored_by_ddp, version_of
 from shoal.errors import UsageError
-from shoal.fleet.caller import find_caller
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
+from shoal.fleet.script.caller import find_caller
 from shoal.fleet.step.executor import CommittedStep
 
 _log = logging.getLogger(__name__)

@@ -17,10 +17,10 @@ from torch import Tensor
 
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
-from shoal.fleet.caller import find_caller
-from shoal.fleet.evaluation import gather_in_step, run_rounds
+from shoal.fleet.evaluation.evaluator import gather_in_step, run_rounds
 from shoal.fleet.loop import TrainingLoop
-from shoal.fleet.progress import GatherMessage, MessageKind
+from shoal.fleet.script.caller import find_caller
+from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.step.collectives import StepCollectives, mismatch_error
 from shoal.fleet.training_step import StepState
 

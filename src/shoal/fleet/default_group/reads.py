@@ -7,8 +7,8 @@ import os
 from types import FrameType
 from typing import Any
 
-from shoal.compat.patches import Patch, Undo
-from shoal.fleet.caller import describe_frame, list_frames
+from shoal._support.patches import Patch, Undo
+from shoal.fleet.script.caller import describe_frame, list_frames
 from shoal.fleet.session import WorkerSession
 
 _log = logging.getLogger(__name__)

@@ -12,10 +12,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from shoal.compat.patches import Undo
-from shoal.compat.torch_internals import c10d
-from shoal.control.overrides import is_started_by_shoal, is_under_torchrun
-from shoal.control.setup_client import SetupClient
+from shoal._support.patches import Undo
+from shoal._support.torch_internals import c10d
+from shoal.distributed.control.overrides import is_started_by_shoal, is_under_torchrun
+from shoal.distributed.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
 from shoal.fleet.default_group.overrides import UnaveragedModuleCheck, disable_ddp, override_torch

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Membership, SyncPoint, SyncPointWorld
+from shoal.distributed.transfer.serialization import decode, encode
 from shoal.fleet.groups.messages import OperationResult
 from shoal.fleet.rounds.transport import ChainTransport
-from shoal.transfer.serialization import decode, encode
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from shoal.control.base import SupervisorClient
-from shoal.control.client import ControlClient
-from shoal.control.quorum import GROUPS
 from shoal.distributed.base import World
+from shoal.distributed.control.base import SupervisorClient
+from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.quorum import GROUPS
 
 
 class GroupLink(SupervisorClient, Protocol):

@@ -7,9 +7,9 @@ from itertools import combinations
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import Position, SyncPoint
 from shoal.distributed.election import elect
-from shoal.fleet.fingerprint import compare_workers
 from shoal.fleet.groups.messages import GroupReport
 from shoal.fleet.rounds.messages import ReplicaReport
+from shoal.fleet.sources.fingerprint import compare_workers
 
 
 def position_of(report: GroupReport, *, independent: bool) -> Position:

@@ -32,12 +32,14 @@ from typing import Any
 
 from torch import Tensor
 
-from shoal.control.coordination_client import CoordinationClient
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import Position, Tree
+from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.distributed.single import SingleWorld
+from shoal.distributed.socket_meter import SocketMeter
+from shoal.distributed.transfer.client import BackgroundFetcher
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
@@ -45,7 +47,6 @@ from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
 from shoal.fleet.groups.messages import GroupReport, OperationResult
 from shoal.fleet.groups.plan import InterGroupPlan, position_of
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
-from shoal.fleet.progress import extend_lineage
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import broadcast_leader, load_leader
 from shoal.fleet.rounds.events import resolve_names
@@ -54,10 +55,9 @@ from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
 from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.output_model import build_output_model, list_outputs
 from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
-from shoal.fleet.socket_meter import SocketMeter
-from shoal.fleet.weights import unwrap_compiled
+from shoal.fleet.state.progress import extend_lineage
+from shoal.fleet.state.weights import unwrap_compiled
 from shoal.sync.base import Event
-from shoal.transfer.client import BackgroundFetcher
 
 START_SECONDS = 60.0
 """How long groups wait for each other before the first step."""

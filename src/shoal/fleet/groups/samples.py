@@ -30,9 +30,9 @@ from shoal.data.segment import GroupSegment
 from shoal.data.shards import shard_span
 from shoal.data.spans import Span
 from shoal.fleet.groups.messages import GroupReport
-from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.progress import TrainingProgress
 
 # A stream's stripes start short, so that a short stream is split evenly, and grow to keep coverage small.
 _STRIPE_BATCHES = (1, 1024)

@@ -15,11 +15,11 @@ from typing import Any
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.ledger import SampleLedger, migrate_leases
-from shoal.fleet.progress import TrainingProgress
-from shoal.fleet.recorder import RunRecorder
+from shoal.fleet.records.recorder import RunRecorder
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.sync_point import Quorum
+from shoal.fleet.state.progress import TrainingProgress
 
 
 class SampleAccounts:

@@ -19,6 +19,8 @@ import torch
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.election import rank_order
+from shoal.distributed.transfer.client import BackgroundFetcher, FetchedSnapshot
+from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import DivergedError
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, nodes_of, worker_number
@@ -26,8 +28,6 @@ from shoal.fleet.rounds.messages import LeaderStatus, Message
 from shoal.sync.base import Event
 from shoal.sync.scoring import choose_leader
 from shoal.sync.traffic import SCORE_BYTES, TransferRecord
-from shoal.transfer.client import BackgroundFetcher, FetchedSnapshot
-from shoal.transfer.server import WeightServer
 
 _log = logging.getLogger(__name__)
 

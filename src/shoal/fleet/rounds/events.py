@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict
 
-from shoal.fleet.recorder import RunRecorder
+from shoal.distributed.socket_meter import SocketMeter
+from shoal.fleet.records.recorder import RunRecorder
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.socket_meter import SocketMeter
 from shoal.sync.base import Event
 from shoal.sync.pulling import scalings_of
 from shoal.sync.traffic import LinkClass

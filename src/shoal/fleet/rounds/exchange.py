@@ -21,8 +21,8 @@ from torch import Tensor
 from shoal.data.coverage import Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.election import rank_order
+from shoal.distributed.gather import all_gather_bytes
 from shoal.errors import UsageError
-from shoal.fleet.gather import all_gather_bytes
 from shoal.fleet.rounds.bf16_mean import bf16_mean
 from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.messages import ReplicaReport

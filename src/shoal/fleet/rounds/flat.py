@@ -8,8 +8,9 @@ from typing import Any, TypeGuard
 import torch
 from torch import Size, Tensor, nn
 
-from shoal.compat.torch_internals import own_buffers, version_of
+from shoal._support.torch_internals import own_buffers, version_of
 from shoal.errors import UsageError
+from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.buffers import (
     BYTES,
     STATISTICS,
@@ -21,7 +22,6 @@ from shoal.fleet.step.buffers import (
 )
 from shoal.fleet.step.device import inherit_autocast, match_strides
 from shoal.fleet.step.reducer import find_sparse_weights
-from shoal.fleet.weights import unwrap_compiled
 from shoal.sync.policies import AuxiliaryState, clone_module
 
 _SCALES: Mapping[str, str | float] = {

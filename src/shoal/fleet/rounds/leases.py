@@ -12,7 +12,7 @@ from shoal.data.shards import shard_span
 from shoal.data.shares import shares
 from shoal.data.spans import Span, span_length
 from shoal.distributed.base import Membership
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.step.plan import Batching, StepPlan
 
 

@@ -93,7 +93,7 @@ class WorkerReport(Message):
         in_step: Whether it came from inside the user's loop body.
         is_leaving: Whether it has left the loop. The launcher's requests are in ``SyncPoint.leaving``.
         is_early: Whether a stop or a leave has cut its period short.
-        stop: The :class:`~shoal.fleet.progress.StopPoint` that it asks for.
+        stop: The :class:`~shoal.fleet.state.progress.StopPoint` that it asks for.
         evaluates: The output model that it wants.
         reduces: Whether it brings gradients, which are those of the positions ``reducing``.
         checkpoint_due: Whether it wants to write a checkpoint.

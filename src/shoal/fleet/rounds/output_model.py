@@ -11,14 +11,14 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.progress import TrainingProgress
 from shoal.fleet.rounds.driver import SyncDriver, broadcast_leader, load_leader
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
 from shoal.fleet.rounds.sync_point import Quorum
+from shoal.fleet.state.progress import TrainingProgress
+from shoal.fleet.state.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
-from shoal.fleet.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.sync.base import Pull, SyncRule
 from shoal.sync.output_models import weigh_outputs
 from shoal.sync.policies import merge_statistics

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
+from shoal.distributed.transfer.parameter_server import ParameterServerState, PrimaryChanged, Push
 from shoal.sync.scoring import finite_rows
-from shoal.transfer.parameter_server import ParameterServerState, PrimaryChanged, Push
 
 _FETCH = 0
 _PUSH = 1

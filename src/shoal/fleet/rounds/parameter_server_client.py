@@ -21,6 +21,13 @@ from typing import Protocol
 from torch import Tensor
 
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.distributed.transfer.parameter_server import (
+    ParameterServerConnection,
+    ParameterServerState,
+    PrimaryChanged,
+    Push,
+)
+from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.async_leader import StatusStore
 from shoal.fleet.rounds.driver import SyncDriver
@@ -33,13 +40,6 @@ from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
 from shoal.sync.scoring import finite_rows
 from shoal.sync.traffic import TransferRecord
-from shoal.transfer.parameter_server import (
-    ParameterServerConnection,
-    ParameterServerState,
-    PrimaryChanged,
-    Push,
-)
-from shoal.transfer.serialization import TransferError
 
 
 class ServerLost(Exception):

@@ -19,14 +19,17 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 
+from shoal.distributed.transfer.parameter_server import (
+    ParameterServerConnection,
+    ParameterServerState,
+)
+from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.async_leader import StatusStore
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.messages import ServerReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.sync.base import Event
-from shoal.transfer.parameter_server import ParameterServerConnection, ParameterServerState
-from shoal.transfer.serialization import TransferError
 
 
 class ParameterServerFailover:

@@ -17,10 +17,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
-from shoal.control.failover import check_supervisor
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
+from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop
 from shoal.fleet.rounds.leases import WorkerLease
 

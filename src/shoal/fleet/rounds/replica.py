@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from shoal.distributed.base import Tree
-from shoal.fleet.frozen import copy_snapshot
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
+from shoal.fleet.state.frozen import copy_snapshot
 
 
 class RoundReplica(Replica):

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from shoal.data.draws import Draws
 from shoal.errors import UsageError
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights, copy_for_evaluation
+from shoal.fleet.state.weights import eval_mode
 from shoal.fleet.step.buffers import layers_with_statistics
 from shoal.fleet.step.device import to_device
-from shoal.fleet.weights import eval_mode
 from shoal.sync.base import Signals, SyncRule
 from shoal.sync.policies import recompute_statistics
 from shoal.sync.scoring import UNKNOWN, finite_rows, resolve_score, window_score

@@ -7,8 +7,8 @@ from functools import cached_property
 
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.fingerprint import compare_workers
 from shoal.fleet.rounds.messages import WorkerReport
+from shoal.fleet.sources.fingerprint import compare_workers
 from shoal.fleet.step.checksum import DATA_MISMATCH
 
 _CALLS = {"train": "trains", "output": "evaluates", "end": "has ended its epochs"}

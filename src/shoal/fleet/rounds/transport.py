@@ -19,18 +19,18 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from shoal.control.http import split_address
 from shoal.distributed.base import SyncPoint, SyncPointWorld
+from shoal.distributed.control.http import split_address
+from shoal.distributed.transfer.chain import map_from_publisher, relay, upstream
+from shoal.distributed.transfer.client import FetchedSnapshot
+from shoal.distributed.transfer.parameter_server import ParameterServerConnection
+from shoal.distributed.transfer.serialization import TransferError
+from shoal.distributed.transfer.server import WeightServer
+from shoal.distributed.transfer.shm import MIN_SHARED_BYTES
+from shoal.distributed.transfer.snapshot_store import MissingSnapshot
+from shoal.distributed.transfer.sockets import SocketBytes
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.messages import ReplicaReport
-from shoal.transfer.chain import map_from_publisher, relay, upstream
-from shoal.transfer.client import FetchedSnapshot
-from shoal.transfer.parameter_server import ParameterServerConnection
-from shoal.transfer.serialization import TransferError
-from shoal.transfer.server import WeightServer
-from shoal.transfer.shm import MIN_SHARED_BYTES
-from shoal.transfer.snapshot_store import MissingSnapshot
-from shoal.transfer.sockets import SocketBytes
 
 CHUNK_BYTES = 1 << 20
 

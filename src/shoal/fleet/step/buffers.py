@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from shoal._support.tensors import byte_view
-from shoal.compat.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
+from shoal._support.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
 from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.reducer import AllReduceCall
 

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.compat.torch_internals import input_metadata_of
+from shoal._support.torch_internals import input_metadata_of
 from shoal.errors import UsageError
 from shoal.fleet.step.overrides import MethodOverrides
 

@@ -24,11 +24,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.compat.torch_internals import backward_hooks_of
+from shoal._support.torch_internals import backward_hooks_of
 from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
-from shoal.fleet.progress import TrainingProgress
+from shoal.fleet.state.progress import TrainingProgress
+from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.buffers import ModelBuffers, RegisteredBuffers, RunningStatistics
 from shoal.fleet.step.checksum import (
     CHECKSUM_SLOTS,
@@ -54,7 +55,6 @@ from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.step.reducer import GradientReducer
 from shoal.fleet.step.split_state import SplitStateSharing
-from shoal.fleet.weights import unwrap_compiled
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate
 from shoal.sync import AllReduce

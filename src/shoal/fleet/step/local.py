@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal.distributed.single import SingleWorld
-from shoal.fleet.progress import TrainingProgress, extend_lineage
+from shoal.fleet.state.progress import TrainingProgress, extend_lineage
 from shoal.fleet.step.device import Download
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import StepPlan

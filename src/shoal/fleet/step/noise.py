@@ -3,7 +3,7 @@
 A worker compares the squared norms of its own micro-batches' gradients with that of the step's mean.
 If a step is a single micro-batch, it compares the gradients of two consecutive steps instead.
 It only reads gradients, draws no random numbers and sends nothing. The result goes into its metrics
-row, and :mod:`shoal.launcher.noise_scale` combines the rows of however many workers it finds.
+row, and :mod:`shoal.launcher.outputs.noise_scale` combines the rows of however many workers it finds.
 
 Source: McCandlish et al. 2018 (arXiv 1812.06162). Pollux (Qiao et al. 2021, arXiv 2008.12260) compares
 consecutive steps, and takes the norms of the preconditioned gradients under Adam.
@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from shoal.compat.patches import Patch
+from shoal._support.patches import Patch
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.plan import StepPlan
 

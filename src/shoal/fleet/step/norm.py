@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
-from shoal.compat.torch_internals import BatchNormBase
+from shoal._support.torch_internals import BatchNormBase
 from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ExchangeFailed, UsageError

@@ -13,9 +13,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.compat.patches import Patch, Undo
+from shoal._support.patches import Patch, Undo
 from shoal.errors import UsageError
-from shoal.fleet.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
+from shoal.fleet.state.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
 from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
 from shoal.fleet.step.packing import StatePacker, is_plain

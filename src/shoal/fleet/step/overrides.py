@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import nn
 
-from shoal.compat.patches import Patch
+from shoal._support.patches import Patch
 
 _METHODS = Patch(
     "`forward`, `__getstate__` and BatchNorm's methods, on the model's own modules",

@@ -10,7 +10,7 @@ from itertools import accumulate, pairwise
 from shoal.data.cursor import step_span
 from shoal.data.shares import MicroBatch, shares
 from shoal.distributed.base import Membership
-from shoal.fleet.batch_policy import BatchPolicy
+from shoal.fleet.step.batch_policy import BatchPolicy
 
 
 @dataclass(frozen=True)

@@ -20,9 +20,9 @@ from weakref import WeakValueDictionary
 from torch import Tensor
 from torch.optim import Optimizer
 
-from shoal.compat.torch_internals import SCHEDULER_MARK, STEPPED_MARK
+from shoal._support.torch_internals import SCHEDULER_MARK, STEPPED_MARK
 from shoal.errors import UsageError
-from shoal.fleet.script_stack import ScriptStack
+from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.step.combined import list_wrapped
 from shoal.fleet.step.packing import is_plain
 from shoal.fleet.step.schedulers import (

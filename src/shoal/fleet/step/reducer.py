@@ -24,8 +24,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.compat.patches import Patch, Undo
-from shoal.compat.torch_internals import (
+from shoal._support.patches import Patch, Undo
+from shoal._support.torch_internals import (
     copy_all,
     count_storage_users,
     storage_handle_of,

@@ -11,7 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from shoal._support.tensors import states_equal
-from shoal.compat.torch_internals import inner_schedulers_of
+from shoal._support.torch_internals import inner_schedulers_of
 from shoal.errors import UsageError
 from shoal.fleet.step.plan import StepPlan
 

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.tensors import is_dense
-from shoal.compat.torch_internals import tree_leaves
+from shoal._support.torch_internals import tree_leaves
 from shoal.errors import UsageError
 from shoal.fleet.step.collectives import StepCollectives
 

@@ -7,7 +7,7 @@ There are two kinds of message:
 
 - A step's *all-reduce*. Its last bucket also sums the world's join and leave flags, and signals for a
   stop, a group's round, the workers' speeds and a checksum of the replicas.
-- An *all-gather* of :class:`~shoal.fleet.progress.GatherMessage`, for the final barrier and for a
+- An *all-gather* of :class:`~shoal.fleet.state.progress.GatherMessage`, for the final barrier and for a
   catch-up, which gives a peer's state to the workers that did not run the user's loop body.
 
 If a peer dies:
@@ -29,13 +29,14 @@ from functools import partial
 from shoal.data.interleaving import InterleavedStep
 from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed, UsageError
-from shoal.fleet import balance, consistency
-from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
-from shoal.fleet.replica_check import ReplicaCheck
+from shoal.fleet.checks import consistency
+from shoal.fleet.checks.replica_check import ReplicaCheck
 from shoal.fleet.session import Collective, WorkerSession
+from shoal.fleet.state.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.step.checksum import checksums_agree, encode_checksum
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.strategies import balance
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 
 # A leave is announced again if another worker fails in the same step.

@@ -33,7 +33,7 @@ from shoal.fleet.rounds.parameter_server_client import ServerLost
 from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.trigger import BackgroundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.strategies.base import LeavePoint
 from shoal.fleet.strategies.periodic import DEFAULT_PERIOD_STEPS, PeriodicStrategy
 from shoal.sync.base import Event

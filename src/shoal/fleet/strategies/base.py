@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from torch import nn
 
 from shoal.distributed.base import Membership
-from shoal.fleet.balance import SpeedBalancer
-from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.session import Collective, WorkerSession
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.strategies.balance import SpeedBalancer
 
 
 class LeavePoint(enum.Enum):

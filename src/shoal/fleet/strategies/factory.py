@@ -12,10 +12,9 @@ from torch import nn
 from shoal.distributed.base import SyncPointWorld, World
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.static import StaticWorld
+from shoal.distributed.transfer.client import BackgroundFetcher
 from shoal.errors import UsageError
-from shoal.fleet.checkpoint import Checkpointer
 from shoal.fleet.groups.link import GroupLink, group_link
-from shoal.fleet.progress import EvaluationState, TrainingProgress
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import SyncDriver
@@ -25,6 +24,8 @@ from shoal.fleet.rounds.replica import RoundReplica
 from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
 from shoal.fleet.rounds.trigger import FixedTrigger, TotalCountTrigger
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.progress import EvaluationState, TrainingProgress
 from shoal.fleet.step.executor import StepExecutor
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.strategies.all_reduce import AllReduceStrategy
@@ -35,7 +36,6 @@ from shoal.scaling import Rule
 from shoal.sync import AllReduce, SyncRule
 from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.conflicts import Feature, check_features, list_features
-from shoal.transfer.client import BackgroundFetcher
 
 if TYPE_CHECKING:
     from shoal.distributed.elastic.world import ElasticWorld

@@ -34,6 +34,7 @@ from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
 from shoal.distributed.base import Membership, SyncPointWorld
+from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.groups.driver import GroupSyncDriver
@@ -43,7 +44,6 @@ from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.representative import GroupRepresentative
 from shoal.fleet.groups.samples import EpochStatus, GroupSamples
 from shoal.fleet.groups.trigger import GroupTrigger
-from shoal.fleet.progress import StopPoint
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
 from shoal.fleet.rounds.output_model import (
     LocalModelSelector,
@@ -52,8 +52,8 @@ from shoal.fleet.rounds.output_model import (
     load_output_model,
 )
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.socket_meter import SocketMeter
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.all_reduce import ROUND_SIGNAL, AllReduceStrategy

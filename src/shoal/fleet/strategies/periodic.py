@@ -34,13 +34,13 @@ from typing import Any, TypeVar, cast
 import torch
 from torch import nn
 
-from shoal.control.failover import check_supervisor
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.spans import LostPolicy
 from shoal.distributed.base import Membership, SyncPointWorld
+from shoal.distributed.control.failover import check_supervisor
+from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
-from shoal.fleet import consistency
-from shoal.fleet.progress import GatherMessage, MessageKind, StopPoint
+from shoal.fleet.checks import consistency
 from shoal.fleet.rounds.accounts import SampleAccounts
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_round, log_totals
@@ -62,8 +62,8 @@ from shoal.fleet.rounds.output_model import (
 from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.socket_meter import SocketMeter
-from shoal.fleet.source import BatchSource
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy

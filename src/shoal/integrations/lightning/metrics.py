@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torchmetrics import Metric
 
-from shoal.compat.torch_internals import tree_leaves
-from shoal.fleet.metrics import MetricMerger
+from shoal._support.torch_internals import tree_leaves
+from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.integrations.base import overriding
 from shoal.integrations.workers import Workers
 

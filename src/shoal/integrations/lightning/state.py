@@ -11,7 +11,7 @@ from typing import Any
 
 from lightning_utilities.core.rank_zero import rank_zero_only
 
-from shoal.fleet.metrics import MetricMerger
+from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.integrations.base import TrainerRun, overriding, refuse
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (

@@ -23,12 +23,12 @@ from torch.optim import LBFGS, Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import BatchSampler, DistributedSampler
 
-from shoal.compat.patches import Patch
-from shoal.compat.torch_internals import tree_leaves
+from shoal._support.patches import Patch
+from shoal._support.torch_internals import tree_leaves
 from shoal.errors import UsageError
 from shoal.fleet import default_group
-from shoal.fleet.caller import find_caller
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.script.caller import find_caller
 from shoal.integrations.base import (
     TrainerRun,
     count_start_workers,

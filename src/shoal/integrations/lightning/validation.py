@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from shoal.control.metric_names import name_metric
-from shoal.fleet.metrics import MetricMerger
+from shoal.distributed.control.metric_names import name_metric
+from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.integrations.base import TrainerRun, overriding
 from shoal.integrations.lightning.metrics import (
     find_metrics,

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import ray
 
-from shoal.control.client import versions
-from shoal.control.security import TLS_VARIABLES
-from shoal.forking.client import ChildProcess
-from shoal.launcher.liveness import Heartbeat
-from shoal.launcher.processes import ProcessManager
+from shoal.distributed.control.client import versions
+from shoal.distributed.control.security import TLS_VARIABLES
+from shoal.launcher.forking.client import ChildProcess
+from shoal.launcher.membership.liveness import Heartbeat
+from shoal.launcher.worker.processes import ProcessManager
 
 PACKAGE = Path(__file__).parents[2]
 

@@ -18,7 +18,7 @@ import ray
 from ray._private.state import state as _ray_state
 from ray.exceptions import RayError
 
-from shoal.control.client import MAX_PORT
+from shoal.distributed.control.client import MAX_PORT
 from shoal.errors import UsageError
 from shoal.launcher.rundir import RUNS
 

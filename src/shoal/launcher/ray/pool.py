@@ -19,7 +19,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
-from shoal.control.client import version_conflict, versions
+from shoal.distributed.control.client import version_conflict, versions
 from shoal.errors import UsageError
 from shoal.launcher.ray.actor import NodeInfo, ProcessActor
 from shoal.launcher.ray.cluster import RayCluster

@@ -16,13 +16,14 @@ from typing import TextIO
 import ray
 
 from shoal._support.console import LiveDisplay
-from shoal.control.failover import LEASE_VARIABLE
-from shoal.control.security import TLS_VARIABLES
+from shoal.distributed.control.failover import LEASE_VARIABLE
+from shoal.distributed.control.security import TLS_VARIABLES
 from shoal.errors import UsageError
-from shoal.launcher import grouping, rundir
+from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership import grouping
 from shoal.launcher.node import NodeResult, run_node
-from shoal.launcher.outputs import RunOutputs
+from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.ray.actor import PACKAGE
 from shoal.launcher.ray.cluster import connect, parse_resources
 from shoal.launcher.ray.pool import ActorPool, RayProcess

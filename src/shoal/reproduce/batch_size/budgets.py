@@ -23,7 +23,7 @@ from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import pooled_spread
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData
-from shoal.trials.records import Goal
+from shoal.study.trials.records import Goal
 
 STEP_BUDGETS = (100, 300, 1_000)
 SAMPLE_BUDGETS = (4_000, 8_000)

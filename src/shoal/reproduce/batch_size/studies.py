@@ -16,7 +16,7 @@ from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parame
 from shoal.study.analysis.tables import SearchData, StudyTables, read_study
 from shoal.study.progress import StudyProgressDisplay
 from shoal.study.run import run_study
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 METRIC = "val/cross_entropy_error"
 GOALS = tuple(Goal(metric=METRIC, value=value) for value in (0.13, 0.15, 0.17))

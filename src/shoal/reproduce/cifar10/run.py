@@ -15,7 +15,7 @@ from shoal.reproduce.cifar10.criteria import Runs, choose_rate, list_claims
 from shoal.reproduce.cifar10.training import Table
 from shoal.reproduce.harness import Experiment, ExperimentContext, ExperimentResult, Paper
 from shoal.reproduce.jobs import JobPool, JobResult, ResultCache, TrainingJob
-from shoal.scaling.rate_search import Score, tune
+from shoal.study.rate_search import Score, tune
 
 _TRAINERS: Mapping[str, training.Trainer] = {
     "elastic": training.train_elastic,

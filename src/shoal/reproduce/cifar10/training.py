@@ -25,17 +25,17 @@ from shoal._support.fs import write_json
 from shoal._support.journal import read
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.errors import DivergedError, ResumableStop, ShoalError
-from shoal.recipes.config import Recipe
-from shoal.recipes.training import open_workload, train
 from shoal.report.run import load_run
 from shoal.reproduce.batch_size.studies import analyze_tables
 from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.result import describe_environment
-from shoal.simulation.recipe import parse_recipe
-from shoal.simulation.simulate import simulate
 from shoal.study.analysis.tables import read_study
+from shoal.study.recipes.config import Recipe
+from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
+from shoal.study.simulation.recipe import parse_recipe
+from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import spec_from
 
 Table: TypeAlias = Mapping[str, Any]

@@ -20,16 +20,16 @@ from shoal.reproduce.leader.training import (
 )
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.reproduce.statistics import standard_error
-from shoal.simulation.clock import StepTimeModel
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.network import NetworkTopology
-from shoal.simulation.training import OptimizerConfig
-from shoal.simulation.triggers import TRIGGERS
+from shoal.study.simulation.clock import StepTimeModel
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.network import NetworkTopology
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.study.simulation.triggers import TRIGGERS
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload
 from shoal.sync import AllReduce, Independent, Leader
 from shoal.sync.base import SyncRule
 from shoal.sync.traffic import TransferRecord, link_bytes
-from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import Workload
 
 STRAGGLER_WORKERS, STRAGGLER_PERIOD, STRAGGLER_ROUNDS = 16, 64, 8
 STRAGGLER_SEED = 5

@@ -31,12 +31,12 @@ from shoal.reproduce.leader.training import (
     leader_shares,
     train,
 )
-from shoal.scaling.rate_search import Score, TuningResult, tune
-from shoal.simulation.clock import StepTimeModel
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.training import OptimizerConfig
-from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import Workload
+from shoal.study.rate_search import Score, TuningResult, tune
+from shoal.study.simulation.clock import StepTimeModel
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload
 
 _WATCHED = ("leader", "mean", "best", "center")
 _NAMES = {"best": "best worker"}

@@ -16,15 +16,15 @@ from shoal.reproduce.harness import ExperimentResult
 from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.methods import PeriodicIndependent
 from shoal.reproduce.result import ClaimResult, ResultTable
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.synchronous import SynchronousScheduler
-from shoal.simulation.training import OptimizerConfig
+from shoal.study.simulation.cluster import SimulatedCluster
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.synchronous import SynchronousScheduler
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload
 from shoal.sync import Leader
 from shoal.sync.base import Signals, SyncRule
 from shoal.sync.stacked import Stacked
-from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import Workload
 
 SEED = 98_000
 LR, MOMENTUM, LOCAL_BATCH = 0.05, 0.9, 8

@@ -11,12 +11,12 @@ from shoal.reproduce.leader import criteria
 from shoal.reproduce.leader.methods import CONTROL, MODELS, MODELS_NOTE, format_number
 from shoal.reproduce.leader.training import TrainedFleet, error_columns, train
 from shoal.reproduce.result import ClaimResult, ResultTable
-from shoal.simulation.clock import StepTimeModel
-from shoal.simulation.config import ClusterEvent, SimulationConfig
-from shoal.simulation.network import LinkClass, NetworkTopology
-from shoal.simulation.training import OptimizerConfig
+from shoal.study.simulation.clock import StepTimeModel
+from shoal.study.simulation.config import ClusterEvent, SimulationConfig
+from shoal.study.simulation.network import LinkClass, NetworkTopology
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
 from shoal.sync import Independent, Leader
-from shoal.workloads.load import load_workload
 
 SEED = 99_000
 WORKERS, PERIOD, LOCAL_BATCH, ROUNDS = 4, 16, 4, 48

@@ -16,11 +16,11 @@ from shoal.reproduce.leader.training import TrainedFleet, leader_shares, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.reproduce.statistics import format_mean_error
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.faults import WorkerFault
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.faults import WorkerFault
+from shoal.study.workloads.workload import Workload
 from shoal.sync import EASGD, AllReduce, DiLoCo, Independent, Leader, LeaderGated, LocalSGD
 from shoal.sync.base import SyncRule
-from shoal.workloads.study_workload import Workload
 
 SEEDS = (97_000, 97_001, 97_002)
 PERIOD, STEPS = 16, 600

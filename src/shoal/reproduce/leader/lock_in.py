@@ -12,9 +12,9 @@ from shoal.reproduce.leader.training import TrainedFleet, leader_shares, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.reproduce.result import ResultTable, TableCell
 from shoal.reproduce.statistics import format_mean_error
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.leases import ShardName
-from shoal.simulation.training import OptimizerConfig
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.leases import ShardName
+from shoal.study.simulation.training import OptimizerConfig
 from shoal.sync import EASGD, Independent, Leader, LocalSGD
 from shoal.sync.base import ScoreName
 

@@ -44,13 +44,13 @@ from shoal.reproduce.leader.methods import (
 from shoal.reproduce.leader.training import ERROR, LOSS, count_model_bytes, round_bytes, train
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
 from shoal.reproduce.statistics import Array, format_mean_error, standard_error
-from shoal.scaling.rate_search import TuningResult, tune
-from shoal.simulation.clock import StepTimeModel
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.training import OptimizerConfig
+from shoal.study.rate_search import TuningResult, tune
+from shoal.study.simulation.clock import StepTimeModel
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload
 from shoal.sync.traffic import SCORE_BYTES
-from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import Workload
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -18,9 +18,9 @@ import torch
 from torch import nn
 
 import shoal
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import cross_entropy
 from shoal.sync import Leader
-from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import cross_entropy
 
 SEED = 98_500
 LR, MOMENTUM, LOCAL_BATCH, SYNC_EVERY = 0.05, 0.9, 4, 5

@@ -26,10 +26,10 @@ from shoal.reproduce.leader import criteria, process_worker
 from shoal.reproduce.leader.equivalence import PlainFleet, relative_difference
 from shoal.reproduce.leader.methods import CONTROL, MODELS
 from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
+from shoal.study.workloads.load import load_workload
+from shoal.study.workloads.workload import Workload, classification_error
 from shoal.sync import Independent
 from shoal.sync.base import SyncRule
-from shoal.workloads.load import load_workload
-from shoal.workloads.study_workload import Workload, classification_error
 
 WORKERS = 3
 TIMEOUT_SECONDS = 150.0

@@ -12,15 +12,15 @@ from torch import Tensor
 from shoal.errors import DivergedError
 from shoal.reproduce.leader.methods import MODELS
 from shoal.reproduce.result import TableCell
-from shoal.simulation.asynchronous import ParameterServerScheduler
-from shoal.simulation.cluster import SimulatedCluster
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.record import SimulatedRun
-from shoal.simulation.simulate import run_cluster
-from shoal.simulation.synchronous import SynchronousScheduler
+from shoal.study.simulation.asynchronous import ParameterServerScheduler
+from shoal.study.simulation.cluster import SimulatedCluster
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.record import SimulatedRun
+from shoal.study.simulation.simulate import run_cluster
+from shoal.study.simulation.synchronous import SynchronousScheduler
+from shoal.study.workloads.workload import Workload
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.traffic import SCORE_BYTES
-from shoal.workloads.study_workload import Workload
 
 ERROR = "classification_error"
 LOSS = "cross_entropy_error"

@@ -11,11 +11,6 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from shoal.advise.advice import Advice, advise_workers
-from shoal.advise.recipe import build_training_advice
-from shoal.advise.step_time import StepTime
-from shoal.advise.steps import StepsPredictor, select_curve
-from shoal.advise.timing_run import count_devices, launch_run, measure_step_times
 from shoal.reproduce.harness import (
     Experiment,
     ExperimentContext,
@@ -30,6 +25,11 @@ from shoal.reproduce.loop.virtual_training import load_study, model_step_time, t
 from shoal.reproduce.plotting import PALETTE, new_figure, save_figure
 from shoal.reproduce.result import ResultTable
 from shoal.study import run_study
+from shoal.study.advise.advice import Advice, advise_workers
+from shoal.study.advise.recipe import build_training_advice
+from shoal.study.advise.step_time import StepTime
+from shoal.study.advise.steps import StepsPredictor, select_curve
+from shoal.study.advise.timing_run import count_devices, launch_run, measure_step_times
 from shoal.study.spec_file import spec_from
 from shoal.study.summary import summarize_study
 

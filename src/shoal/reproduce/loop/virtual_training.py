@@ -12,14 +12,14 @@ from typing import Any
 
 from torch import nn
 
-from shoal.advise.step_time import StepTime
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError
 from shoal.fleet.init import init
-from shoal.recipes.training import create_optimizer
 from shoal.reproduce.loop.criteria import ADVISED, CONSTANT, DYNAMIC, LINEAR, LoopDesign
 from shoal.scaling import Dynamic, Linear, Measured
 from shoal.scaling.measured import interpolate_lr
+from shoal.study.advise.step_time import StepTime
+from shoal.study.recipes.training import create_optimizer
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 
@@ -72,7 +72,7 @@ def train_on_trace(
     history: list[tuple[float, int]] = []
     result: dict[str, object] = {"seconds": None, "worker_seconds": None, "steps": None}
     with ExitStack() as stack, suppress(DivergedError):
-        log = logging.getLogger("shoal.fleet.recorder")  # It warns of every resize.
+        log = logging.getLogger("shoal.fleet.records.recorder")  # It warns of every resize.
         stack.callback(log.setLevel, log.level)
         log.setLevel(logging.ERROR)
         fleet = stack.enter_context(

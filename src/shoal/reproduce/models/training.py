@@ -19,9 +19,9 @@ from shoal.reproduce.leader.training import ERROR, LOSS, evaluate_model
 from shoal.reproduce.models.workloads import build_workload
 from shoal.scaling import Dynamic, Linear, Unscaled, schedules
 from shoal.scaling.base import Rule
-from shoal.simulation.config import SimulationConfig
-from shoal.simulation.training import OptimizerConfig
-from shoal.workloads.study_workload import Workload
+from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.study.workloads.workload import Workload
 
 STATIC, LINEAR, DYNAMIC = "static", "immediate linear", "Dynamic SGD"
 BATCHES = {f"batch {batch}": batch for batch in (2, 8, 32, 128, 512)}

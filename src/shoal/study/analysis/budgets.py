@@ -21,7 +21,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary
 from shoal.study.analysis.tables import MetricColumn, SearchData
-from shoal.trials.records import Outcome, SearchKey
+from shoal.study.trials.records import Outcome, SearchKey
 
 Unit = Literal["steps", "samples"]
 

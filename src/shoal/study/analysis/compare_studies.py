@@ -19,7 +19,7 @@ from shoal.study.analysis.compare import (
 )
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,7 +14,7 @@ from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.study.analysis.tables import SearchData
 from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS, median_with_misses
-from shoal.trials.records import CONFIRM, Goal, Outcome
+from shoal.study.trials.records import CONFIRM, Goal, Outcome
 
 LEVEL = 0.95
 

@@ -11,7 +11,7 @@ from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.confirmation import ConfirmationResult
 from shoal.study.analysis.optima import effective_lr, learning_rate, momentum_of
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)

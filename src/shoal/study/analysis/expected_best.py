@@ -21,7 +21,7 @@ from shoal.study.analysis.search_summary import (
     summary_of_curves,
 )
 from shoal.study.analysis.tables import SearchData
-from shoal.trials.records import Goal
+from shoal.study.trials.records import Goal
 
 TRIALS = (10, 20, 50, 100)
 STILL_FALLING = 1.10

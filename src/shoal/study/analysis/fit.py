@@ -33,7 +33,7 @@ from scipy.special import log_ndtr
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import ConfidenceInterval, pooled_spread
 from shoal.study.analysis.search_summary import SearchSummary
-from shoal.trials.records import TABLE_GOAL, SearchKey
+from shoal.study.trials.records import TABLE_GOAL, SearchKey
 
 Floats = NDArray[np.float64]
 HALF_LOG_TAU = 0.5 * math.log(2 * math.pi)

@@ -20,7 +20,7 @@ import numpy as np
 from shoal.errors import UsageError
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, cells
-from shoal.trials.curve_spec import SCRIPT
+from shoal.study.trials.curve_spec import SCRIPT
 
 BEST = 5
 

@@ -36,7 +36,7 @@ from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary,
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.analysis.validation_noise import CurveNoise, ValidationNoise, validation_noise
 from shoal.study.spec import StudySpec
-from shoal.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
+from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
 
 
 @dataclass(frozen=True, kw_only=True)

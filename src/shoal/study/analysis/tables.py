@@ -19,11 +19,11 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.storage import store
-from shoal.storage.statements import sql_string
-from shoal.storage.store import fetch_arrays
-from shoal.storage.study_writer import unpack_samples
-from shoal.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
+from shoal.study.storage import store
+from shoal.study.storage.statements import sql_string
+from shoal.study.storage.store import fetch_arrays
+from shoal.study.storage.study_writer import unpack_samples
+from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 if TYPE_CHECKING:
     import duckdb

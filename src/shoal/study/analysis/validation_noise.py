@@ -19,7 +19,7 @@ from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary
 from shoal.study.analysis.steps_to_result import NEVER, FeasiblePrefix, TrialEvents
 from shoal.study.analysis.tables import SampleOutcomes, SearchData
-from shoal.trials.records import Goal, SearchKey
+from shoal.study.trials.records import Goal, SearchKey
 
 RESAMPLES = 200
 

@@ -16,7 +16,8 @@ from pathlib import Path
 
 from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
-from shoal.storage.archive_layout import (
+from shoal.study.analysis.tables import SearchData, StudyTables
+from shoal.study.storage.archive_layout import (
     COMPLETE,
     EXTENSION_KEY,
     INCOMPLETE,
@@ -25,8 +26,7 @@ from shoal.storage.archive_layout import (
     released_optimizer,
     released_parameters,
 )
-from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.trials.records import CONFIRM, Curve
+from shoal.study.trials.records import CONFIRM, Curve
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]+")
 

@@ -22,10 +22,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, parse_space
-from shoal.storage.archive_views import KIND, list_metrics, open_archive
-from shoal.storage.statements import sql_identifier, sql_string
-from shoal.storage.store import fetch_arrays
 from shoal.study.analysis.fit import RESAMPLES
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.search_summary import AnalysisSettings
@@ -40,8 +36,12 @@ from shoal.study.analysis.tables import (
     fill_nulls,
     with_non_finite,
 )
-from shoal.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
-from shoal.trials.space import SCALES
+from shoal.study.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, parse_space
+from shoal.study.storage.archive_views import KIND, list_metrics, open_archive
+from shoal.study.storage.statements import sql_identifier, sql_string
+from shoal.study.storage.store import fetch_arrays
+from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
+from shoal.study.trials.space import SCALES
 
 if TYPE_CHECKING:
     import duckdb

@@ -6,15 +6,15 @@ import hashlib
 
 import torch
 
-from shoal.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
-from shoal.engines.contract import Engine
-from shoal.engines.registry import build_engine
-from shoal.engines.task import Task
 from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.registry import build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator
 from shoal.study.spec import StudySpec
-from shoal.trials.records import CONFIRM, SearchKey
+from shoal.study.trials.records import CONFIRM, SearchKey
 
 
 def create_evaluator(

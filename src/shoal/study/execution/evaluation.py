@@ -24,10 +24,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor, nn
 
-from shoal.engines.contract import Engine, TunedWeights
-from shoal.engines.eager import load_weights
-from shoal.engines.trial_progress import DIVERGED_FACTOR, has_diverged
 from shoal.errors import UsageError
+from shoal.study.engines.contract import Engine, TunedWeights
+from shoal.study.engines.eager import load_weights
+from shoal.study.engines.trial_progress import DIVERGED_FACTOR, has_diverged
 from shoal.study.execution.validation import (
     BLOCK_SAMPLES,
     EvaluationModel,
@@ -38,9 +38,9 @@ from shoal.study.execution.validation import (
     Values,
     proves_bound,
 )
-from shoal.trials.records import Evaluation, Goal, Measured, hardest
-from shoal.workloads.metrics import MetricAccumulator
-from shoal.workloads.study_workload import EVALUATION_BATCH, Workload
+from shoal.study.trials.records import Evaluation, Goal, Measured, hardest
+from shoal.study.workloads.metrics import MetricAccumulator
+from shoal.study.workloads.workload import EVALUATION_BATCH, Workload
 
 TRAIN_SAMPLES = 1024
 """Number of evenly spaced samples used for training metrics."""

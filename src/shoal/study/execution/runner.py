@@ -21,9 +21,7 @@ from typing import Any
 import torch
 
 from shoal._support.processes import die_with_parent
-from shoal.engines.denormals import flushed_denormals
 from shoal.errors import ShoalError
-from shoal.storage.study_writer import StudyWriter
 from shoal.study.analysis.boundaries import find_invalid_goals
 from shoal.study.confirmation import (
     DEFAULT_CONFIRM_SEEDS,
@@ -33,6 +31,7 @@ from shoal.study.confirmation import (
 )
 from shoal.study.design import draw_confirmations, draw_trials
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.denormals import flushed_denormals
 from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
 from shoal.study.execution.device import exact_arithmetic
 from shoal.study.execution.engine_factory import EngineFactory
@@ -47,7 +46,8 @@ from shoal.study.execution.search_run import (
 )
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study, spec_from_canonical
-from shoal.trials.records import CONFIRM, SearchKey, Trial, easiest_first
+from shoal.study.storage.study_writer import StudyWriter
+from shoal.study.trials.records import CONFIRM, SearchKey, Trial, easiest_first
 
 _POLL_SECONDS = 0.5
 

@@ -39,7 +39,15 @@ from shoal.study.analysis.steps_to_result import (
     previous_grid_point,
     steps_to_result,
 )
-from shoal.trials.records import Budget, Curve, Evaluation, Goal, Outcome, easiest_first, hardest
+from shoal.study.trials.records import (
+    Budget,
+    Curve,
+    Evaluation,
+    Goal,
+    Outcome,
+    easiest_first,
+    hardest,
+)
 
 
 class SearchState(StrEnum):

@@ -16,9 +16,8 @@ from typing import Any, Protocol
 
 from torch import Tensor
 
-from shoal.engines.contract import Engine, SavedTrial
-from shoal.storage.study_writer import StudyWriter
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.contract import Engine, SavedTrial
 from shoal.study.execution.checkpoint import (
     SearchCheckpoint,
     delete_checkpoints,
@@ -28,7 +27,16 @@ from shoal.study.execution.checkpoint import (
 from shoal.study.execution.claims import SearchClaim
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.extension import PreviousSearch
-from shoal.trials.records import CONFIRM, Curve, Evaluation, Measured, Outcome, SearchKey, Trial
+from shoal.study.storage.study_writer import StudyWriter
+from shoal.study.trials.records import (
+    CONFIRM,
+    Curve,
+    Evaluation,
+    Measured,
+    Outcome,
+    SearchKey,
+    Trial,
+)
 
 
 class TrialScheduler(Protocol):

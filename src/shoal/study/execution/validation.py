@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from shoal.compat.torch_internals import own_buffers, own_parameters
+from shoal._support.torch_internals import own_buffers, own_parameters
 from shoal.errors import UsageError
-from shoal.trials.records import Measured
-from shoal.workloads.study_workload import PerSample, Workload, classification_error, cross_entropy
+from shoal.study.trials.records import Measured
+from shoal.study.workloads.workload import PerSample, Workload, classification_error, cross_entropy
 
 _PROBE_SAMPLES = 64
 _TOLERANCE = 1e-5

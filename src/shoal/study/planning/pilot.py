@@ -6,16 +6,16 @@ import math
 import time
 from dataclasses import dataclass, replace
 
-from shoal.engines.autotuning import autotune
-from shoal.engines.denormals import flushed_denormals
-from shoal.engines.registry import build_engine
-from shoal.engines.task import Task
 from shoal.study.design import draw_trials
+from shoal.study.engines.autotuning import autotune
+from shoal.study.engines.denormals import flushed_denormals
+from shoal.study.engines.registry import build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.engine_factory import create_evaluator
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.planning.probe import one_thread, wrap_step_errors
 from shoal.study.spec import StudySpec
-from shoal.trials.records import SearchKey
+from shoal.study.trials.records import SearchKey
 
 MAX_TRIALS = 16
 GRID_POINTS = 24

@@ -12,15 +12,14 @@ from pathlib import Path
 import numpy as np
 
 from shoal._support.format import format_bytes, format_duration
-from shoal.engines.eager import estimate_state_bytes
 from shoal.errors import UsageError
-from shoal.storage.study_writer import packed_bytes
 from shoal.study.analysis.results import settings_of
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import read_study
 from shoal.study.analysis.validation_noise import validation_noise
 from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS
 from shoal.study.design import ASSUMED_B_CRIT, assumed_end, assumed_steps
+from shoal.study.engines.eager import estimate_state_bytes
 from shoal.study.execution.evaluation import kept_points
 from shoal.study.planning.pilot import PilotSearch
 from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
@@ -28,8 +27,9 @@ from shoal.study.planning.warnings import check_design, list_limitations
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
 from shoal.study.status import read_status
-from shoal.trials.records import CONFIRM
-from shoal.workloads.study_workload import Workload
+from shoal.study.storage.study_writer import packed_bytes
+from shoal.study.trials.records import CONFIRM
+from shoal.study.workloads.workload import Workload
 
 _format_estimate = partial(format_duration, coarse=True)
 

@@ -12,13 +12,13 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from shoal.engines.eager import EagerEngine
-from shoal.engines.task import Task
 from shoal.errors import UsageError
 from shoal.study.design import draw_trials
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
 from shoal.study.spec import StudySpec
-from shoal.trials.records import SearchKey
-from shoal.workloads.study_workload import Workload
+from shoal.study.trials.records import SearchKey
+from shoal.study.workloads.workload import Workload
 
 PROBE_SECONDS = 0.05
 _BLOCK = 1000

@@ -9,9 +9,9 @@ from collections.abc import Iterator, Mapping
 from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.planning.probe import InitialError
 from shoal.study.spec import StudySpec
-from shoal.trials.schedule import DecayRange
-from shoal.trials.space import Discrete, Integer, Log, Scale
-from shoal.workloads.study_workload import Workload
+from shoal.study.trials.schedule import DecayRange
+from shoal.study.trials.space import Discrete, Integer, Log, Scale
+from shoal.study.workloads.workload import Workload
 
 _NOISE = 0.1
 """Acceptable sd of ln S due to the validation set."""

@@ -15,21 +15,21 @@ from typing import Any
 import numpy as np
 
 from shoal._support.journal import Journal, read
-from shoal.control.metric_names import name_metric
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.metric_names import name_metric
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.scaling.rate_search import Score, tune
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.grid import Grid
+from shoal.study.rate_search import Score, tune
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialRequest, TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
 from shoal.study.spec import StudySpec
 from shoal.study.studied_script import StudiedScript, fingerprint_files
-from shoal.trials.curve_spec import SCRIPT, CurveSpec
-from shoal.trials.records import Budget, Goal
-from shoal.trials.space import Log, Space
+from shoal.study.trials.curve_spec import SCRIPT, CurveSpec
+from shoal.study.trials.records import Budget, Goal
+from shoal.study.trials.space import Log, Space
 
 GRID = Grid(ratio=1.1)
 TRIALS = 4

@@ -18,9 +18,9 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
-from shoal.forking.client import ChildProcess, ForkServer
+from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.scaling.recorded import Settings
 
 # A trial is a run of its own, also if the command was started from a worker or a tracked run.

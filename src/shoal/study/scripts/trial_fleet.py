@@ -14,17 +14,17 @@ from typing import Any, ClassVar, NamedTuple
 
 import torch
 
-from shoal.compat.patches import Patch
-from shoal.control.metric_names import name_metric
+from shoal._support.patches import Patch
+from shoal.distributed.control.metric_names import name_metric
 from shoal.errors import UsageError
+from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import Fleet
-from shoal.fleet.run_overrides import extend_one_cycle
-from shoal.fleet.source import BatchSource
+from shoal.fleet.overrides.run_overrides import extend_one_cycle
+from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep
-from shoal.fleet.trackers import to_scalars
 from shoal.fleet.training_step import TrainingStep
-from shoal.fleet.weights import load_model_state
 from shoal.scaling.recorded import Settings, list_default_lrs, read_settings
 from shoal.scaling.schedules import linear_decay
 from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest

@@ -14,13 +14,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent, release_descriptors
 from shoal.check.file_changes import FileChangeRecorder
-from shoal.compat.patches import Patch
-from shoal.control.overrides import OVERRIDES_VARIABLE
+from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError, UsageError
-from shoal.forking.server import serve
-from shoal.launcher.worker_main import (
+from shoal.launcher.forking.server import serve
+from shoal.launcher.worker.worker_main import (
     after_import,
     hide_ranks_from_accelerate,
     run_as_main,

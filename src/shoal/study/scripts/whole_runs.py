@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.journal import Journal, read
-from shoal.control.overrides import RunOverrides
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.recorded import RecordedSchedule, Settings
 from shoal.study.scripts.process import TrialReport, TrialRequest, TrialServer

@@ -1,0 +1,88 @@
+"""Keep the import paths of earlier releases working, in programs, pickles and stored settings.
+
+To move a released module or package, add a row to ``MOVED``. The finder comes last in
+``sys.meta_path``, so it is asked only for modules that do not exist.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+MOVED = {
+    "shoal.advise": "shoal.study.advise",
+    "shoal.control": "shoal.distributed.control",
+    "shoal.doctor": "shoal.check.doctor",
+    "shoal.engines": "shoal.study.engines",
+    "shoal.fleet.batch_policy": "shoal.fleet.step.batch_policy",
+    "shoal.fleet.doctor": "shoal.check.doctor.diagnose",
+    "shoal.fleet.norm": "copyreg",
+    "shoal.fleet.rounds.serving": "shoal.fleet.rounds.output_model",
+    "shoal.fleet.socket_meter": "shoal.distributed.socket_meter",
+    "shoal.recipes": "shoal.study.recipes",
+    "shoal.report.advice": "shoal.study.pages.advice",
+    "shoal.report.study_curves": "shoal.study.pages.curves",
+    "shoal.reproduce.tuning": "shoal.study.rate_search",
+    "shoal.simulation": "shoal.study.simulation",
+    "shoal.storage": "shoal.study.storage",
+    "shoal.testing.meeting": "shoal.testing.thread_coordinator",
+    "shoal.testing.sync_visits": "shoal.testing.sync_server",
+    "shoal.transfer": "shoal.distributed.transfer",
+    "shoal.trials": "shoal.study.trials",
+    "shoal.workloads": "shoal.study.workloads",
+    "shoal.workloads.study_digits": "shoal.study.workloads.digits",
+    "shoal.workloads.study_fashion": "shoal.study.workloads.fashion",
+    "shoal.workloads.study_ghost_norm": "shoal.study.workloads.ghost_norm",
+    "shoal.workloads.study_registry": "shoal.study.workloads.registry",
+    "shoal.workloads.study_workload": "shoal.study.workloads.workload",
+    "shoal.world": "shoal.distributed",
+    "shoal.world.contract": "shoal.distributed.base",
+}
+"""Each released module's present path. A package's row also covers the modules in it."""
+
+RENAMED = {
+    # Models that the first release pickled whole create their BatchNorm layers with this function.
+    "shoal.fleet.norm": {"_rebuilt": "__newobj__"},
+    "shoal.testing.meeting": {"Meeting": "ThreadCoordinator"},
+    "shoal.testing.sync_visits": {"check_visits": "check_server_rules"},
+    "shoal.world.contract": {
+        "Meeting": "SyncPoint",
+        "MeetingWorld": "SyncPointWorld",
+        "Note": "SyncMetadata",
+    },
+}
+"""The present names of what a released module called otherwise."""
+
+
+def find_present_path(name: str) -> str | None:
+    """Return where a released module is now, or None if it has not moved."""
+    package, _, module = name.rpartition(".")
+    if name in MOVED or not package:
+        return MOVED.get(name)
+    present = find_present_path(package)
+    return present and f"{present}.{module}"
+
+
+class ReleasedPathFinder:
+    """Imports a released path as a module that holds the present module's names."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        present = find_present_path(name)
+        found = present and importlib.util.find_spec(present)
+        if not found:
+            return None
+        # A package's search path stays empty, or its modules would be executed a second time.
+        is_package = found.submodule_search_locations is not None
+        return ModuleSpec(name, self, loader_state=present, is_package=is_package)  # pyright: ignore[reportArgumentType]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        present = vars(importlib.import_module(module.__spec__.loader_state))
+        names = {name: name for name in present if not name.startswith("__")}
+        renamed = RENAMED.get(module.__name__, {})
+        vars(module).update({old: present[new] for old, new in (names | renamed).items()})

@@ -1,0 +1,275 @@
+"""Inspect and check a machine's versions, threads, ports, disk and clock.
+
+:func:`inspect_machine` does all the I/O. The checks are pure functions of its result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import platform
+import re
+import shutil
+import socket
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from shoal._support.cpu import available_cpus
+from shoal._support.format import format_bytes
+from shoal.check.doctor.findings import Check, ok, trap, warn
+from shoal.check.doctor.run_config import Config, get_section
+from shoal.distributed.control.http import join_address
+
+CONNECT_SECONDS = 2.0
+
+KEPT_CHECKPOINTS = 4
+CLOCK_SLACK_SECONDS = 5.0
+EARLIEST_CLOCK = 1_735_689_600.0  # 1 January 2025, before shoal's first release
+
+
+@dataclass(frozen=True, kw_only=True)
+class Machine:
+    """Facts about a machine and a run directory on it.
+
+    Attributes:
+        system: ``sys.platform``.
+        versions: Versions of shoal and torch. None if not installed.
+        torchft_error: Unused. Released code may pass it.
+        cores: CPUs available to this process, respecting cgroup quotas.
+        threads: torch's threads per process.
+        bind_error: The error from listening on loopback, if any.
+        free_bytes: Free space in the run directory, or else the working directory.
+        now: The current Unix time.
+        newest: Modification time of the run's newest file.
+        pid_alive: Whether the supervisor is alive. None if none is recorded.
+        reachable: The address and reachability of ``control``.
+    """
+
+    python: str
+    system: str
+    versions: Mapping[str, str | None]
+    torchft_error: str = ""
+    missing_torch_names: tuple[str, ...] = ()
+    cores: int
+    threads: int
+    gpus: int = 0
+    bind_error: str = ""
+    free_bytes: int
+    writable: bool = True
+    now: float
+    newest: float | None = None
+    pid_alive: bool | None = None
+    reachable: Mapping[str, tuple[str, bool]] = field(default_factory=dict)
+
+
+def inspect_machine(
+    run: Path | None = None, control: Mapping[str, object] | None = None
+) -> Machine:
+    """Collect the facts. ``control`` is the content of the run's ``control.json``."""
+    import torch
+
+    from shoal._support import torch_internals
+    from shoal.distributed.control.client import versions
+
+    location = run if run is not None else Path.cwd()
+    control = control or {}
+    return Machine(
+        python=platform.python_version(),
+        system=sys.platform,
+        versions=versions(),
+        missing_torch_names=tuple(torch_internals.missing),
+        cores=available_cpus(),
+        threads=torch.get_num_threads(),
+        gpus=torch.cuda.device_count(),
+        bind_error=bind_error(),
+        free_bytes=shutil.disk_usage(location).free,
+        writable=_is_writable(location),
+        now=time.time(),
+        newest=_newest_mtime(run) if run is not None else None,
+        pid_alive=_is_alive(control.get("pid")),
+        reachable=_probe_endpoints(control),
+    )
+
+
+def bind_error(port: int = 0) -> str:
+    """Return the error from listening on a loopback port (0 for any), or an empty string."""
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(("127.0.0.1", port))
+            probe.listen(1)
+        except OSError as error:
+            return error.strerror or str(error)
+    return ""
+
+
+def is_reachable(host: str, port: int, seconds: float = CONNECT_SECONDS) -> bool:
+    """Return whether a TCP connection succeeds. Wildcard addresses are tried on loopback."""
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1", "": "127.0.0.1"}.get(host, host)
+    try:
+        with socket.create_connection((host, port), timeout=seconds):
+            return True
+    except OSError:
+        return False
+
+
+def _probe_endpoints(control: Mapping[str, object]) -> dict[str, tuple[str, bool]]:
+    host, port = control.get("host"), control.get("port")
+    if isinstance(host, str) and isinstance(port, int):
+        return {"control": (join_address(host, port), is_reachable(host, port))}
+    return {}
+
+
+def _is_writable(location: Path) -> bool:
+    read_only = False
+    if hasattr(os, "statvfs"):
+        read_only = bool(os.statvfs(location).f_flag & getattr(os, "ST_RDONLY", 0))
+    return os.access(location, os.W_OK) and not read_only
+
+
+def _newest_mtime(run: Path) -> float | None:
+    times: list[float] = []
+    for path in (run / "events.jsonl", run / "run.json", *run.glob("metrics/*.jsonl")):
+        with contextlib.suppress(OSError):
+            times.append(path.stat().st_mtime)
+    return max(times, default=None)
+
+
+def _is_alive(pid: object) -> bool | None:
+    if not isinstance(pid, int) or pid <= 0:
+        return None
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        return True
+    return True
+
+
+def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> list[Check]:
+    """Check versions, threads, GPUs and ports for ``workers`` local workers on ``device``."""
+    results = [ok("python", machine.python)]
+    for package in ("shoal", "torch"):
+        version = machine.versions.get(package)
+        if version:
+            results.append(ok(package, version))
+        else:
+            rule = "The version handshake needs the package's metadata"
+            results.append(trap(package, "not installed", rule, f"pip install {package}"))
+    results += _check_torch_release(machine)
+    results += [
+        _check_threads(machine, workers),
+        _check_gpus(machine, workers, device),
+    ]
+    if machine.bind_error:
+        value = f"cannot listen ({machine.bind_error})"
+        rule = "The supervisor and the workers need ports"
+        fix = "Configure the container or firewall to allow listening on 127.0.0.1"
+        results.append(trap("loopback port", value, rule, fix))
+    else:
+        results.append(ok("loopback port", "available"))
+    return results
+
+
+def _check_torch_release(machine: Machine) -> list[Check]:
+    from shoal._support.torch_internals import NEWEST_TESTED, OLDEST_TESTED
+
+    tested = "torch {}.{} to {}.{}".format(*OLDEST_TESTED, *NEWEST_TESTED)
+    if machine.missing_torch_names:
+        rule = "The features that use these private names stop with an error"
+        value = f"lacks {', '.join(machine.missing_torch_names)}"
+        return [warn("torch release", value, rule, f"Upgrade shoal, or install {tested}")]
+    release = tuple(map(int, re.findall(r"\d+", machine.versions.get("torch") or "")[:2]))
+    if release > NEWEST_TESTED:
+        return [
+            ok("torch release", f"newer than the tested {tested}. `shoal check` tests a script")
+        ]
+    return []
+
+
+def _check_threads(machine: Machine, workers: int) -> Check:
+    value = f"{machine.threads} per process, {machine.cores} cores"
+    if machine.threads == 1 or machine.threads * workers <= machine.cores:
+        return ok("threads", value)
+    rule = "Oversubscribed CPUs make workers wait for each other on every step"
+    fix = f"Set OMP_NUM_THREADS={max(1, machine.cores // workers)}"
+    return warn("threads", f"{value}, {workers} workers", rule, fix)
+
+
+def _check_gpus(machine: Machine, workers: int, device: str) -> Check:
+    if not machine.gpus:
+        return ok("GPUs", "none found, so workers train on the CPU")
+    if device == "cpu" or workers <= machine.gpus:
+        return ok("GPUs", f"{machine.gpus}, one per worker")
+    rule = "Each worker needs its own GPU"
+    fix = f'Start at most {machine.gpus} workers, or pass device="cpu" to shoal.init'
+    return warn("GPUs", f"{machine.gpus}, {workers} workers", rule, fix)
+
+
+def directory_checks(machine: Machine, config: Config) -> list[Check]:
+    """Check a run directory's permissions, free space, timestamps and supervisor."""
+    results: list[Check] = []
+    if not config:
+        rule = "It is written after the first committed step"
+        results.append(warn("run.json", "missing", rule, "Check again after the first step"))
+    if machine.writable:
+        results.append(ok("run directory", "writable"))
+    else:
+        rule = "Events, metrics and checkpoints are written there"
+        fix = "Change its permissions, or copy the run to a writable directory"
+        results.append(trap("run directory", "not writable", rule, fix))
+    return [
+        *results,
+        _check_disk(machine, config),
+        _check_clock(machine),
+        *_check_supervisor(machine),
+    ]
+
+
+def _check_disk(machine: Machine, config: Config) -> Check:
+    free = f"{format_bytes(machine.free_bytes, decimal=True)} free"
+    parameters = get_section(config, "model").get("parameters")
+    if not isinstance(parameters, int):
+        return ok("disk", free)
+    kind = str(get_section(config, "optimizer").get("kind"))
+    checkpoint = parameters * 4 * (1 + {"sgd": 0, "adam": 2, "adamw": 2}.get(kind, 1))
+    value = f"{free}, a checkpoint takes about {format_bytes(checkpoint, decimal=True)}"
+    if machine.free_bytes >= KEPT_CHECKPOINTS * checkpoint:
+        return ok("disk", value)
+    rule = "A new checkpoint is written before the old one is removed"
+    fix = "Free some space, or move the run directory to a larger disk"
+    level = trap if machine.free_bytes < 2 * checkpoint else warn
+    return level("disk", value, rule, fix)
+
+
+def _check_clock(machine: Machine) -> Check:
+    rule = "Timestamps are compared across machines"
+    if machine.now < EARLIEST_CLOCK:
+        return warn("clock", "before 2025", rule, "Set the clock (NTP)")
+    if machine.newest is not None and machine.newest > machine.now + CLOCK_SLACK_SECONDS:
+        value = f"{machine.newest - machine.now:.0f} s behind the run's newest file"
+        return warn("clock", value, rule, "Synchronize the clocks (NTP)")
+    return ok("clock", "plausible" if machine.newest is None else "not behind the run's files")
+
+
+def _check_supervisor(machine: Machine) -> list[Check]:
+    if machine.pid_alive is None:
+        return [ok("supervisor", "the run is not running")]
+    if not machine.pid_alive:
+        value = "not running, but control.json still exists"
+        rule = "The supervisor did not shut down cleanly"
+        return [warn("supervisor", value, rule, "Continue with `shoal run --resume`")]
+    results = [ok("supervisor", "alive")]
+    for name, (address, answers) in machine.reachable.items():
+        unreachable = f"{address}, not reachable although the supervisor is running"
+        if answers:
+            results.append(ok(f"{name} port", f"{address}, reachable"))
+        else:
+            rule = "Workers and `shoal resize` connect to this port"
+            fix = "Check the firewall, or stop the supervisor and use `shoal run --resume`"
+            results.append(trap("control port", unreachable, rule, fix))
+    return results

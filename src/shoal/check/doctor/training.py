@@ -1,0 +1,301 @@
+"""Check a run's batch sizes, BatchNorm, scaling rule and versions, and forecast its learning rate."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, cast
+
+from shoal.check.doctor.findings import Check, ok, trap, warn
+from shoal.check.doctor.machine import Machine
+from shoal.check.doctor.run_config import Config, get_integer, get_section
+from shoal.data.shares import shares
+from shoal.errors import UsageError
+from shoal.fleet.step.batch_policy import (
+    BatchPolicy,
+    Capped,
+    Constant,
+    Proportional,
+    idle_remedy,
+    idle_workers,
+)
+from shoal.scaling import RULES, At, by_name, check_range
+
+MIN_NORM_SAMPLES = 8
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outlook:
+    """The learning rate at one fleet size.
+
+    Attributes:
+        lr: Learning rate of the first step at this size.
+        lr_target: Learning rate after the scaling rule's ramp.
+        ramp_end_step: First step at the target, or None without a ramp.
+    """
+
+    workers: int
+    global_batch: int
+    lr: float
+    lr_target: float
+    ramp_end_step: int | None
+
+
+def outlook(config: Config) -> list[Outlook]:
+    """Forecast the learning rate with one worker fewer, the current number and one more.
+
+    Uses the scaling rule's recorded state and holds the schedule's factor constant.
+
+    Raises:
+        UsageError: The configuration is incomplete or names an unknown rule.
+    """
+    rule, policy = _load_rule(config), _load_policy(config)
+    workers, local_batch = get_integer(config, "workers"), get_integer(config, "local_batch")
+    optimizer = get_section(config, "optimizer")
+    rates = optimizer.get("lr")
+    base = rates[0] if isinstance(rates, list) and rates else None
+    if not isinstance(base, (int, float)):
+        raise UsageError("run.json is missing optimizer.lr, the list of base learning rates.")
+    momentum = optimizer.get("momentum")
+
+    def at(global_batch: int) -> At:
+        return At(
+            step=get_integer(config, "step", minimum=0),
+            samples=get_integer(config, "samples_seen", minimum=0),
+            global_batch=global_batch,
+            momentum=float(momentum) if isinstance(momentum, (int, float)) else 0.0,
+            epoch_samples=get_integer(config, "samples"),
+        )
+
+    now = at(policy.global_batch(local_batch, workers))
+    recorded = get_section(config, "scaling").get("state")
+    state = rule.from_dict(recorded) if isinstance(recorded, Mapping) else rule.init(now)
+    factor = _schedule_factor(config, float(base), rule.multiplier(rule.advance(state, now), now))
+    results: list[Outlook] = []
+    for count in (workers - 1, workers, workers + 1):
+        if count < 1:
+            continue
+        moment = at(policy.global_batch(local_batch, count))
+        changed = rule.advance(state, moment)
+        results.append(
+            Outlook(
+                workers=count,
+                global_batch=moment.global_batch,
+                lr=float(base) * factor * rule.multiplier(changed, moment),
+                lr_target=float(base) * factor * rule.target(changed, moment),
+                ramp_end_step=rule.ramp_end(changed, moment),
+            )
+        )
+    return results
+
+
+def _schedule_factor(config: Config, base: float, multiplier: float) -> float:
+    """Recover the schedule's factor from the recorded learning rate."""
+    lr, recorded = config.get("lr"), config.get("multiplier")
+    if not isinstance(lr, (int, float)) or not base:
+        return 1.0
+    used = float(recorded) if isinstance(recorded, (int, float)) and recorded else multiplier
+    factor = lr / (base * used)
+    return factor if math.isfinite(factor) else 1.0
+
+
+# The type of a rule's state depends on its name.
+def _load_rule(config: Config) -> Any:
+    scaling = get_section(config, "scaling")
+    name = str(scaling.get("name"))
+    known = {field.name for field in dataclasses.fields(RULES[name])} if name in RULES else set()
+    settings = {key: value for key, value in scaling.items() if key in known}
+    return by_name(name, **cast(dict[str, Any], settings))
+
+
+def _load_policy(config: Config) -> BatchPolicy:
+    policy = get_section(config, "batch_policy")
+    name = policy.get("name")
+    if name == "proportional":
+        return Proportional()
+    samples = next((policy[k] for k in ("samples", "cap", "global_batch") if policy.get(k)), None)
+    if name in ("constant", "capped", "advised") and isinstance(samples, int):
+        return Constant(samples) if name == "constant" else Capped(samples, str(name))
+    raise UsageError(
+        f"run.json has batch_policy = {dict(policy)}. Expected proportional, or constant "
+        "or capped with samples. Check whether another version of shoal wrote this run."
+    )
+
+
+def config_checks(config: Config, machine: Machine) -> list[Check]:
+    """Run all configuration checks. An unreadable setting is reported as a trap."""
+    results = version_checks(config, machine)
+    for checks in (batch_checks, norm_checks, scaling_checks):
+        try:
+            results += checks(config)
+        except UsageError as error:
+            known = trap("configuration", *_split_message(str(error)))
+            results += [known] if known not in results else []
+    return results
+
+
+def version_checks(config: Config, machine: Machine) -> list[Check]:
+    """Compare the run's versions with the installed ones."""
+    recorded = get_section(config, "versions")
+    results: list[Check] = []
+    for package in ("shoal", "torch"):
+        theirs, ours = recorded.get(package), machine.versions.get(package)
+        if not isinstance(theirs, str) or ours is None:
+            continue
+        if theirs.partition("+")[0] != ours.partition("+")[0]:
+            value = f"{theirs} in the run, {ours} here"
+            rule = "Mixed versions in a fleet can fail silently"
+            fix = f"pip install {package}=={theirs.partition('+')[0]}"
+            results.append(trap(f"{package} of the run", value, rule, fix))
+    theirs = recorded.get("python")
+    if isinstance(theirs, str) and theirs.split(".")[:2] != machine.python.split(".")[:2]:
+        value = f"{theirs} in the run, {machine.python} here"
+        rule = "All workers should use the same Python version"
+        fix = f"Use Python {'.'.join(theirs.split('.')[:2])}"
+        results.append(warn("python of the run", value, rule, fix))
+    return results
+
+
+def batch_checks(config: Config) -> list[Check]:
+    """Check batch sizes, gradient accumulation and idle workers."""
+
+    local_batch, workers = get_integer(config, "local_batch"), get_integer(config, "workers")
+    micro_batch, samples = get_integer(config, "micro_batch"), get_integer(config, "samples")
+    policy = _load_policy(config)
+    global_batch = policy.global_batch(local_batch, workers)
+    results = [
+        ok("batch policy", policy.name),
+        ok("local batch", str(local_batch)),
+        ok("global batch", f"{global_batch} with {workers} workers"),
+    ]
+    if micro_batch > local_batch:
+        value = f"{micro_batch}, local batch = {local_batch}"
+        rule = "A micro-batch cannot exceed the local batch"
+        results.append(
+            trap("micro batch", value, rule, f"Use micro_batch={local_batch} or smaller")
+        )
+    else:
+        results.append(ok("micro batch", str(micro_batch)))
+    assigned = shares(global_batch, micro_batch, workers)
+    idle = idle_workers(global_batch, micro_batch, workers)
+    if idle:
+        value = f"{idle} of {workers} workers have none"
+        rule = f"{global_batch} samples are {math.ceil(global_batch / micro_batch)} micro-batches"
+        results.append(warn("samples per worker", value, rule, idle_remedy(global_batch, workers)))
+    passes = max(len(pieces) for pieces in assigned)
+    text = f"{passes} micro-batches a step" if passes > 1 else "none, one micro-batch a step"
+    results.append(ok("accumulation", text))
+    if global_batch > samples:
+        value = f"{global_batch}, the training set has {samples}"
+        rule = "A step cannot span two epochs"
+        fix = "Use a smaller local_batch or fewer workers"
+        results.append(warn("steps per epoch", value, rule, fix))
+    return results
+
+
+def norm_checks(config: Config) -> list[Check]:
+    """Check that BatchNorm sees enough samples, and equally many on each worker."""
+
+    layers = get_section(config, "model").get("batch_norm_layers")
+    if not isinstance(layers, int) or layers == 0:
+        return [ok("batch norm", "no layers")]
+    mode = str(config.get("batch_norm", "worker"))
+    workers, micro_batch = get_integer(config, "workers"), get_integer(config, "micro_batch")
+    kind, _, digits = mode.partition(":")
+    ghost = int(digits) if kind == "ghost" and digits.isdigit() else 0
+    size = micro_batch * workers if kind == "sync" else min(micro_batch, ghost or micro_batch)
+    value = f"{mode}, {layers} layers, {size} samples at a time"
+    fix = 'Use a larger micro_batch, batch_norm="sync", or GroupNorm'
+    results: list[Check] = []
+    if size == 1:
+        rule = "A single sample is normalized with running statistics that are never updated"
+        results.append(trap("batch norm", value, rule, fix))
+    elif size < MIN_NORM_SAMPLES:
+        rule = f"Statistics of fewer than {MIN_NORM_SAMPLES} samples are mostly noise"
+        results.append(warn("batch norm", value, rule, fix))
+    else:
+        results.append(ok("batch norm", value))
+    if ghost and (ghost > micro_batch or micro_batch % ghost):
+        value = f"{ghost} in a micro-batch of {micro_batch}"
+        rule = "The last ghost batch is smaller and noisier than the others"
+        divisor = max(d for d in range(1, micro_batch + 1) if micro_batch % d == 0 and d <= ghost)
+        better = f'Use batch_norm="ghost:{divisor}"' if divisor > 1 else "Use an even micro_batch"
+        results.append(warn("ghost size", value, rule, better))
+    global_batch = _load_policy(config).global_batch(get_integer(config, "local_batch"), workers)
+    assigned = [sum(map(len, own)) for own in shares(global_batch, micro_batch, workers)]
+    if kind == "worker" and len(set(assigned)) > 1:
+        value = f"{min(assigned)} to {max(assigned)} samples per worker"
+        rule = "Workers with fewer samples have noisier BatchNorm statistics"
+        fix = 'Use batch_norm="ghost:N" with N dividing the micro-batch, or "sync"'
+        results.append(warn("unequal shares", value, rule, fix))
+    return results
+
+
+def scaling_checks(config: Config) -> list[Check]:
+    """Check that the rule suits the optimizer and stays in its tested range with one worker ± 1."""
+
+    rule, policy = _load_rule(config), _load_policy(config)
+    optimizer = get_section(config, "optimizer")
+    kind = str(optimizer.get("kind"))
+    results: list[Check] = []
+    if set(kind.split("+")) <= rule.optimizers or "any" in rule.optimizers:
+        results.append(ok("scaling rule", f"{rule.name} for {kind}"))
+    else:
+        fitting = [r.__name__ for r in RULES.values() if {kind, "any"} & r.optimizers]
+        results.append(
+            trap(
+                "scaling rule",
+                f"{rule.name} for {kind}",
+                f"The rule is designed for {', '.join(sorted(rule.optimizers))}",
+                f"Use scaling={' or '.join(fitting)}, or another optimizer",
+            )
+        )
+    results += _check_reference_batch(config, rule.name, policy.name)
+    if policy.name != "constant":
+        seen = [(entry.workers, entry.global_batch) for entry in outlook(config)]
+        for workers, global_batch in seen:
+            text = check_range(rule, global_batch)
+            if text:
+                results.append(warn(f"range, {workers} workers", *_split_message(text)))
+    return results + _check_rates(config)
+
+
+def _check_reference_batch(config: Config, rule: str, policy: str) -> list[Check]:
+    reference = get_section(config, "scaling").get("reference_batch")
+    if rule == "unscaled":
+        if policy == "constant":
+            return []
+        value = f"unscaled under batch policy {policy}"
+        text = "The global batch changes with the fleet size, but the learning rate does not"
+        fix = "Use scaling=shoal.scaling.Dynamic(reference_batch=...), or a constant batch"
+        return [warn("reference batch", value, text, fix)]
+    if not isinstance(reference, int):
+        text = "The rule needs the global batch at which the learning rate was tuned"
+        return [warn("reference batch", "missing", text, "Pass reference_batch= to the rule")]
+    return [ok("reference batch", str(reference))]
+
+
+def _check_rates(config: Config) -> list[Check]:
+    rates: Mapping[str, object] = {key: config.get(key) for key in ("lr", "lr_target")}
+    for key, value in rates.items():
+        if isinstance(value, (int, float)) and not (math.isfinite(value) and value >= 0):
+            text = "The learning rate must be finite and non-negative"
+            return [
+                trap(
+                    key.replace("_", " "),
+                    str(value),
+                    text,
+                    "Check the schedule and the base learning rate",
+                )
+            ]
+    return []
+
+
+def _split_message(message: str) -> tuple[str, str, str]:
+    """Split a message into a check's value (first clause), rule and fix (last sentence)."""
+    value, *rest = re.split(r"[.;] |, but ", message.removesuffix("."))
+    rule = ". ".join(rest[:-1])
+    return value, rule[:1].upper() + rule[1:], "".join(rest[-1:])

@@ -1,1 +1,0 @@
-"""What shoal changes in, and privately uses from, torch, Python and the frameworks."""

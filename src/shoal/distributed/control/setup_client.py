@@ -1,0 +1,110 @@
+"""A worker's client for what the supervisor serves outside a fleet: collectives, and the next fleet."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.supervisor_client import call_as_worker
+from shoal.errors import ResumableStop
+
+# In base64, a chunk stays below the limit on a request's body.
+_CHUNK_BYTES = 2**19
+_held_locks: list[Any] = []
+
+
+class SetupClient:
+    """All-gathers bytes among the workers that a run started with, or among ``names``.
+
+    Args:
+        prefix: Equal on the workers that make the same calls, and new for each set of ``names``.
+    """
+
+    def __init__(self, prefix: str = "setup", names: Sequence[str] = ()) -> None:
+        self._keys = (f"{prefix}/{number}" for number in count())
+        self._names = list(names)
+        if names:
+            self.rank = self._names.index(os.environ["SHOAL_WORKER"])
+            self.size = len(names)
+        else:
+            rank, self.size = read_start_position()
+            self.rank = min(rank, self.size - 1)  # torch requires a rank below the size.
+
+    def gather(self, payload: bytes) -> list[bytes | None]:
+        """Return each rank's payload: None if its worker is gone, and empty if it skipped the call."""
+        chunks: list[list[bytes] | None] = []
+        for start in count(0, _CHUNK_BYTES):
+            parts = self._gather_chunk(payload[start : start + _CHUNK_BYTES])
+            chunks = chunks or [[] for _ in parts]  # A recorded result may be of fewer workers.
+            chunks = [
+                None if part is None or earlier is None else [*earlier, part]
+                for earlier, part in zip(chunks, parts, strict=True)
+            ]
+            if all(len(part or b"") < _CHUNK_BYTES for part in parts):
+                break
+        return [None if pieces is None else b"".join(pieces) for pieces in chunks]
+
+    def _gather_chunk(self, chunk: bytes) -> list[bytes | None]:
+        text = base64.b64encode(chunk).decode()
+        body = {"key": next(self._keys), "rank": self.rank, "payload": text, "names": self._names}
+        with releasing_turn():
+            while (parts := _call("setup_gather", body)["parts"]) is None:
+                pass
+        return [None if part is None else base64.b64decode(part) for part in parts]
+
+
+@contextmanager
+def holding_turn() -> Iterator[None]:
+    """Keep the run's other workers out of their own such blocks, except during a collective."""
+    from filelock import FileLock
+
+    with FileLock(
+        Path(os.environ["SHOAL_RUN_DIR"], "prepare_data.lock"), is_singleton=True
+    ) as lock:
+        _held_locks.append(lock)
+        try:
+            yield
+        finally:
+            _held_locks.pop()
+
+
+@contextmanager
+def releasing_turn() -> Iterator[None]:
+    """Enclose a collective, which the peers cannot reach while they wait for their turn."""
+    for lock in _held_locks:
+        lock.release()
+    try:
+        yield
+    finally:
+        for lock in _held_locks:
+            lock.acquire()
+
+
+def read_start_position() -> tuple[int, int]:
+    """Return this worker's start-up rank and the number of workers that the launch started with.
+
+    A worker that calls this before its fleet joins then trains with that rank. A replacement gets its
+    predecessor's rank. An additional worker reads the last rank, or 1 if that is 0, and ranks after all
+    others.
+    """
+    reply = _call("setup_position", {})
+    return reply["rank"], reply["size"]
+
+
+def wait_for_fleet(number: int) -> int:
+    """Wait until the run has reached the script's fleet ``number``, and return the current one."""
+    while (reply := _call("fleet", {"number": number}))["current"] < number:
+        if reply["stopping"]:
+            raise ResumableStop("The run was stopped between two fleets of the script.")
+    return reply["current"]
+
+
+def _call(route: str, body: Mapping[str, object]) -> dict[str, Any]:
+    client = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+    return call_as_worker(client, os.environ["SHOAL_WORKER"], route, **body)

@@ -1,0 +1,251 @@
+"""The HTTP implementation of :class:`~shoal.distributed.control.base.SupervisorClient`.
+
+One background thread long-polls the supervisor's state. Another sends events and the latest report,
+which doubles as a heartbeat.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import json
+import math
+import os
+import platform
+import signal
+import time
+from collections import deque
+from collections.abc import Mapping
+from functools import cached_property, partial
+from typing import Any
+
+from shoal.distributed.control.background import BackgroundCaller
+from shoal.distributed.control.client import ControlClient, RequestRejected, versions
+from shoal.distributed.control.coordination_client import CoordinationClient
+from shoal.distributed.control.failover import (
+    RETRY_SECONDS,
+    call_supervisor,
+    check_supervisor,
+    handle_signal,
+    watch_supervisor,
+)
+from shoal.distributed.control.quorum import name_group_quorum
+from shoal.errors import ResumableStop, UsageError
+
+REPORT_SECONDS = 0.25  # minimum interval between changed reports
+HEARTBEAT_SECONDS = 0.5  # interval at which an unchanged report is repeated
+WATCH_SECONDS = 10.0  # duration of a long poll
+START_SECONDS = 60.0  # time for a reply from a supervisor that is starting many workers
+EVENTS_PER_POST = 64
+
+
+class HttpSupervisorClient:
+    """The supervisor client of a worker started by ``shoal run``.
+
+    With groups, ``quorum``, join requests and ``trained`` refer to this worker's group.
+
+    Attributes:
+        start_rank: After :meth:`ready`, the rank that this worker holds since its start-up, if any.
+        needs_rank_zero: This worker has become rank 0, but its script has stored another rank.
+        group: This worker's group index. A run without groups has the single group 0.
+        group_sizes: Active workers per group, including those that are still starting.
+        trained_groups: The groups with a connected worker that holds their state.
+        patience_seconds: How long workers wait below ``min_workers`` before they stop gracefully.
+        is_stopping: Whether all workers have been asked to leave.
+        timeouts: The timeouts that were set for this run, by option name.
+        timeout_scale: The factor on timeouts and polling intervals at the fleet's current size.
+
+    Raises:
+        UsageError: The supervisor is unreachable or rejects the worker's versions, token or name.
+    """
+
+    def __init__(self, address: str, token: str, name: str, advertise: str) -> None:
+        self.name = name
+        self.token = token
+        self.advertise = advertise
+        self._address = address
+        hello = {"name": name, "pid": os.getpid(), "host": platform.node(), "versions": versions()}
+        client = self.connect()
+        try:
+            reply = call_supervisor(client, "hello", hello, START_SECONDS)
+        except RequestRejected as error:
+            raise UsageError(f"Worker {name} was refused by the supervisor: {error}") from None
+        except OSError as error:
+            raise UsageError(
+                f"Cannot reach a supervisor at SHOAL_CONTROL={address} ({error}). Start workers "
+                "with `shoal run`, or unset SHOAL_CONTROL to train in a single process."
+            ) from None
+        finally:
+            client.close()
+        self._apply(reply)
+        self.quorum = name_group_quorum(self.group)
+        self.groups = len(self.group_sizes)
+        self.start_rank: int | None = None
+        self.needs_rank_zero = False
+        self._signalled = False
+        self._is_starting = True
+        self._has_commits = False
+        self._latest: tuple[dict[str, Any], float] | None = None
+        self._events: deque[str] = deque()
+        self._join_requests = 0
+        # Only the sending thread uses these.
+        self._posted: tuple[object, float] = (None, -math.inf)
+        self._posted_events = 0
+        self._posted_join_requests = 0
+        self._watcher = BackgroundCaller(self.connect(), self._watch)
+        self._sender = BackgroundCaller(self.connect(), self._send, self._say_goodbye)
+        atexit.register(self.close)
+
+    def _apply(self, state: dict[str, Any]) -> None:
+        self._state = state
+        self.group: int = state["group"]
+        self.group_sizes: tuple[int, ...] = tuple(state["group_sizes"])
+        self.trained_groups: tuple[int, ...] = tuple(state["trained_groups"])
+        self.min_workers: int = state["min_workers"]
+        self.patience_seconds: float = state["patience_seconds"]
+        self.is_stopping: bool = state["stopping"]
+        self.timeouts: dict[str, float] = state["timeouts"]
+        self.timeout_scale: int = state["timeout_scale"]
+
+    @cached_property
+    def coordination(self) -> CoordinationClient:
+        """The coordination client, started on first use."""
+        return CoordinationClient(self._address, self.token, self.name)
+
+    def connect(self) -> ControlClient:
+        return ControlClient(self._address, self.token)
+
+    def ready(self) -> None:
+        while not (reply := call_as_worker(self.connect(), self.name, "ready"))["stopping"]:
+            if reply["open"]:
+                self._is_starting = False
+                self.start_rank = reply["start_rank"]
+                return
+        raise ResumableStop(f"Worker {self.name} was asked to leave before it started training.")
+
+    def claim_results(self, step: int) -> None:
+        """Wait until a supervisor with a valid lease lets this worker write the run's results.
+
+        Raises:
+            ResumableStop: None did within ``patience_seconds``, or this worker has to leave.
+        """
+        deadline = time.monotonic() + self.patience_seconds
+        with contextlib.closing(self.connect()) as client:
+            while True:
+                with contextlib.suppress(OSError, RequestRejected):
+                    body = {"name": self.name, "step": step}
+                    client.call("claim_results", body, while_waiting=check_supervisor)
+                    return
+                check_supervisor()
+                if self.leave_requested() or time.monotonic() > deadline:
+                    raise ResumableStop(
+                        "Training is complete, but another machine may have taken over the run. Use "
+                        "--resume to write its results."
+                    )
+                time.sleep(RETRY_SECONDS)
+
+    def announce(self) -> None:
+        self._join_requests += 1
+        self._sender.wake()
+
+    def joins(self) -> int:
+        return self._state["joins"]
+
+    def trained(self) -> bool:
+        return bool(self._state["trained"])
+
+    def fleet_trained(self) -> bool:
+        """Like ``trained``, but across all groups."""
+        return bool(self._state["fleet_trained"])
+
+    def leave_requested(self) -> bool:
+        return self._signalled or bool(self._state["leave"])
+
+    def leave_on_signals(self) -> None:
+        """Treat SIGTERM and SIGUSR1 as leave requests, and prepare for a takeover. Main thread only."""
+
+        def request(_signum: int, _frame: object) -> None:
+            self._signalled = True
+
+        watch_supervisor(lambda: self._is_starting)
+        handle_signal(signal.SIGTERM, request)
+        handle_signal(signal.SIGUSR1, request)
+
+    def report(self, progress: Mapping[str, float | int | str]) -> None:
+        if self.needs_rank_zero:
+            progress = {**progress, "needs_rank_zero": True}
+        self._latest = (dict(progress), time.monotonic())
+        if self._is_urgent(progress):
+            self._sender.wake()
+
+    def event(self, row: Mapping[str, object]) -> None:
+        self._events.append(json.dumps(dict(row)))
+        self._sender.wake()
+
+    def close(self) -> None:
+        if "coordination" in vars(self):
+            self.coordination.close()  # its requests must arrive before the disconnect
+        atexit.unregister(self.close)
+        self._watcher.close()
+        self._sender.close()
+
+    def _is_urgent(self, row: Mapping[str, Any]) -> bool:
+        """Return whether a report is the first commit or triggers a scripted event."""
+        if not self._has_commits and row.get("commits", 0) > 0:
+            self._has_commits = True
+            return True
+        marks = ((key, self._state[f"mark_{key}"]) for key in ("step", "samples"))
+        return any(mark is not None and row.get(key, -1) >= mark for key, mark in marks)
+
+    def _watch(self, client: ControlClient) -> float:
+        body = {"name": self.name, "seen": self._state["version"]}
+        self._apply(client.call("watch", body, wait_seconds=WATCH_SECONDS * self.timeout_scale))
+        # Every worker's requests change the state, so a large fleet batches the updates.
+        return self._state["report_seconds"]
+
+    def _send(self, client: ControlClient) -> float:
+        # A call that times out connects again, which adds to the load of a supervisor that is behind.
+        call = partial(client.call, wait_seconds=WATCH_SECONDS * (self.timeout_scale - 1))
+        if (count := self._join_requests) != self._posted_join_requests:
+            call("announce", {"name": self.name, "knocks": count})
+            self._posted_join_requests = count
+        while count := min(len(self._events), EVENTS_PER_POST):
+            rows = [json.loads(self._events[index]) for index in range(count)]
+            call("event", {"name": self.name, "first": self._posted_events, "rows": rows})
+            self._posted_events += count
+            for _ in rows:
+                self._events.popleft()
+        latest = self._latest
+        now = time.monotonic()
+        posted, posted_at = self._posted
+        if latest and (latest is not posted or now - posted_at >= HEARTBEAT_SECONDS):
+            row, reported_at = latest
+            call("progress", {"name": self.name, "row": row, "age_seconds": now - reported_at})
+            self._posted = (latest, now)
+        return max(REPORT_SECONDS, self._state["report_seconds"])
+
+    def _say_goodbye(self, client: ControlClient) -> None:
+        self._send(client)
+        client.call("bye", {"name": self.name})
+
+
+def call_as_worker(client: ControlClient, name: str, route: str, **body: object) -> dict[str, Any]:
+    """Make one long call and close the client. Raise ``ResumableStop`` if the supervisor is lost."""
+    with contextlib.closing(client):
+        try:
+            return call_supervisor(client, route, {"name": name, **body}, START_SECONDS)
+        except (OSError, RequestRejected) as error:
+            raise ResumableStop(f"Worker {name} lost the supervisor: {error}") from None
+
+
+def connect() -> HttpSupervisorClient:
+    """Connect using the environment set by ``shoal run``, or raise ``UsageError``."""
+    keys = ("SHOAL_CONTROL", "SHOAL_TOKEN", "SHOAL_WORKER")
+    if missing := [key for key in keys if not os.environ.get(key)]:
+        raise UsageError(
+            f"Missing environment variables: {', '.join(missing)}. Start workers with `shoal run`."
+        )
+    address, token, name = (os.environ[key] for key in keys)
+    return HttpSupervisorClient(
+        address, token, name, os.environ.get("SHOAL_ADVERTISE", "127.0.0.1")
+    )

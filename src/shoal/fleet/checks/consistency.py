@@ -1,0 +1,81 @@
+"""Keep replicas equal when some workers do not run the loop body.
+
+A worker without samples in a step does not run the loop body, so it misses gradient edits, EMA updates,
+clamping and the like. After the body, in a *catch-up*, it takes the state of a peer that ran it.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal.distributed.base import Membership, World
+from shoal.distributed.gather import all_gather_bytes
+from shoal.distributed.transfer.serialization import decode, encode
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.progress import GatherMessage
+
+_log = logging.getLogger(__name__)
+
+
+def gather_messages(
+    session: WorkerSession, messages: Sequence[GatherMessage]
+) -> tuple[list[GatherMessage], Tensor]:
+    """All-gather one message per local rank. Also return the flags for ``end_collective``."""
+    assert session.membership is not None
+    session.enter_collective()
+    encoded = [message.encode() for message in messages]
+    gathered, flags = all_gather_bytes(session.world, session.membership, encoded, session.device)
+    return [GatherMessage.decode(data) for data in gathered], flags
+
+
+def update_stale_workers(
+    session: WorkerSession,
+    stale: Sequence[bool],
+    save: Callable[[], Any],
+    load: Callable[[Any], None],
+) -> None:
+    """Copy ``save()`` from the first current rank to the stale ranks whose state differs from it.
+
+    Raises:
+        ExchangeFailed: a peer was lost. Nothing was loaded.
+    """
+    if not any(stale):
+        return
+    world, membership = session.world, session.membership
+    assert membership is not None
+    rank, source = membership.ranks[0], 0 if all(stale) else stale.index(False)
+    if all(stale) and rank == 0:
+        _log.warning(
+            "Every worker that ran the code after step %d was lost before the idle ones had its state. "
+            "What that code changed, such as an average or a scheduler, is one update behind.",
+            session.progress.step,
+        )
+    chunks = list(encode(save()).chunks()) if stale[rank] or rank == source else []
+    crc = zlib.crc32(chunks[0]) if chunks else 0  # the manifest, which has the data's checksums
+    rows = _all_gather_ints(world, membership, [sum(map(len, chunks)), crc])
+    differs = [is_stale and row != rows[source] for is_stale, row in zip(stale, rows, strict=True)]
+    if not any(differs):
+        return
+    # All-reduce is the one collective that every world has.
+    size = rows[source][0]
+    data = bytearray().join(chunks) if rank == source else bytearray(size)
+    del chunks
+    data.extend(bytes(-size % 8))
+    world.all_reduce(torch.frombuffer(data, dtype=torch.int64)).wait()
+    if differs[rank]:
+        load(decode(io.BytesIO(data).readinto, size))
+        session.notify_state_loaded()
+
+
+def _all_gather_ints(world: World, membership: Membership, row: list[int]) -> list[list[int]]:
+    table = torch.zeros(membership.workers, len(row), dtype=torch.int64)
+    table[membership.ranks[0]] = torch.tensor(row)
+    world.all_reduce(table).wait()
+    return table.tolist()

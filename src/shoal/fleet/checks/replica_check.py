@@ -1,0 +1,319 @@
+"""Verify that the replicas of an all-reduce world are equal, although the user's loop can change them.
+
+Some steps, and the final barrier, carry one checksum of the whole replica. If the checksums differ, the
+workers exchange a summary of each entry and then treat the entries that differ by their kind:
+
+- A trained parameter is an error, unless it differs only by rounding. Then it takes rank 0's value.
+- A persistent buffer takes rank 0's value, as under DDP.
+- Anything else may be per worker by design, so it gets a warning. If it steers training, a parameter
+  differs at the next check.
+
+A worker that has just loaded a peer's state sends no summary, but takes part in the collectives. Those
+depend only on the gathered summaries, so they are the same on all workers.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Literal, NamedTuple
+
+import torch
+from torch import Tensor
+
+from shoal._support.tensors import byte_view, is_dense
+from shoal.errors import UsageError
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.plain_values import KEPT
+from shoal.fleet.state.progress import GatherMessage, MessageKind
+from shoal.fleet.state.weights import list_nonpersistent, list_pruned, unwrap_compiled
+from shoal.fleet.step.buffers import broadcast_tensors
+from shoal.fleet.step.plan import StepPlan
+
+logger = logging.getLogger(__name__)
+
+CHECK_EVERY_STEPS = 256
+_MIN_EPOCH_STEPS = 32
+_SMALL_BYTES = 2**14
+_FINAL = 1  # tells the final barrier from that of a worker that leaves
+# Different processors round an optimizer step differently. That drift is not reported.
+_ROUNDING_TOLERANCE = 1e-5
+
+Kind = Literal["parameter", "frozen parameter", "buffer", "optimizer state", "registered state"]
+Entries = dict[tuple[Kind, str], Any]
+
+
+class EntrySummary(NamedTuple):
+    """What workers compare of one tensor or plain value.
+
+    Attributes:
+        form: a tensor's dtype and shape.
+        projection: for floating-point values, their product with a fixed vector.
+        tolerance: how much rounding can change ``projection``.
+    """
+
+    checksum: int
+    form: str = ""
+    projection: float = 0.0
+    tolerance: float = -1.0
+
+    def is_close(self, other: EntrySummary) -> bool:
+        is_near = abs(self.projection - other.projection) <= self.tolerance
+        return self.form == other.form and (self.checksum == other.checksum or is_near)
+
+
+class ReplicaCheck:
+    """Decides when to compare the replicas, and compares them."""
+
+    def __init__(self, session: WorkerSession) -> None:
+        self._session = session
+        self._model = unwrap_compiled(session.executor.model)
+        self._reported: set[tuple[str, str]] = set()
+        self._epoch = -1
+        self._pruned = list_pruned(self._model)
+        self._trained_step = 0
+        self._trained_checksum = -1
+
+    def is_due(self, plan: StepPlan) -> bool:
+        """Check after 1, 2, 4, ... steps and then periodically, and after a join, resume or first pruning.
+
+        Workers need not agree on this. A missing checksum differs, which costs one comparison.
+        """
+        progress, last = self._session.progress, self._session.last_step
+        pruned = self._pruned
+        if self._epoch != progress.epoch:  # Steps do not synchronize masks that are new.
+            self._epoch = progress.epoch
+            self._pruned = list_pruned(self._model)
+        step = progress.step
+        is_periodic = step & (step - 1) == 0 or step % CHECK_EVERY_STEPS == 0
+        is_new = last is None or last.plan.membership.token != plan.membership.token
+        return (step > 0 and (is_periodic or is_new)) or pruned != self._pruned
+
+    def checksum(self) -> int:
+        """Return one checksum of the whole replica."""
+        return _combine(self._entries())
+
+    def summarize_script_state(self) -> object:
+        """Return a value that a micro-batch changes only if the workers must run equally many."""
+        executor = self._session.executor
+        statistics = {id(buffer) for layer in executor.norm.layers for buffer in layer.buffers()}
+        entries = {key: v for key, v in self._entries().items() if id(v) not in statistics}
+        rates = [group.get("lr") for group in executor.optimizer.param_groups]
+        return _combine(entries), repr([rates, self._session.replica.attributes.state_dict()])
+
+    def end_batches(self) -> None:
+        """Remember the trained parameters before the code that follows an epoch's batches.
+
+        Short epochs that are not known to be the last are skipped, to keep the cost low.
+        """
+        session, progress = self._session, self._session.progress
+        is_last = progress.stopped or session.wants_stop or progress.epoch == session.max_epochs
+        if is_last or progress.step >= self._trained_step + _MIN_EPOCH_STEPS:
+            named = self._model.named_parameters()
+            self._trained_step = progress.step
+            self._trained_checksum = _combine(
+                {("parameter", name): p for name, p in named if p.requires_grad}
+            )
+
+    def final_message(self, *, with_summary: bool) -> GatherMessage:
+        """Return this worker's argument to :meth:`compare_final`.
+
+        ``start`` is the replica's checksum, and ``stop`` that of :meth:`end_batches`, or -1.
+        """
+        is_current = self._trained_step == self._session.progress.step
+        trained = self._trained_checksum if is_current else -1
+        summary = self.summarize() if with_summary else b""
+        return GatherMessage(MessageKind.READY, self.checksum(), trained, _FINAL, summary)
+
+    def compare_final(self, messages: Sequence[GatherMessage]) -> bool:
+        """Compare the replicas after training. Return False if that needs messages with summaries.
+
+        A change that follows the last step, such as loading the best weights on the primary, has
+        not affected training. It is only a warning, and so is one whose time is not known.
+        """
+        is_everyone = all((m.kind, m.total) == (MessageKind.READY, _FINAL) for m in messages)
+        if not is_everyone or len({message.start for message in messages}) == 1:
+            return True
+        if not all(message.payload for message in messages):
+            return False
+        trained = {message.stop for message in messages} - {-1}
+        self.compare([m.payload for m in messages], is_strict=len(trained) > 1)
+        return True
+
+    @torch.no_grad()
+    def summarize(self) -> bytes:
+        """Return this worker's argument to :meth:`compare`."""
+        entries = self._entries()
+        rows = zip(entries.items(), _checksums(entries), strict=True)
+        return json.dumps([[*key, *_summarize(value, crc)] for (key, value), crc in rows]).encode()
+
+    @torch.no_grad()
+    def compare(self, summaries: Sequence[bytes], *, is_strict: bool = True) -> None:
+        """Report or correct what differs, given each rank's summary or ``b""``.
+
+        Args:
+            is_strict: whether a trained parameter that differs is an error. If not, it is a warning.
+
+        Raises:
+            UsageError: on all workers, naming the first trained parameter that differs.
+            ExchangeFailed: a peer was lost.
+        """
+        session = self._session
+        assert session.membership is not None
+        tables = {
+            worker: {(kind, name): EntrySummary(*row) for kind, name, *row in json.loads(summary)}
+            for worker, summary in zip(session.membership.names, summaries, strict=True)
+            if summary
+        }
+        entries, nonpersistent = self._entries(), list_nonpersistent(self._model)
+        is_first = session.membership.ranks[0] == 0
+        error = ""
+        for key in dict.fromkeys(key for table in tables.values() for key in table):
+            kind, name = key
+            rows = [table.get(key, EntrySummary(0, "missing")) for table in tables.values()]
+            if len({row[:2] for row in rows}) == 1:
+                continue
+            same_form = len({row.form for row in rows}) == 1
+            if kind == "parameter" and same_form and is_strict:
+                error = error or self._correct_rounding(name, entries[key])
+            elif kind == "buffer" and same_form and name not in nonpersistent:
+                on_device = entries[key].to(session.device)
+                broadcast_tensors([on_device], session.world.all_reduce, is_source=is_first)
+                entries[key].data = on_device.to(entries[key].device)
+            elif others := [
+                w for w, r in zip(tables, rows, strict=True) if not rows[0].is_close(r)
+            ]:
+                self._warn(kind, name, next(iter(tables)), others[0])
+        if error:
+            raise UsageError(error)
+
+    def _correct_rounding(self, name: str, parameter: Tensor) -> str:
+        """Take rank 0's values, or return an error message if they differ by more than rounding."""
+        world, membership = self._session.world, self._session.membership
+        assert membership is not None
+        values = torch.view_as_real(parameter) if parameter.is_complex() else parameter
+        own = values.to("cpu", torch.float64).contiguous()
+        first = own.clone() if membership.ranks[0] == 0 else torch.zeros_like(own)
+        world.all_reduce(first).wait()
+        gaps = torch.zeros(membership.workers, dtype=torch.float64)
+        gaps[membership.ranks[0]] = (own - first).abs().max()
+        world.all_reduce(gaps).wait()
+        if gaps.max() <= _relative_tolerance(values.dtype) * first.abs().max():
+            values.copy_(first)
+            return ""
+        return (
+            f"Replicas differ at step {self._session.progress.step}: parameter {name!r} differs by up to "
+            f"{float(gaps.max()):.3g} between {membership.names[0]} and "
+            f"{membership.names[int(gaps.argmax())]}. Something changes it or its gradient "
+            "differently on each worker, such as nn.Embedding(max_norm=...), random noise from a "
+            "generator that is seeded per worker, or code under `if fleet.is_primary`. Make the same "
+            "change on every worker after fleet.step()."
+        )
+
+    def _warn(self, kind: str, name: str, first: str, other: str) -> None:
+        """Warn on rank 0, once for each registered object and each other kind of entry."""
+        session = self._session
+        assert session.membership is not None
+        owner, _, entry = name.partition(".")
+        subject = kind, owner if kind == "registered state" else ""
+        if handle := session.replica.on_unequal.get(subject[1]):
+            handle(entry)
+            return
+        if subject not in self._reported and session.membership.ranks[0] == 0:
+            logger.warning(
+                "The %s %r differs between %s and %s at step %d. Joiners, idle workers and checkpoints "
+                "get one worker's value. If it affects training, update it in the same way on every "
+                "worker, for example from the result of fleet.all_reduce().",
+                kind,
+                name,
+                first,
+                other,
+                session.progress.step,
+            )
+        self._reported.add(subject)
+
+    def _entries(self) -> Entries:
+        """Return the replica's tensors and plain values, by kind and name."""
+        session = self._session
+        entries: Entries = {}
+        for name, parameter in self._model.named_parameters():
+            entries["parameter" if parameter.requires_grad else "frozen parameter", name] = (
+                parameter
+            )
+        entries |= {("buffer", name): buffer for name, buffer in self._model.named_buffers()}
+        entries = {key: tensor for key, tensor in entries.items() if is_dense(tensor)}
+        with suppress(UsageError):  # reported at the first step
+            for name, value in _walk(session.executor.managed_optimizer.state_by_name()):
+                entries["optimizer state", name] = value
+        for name, value in _walk(session.replica.shared_user_state()):
+            entries["registered state", name] = value
+        return entries
+
+
+def _walk(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield a state's leaves with their paths. A list of plain values is one leaf."""
+    if isinstance(value, list | tuple) and any(
+        isinstance(item, Tensor | Mapping | list | tuple) for item in value
+    ):
+        value = dict(enumerate(value))
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            if key != KEPT:
+                yield from _walk(item, f"{path}.{key}" if path else str(key))
+    elif is_dense(value) or not isinstance(value, Tensor):
+        yield path, value
+
+
+def _combine(entries: Entries) -> int:
+    return zlib.crc32(repr(sorted(_checksums(entries))).encode())
+
+
+def _checksums(entries: Entries) -> list[int]:
+    """Sum a large tensor's bits on its device, and take the CRC-32 of anything else.
+
+    A sum is several times as fast, but the same for all masks with equally many ones.
+    """
+    checksums = [0] * len(entries)
+    sums: dict[torch.device, dict[int, Tensor]] = defaultdict(dict)
+    for i, ((kind, _), value) in enumerate(entries.items()):
+        if not isinstance(value, Tensor):
+            checksums[i] = zlib.crc32(repr(value).encode())
+            continue
+        data = byte_view(value)
+        is_aligned = len(data) % 4 == data.storage_offset() % 4 == 0
+        if kind != "buffer" and len(data) > _SMALL_BYTES and is_aligned:
+            sums[value.device][i] = data.view(torch.int32).sum(dtype=torch.int32)
+        else:
+            checksums[i] = zlib.crc32(data.cpu().numpy().data)
+    for by_index in sums.values():  # one transfer for each device
+        for i, total in zip(by_index, torch.stack(list(by_index.values())).tolist(), strict=True):
+            checksums[i] = total
+    return checksums
+
+
+def _summarize(value: Any, checksum: int) -> EntrySummary:
+    if isinstance(value, float):
+        return EntrySummary(checksum, "", value, _ROUNDING_TOLERANCE * abs(value))
+    if not isinstance(value, Tensor):
+        return EntrySummary(checksum)
+    form = f"{value.dtype}{list(value.shape)}"
+    if not value.is_floating_point():
+        return EntrySummary(checksum, form)
+    # Rounding moves the elements independently, so it moves their weighted sum like their norm.
+    projection = squares = 0.0
+    for number, chunk in enumerate(value.reshape(-1).split(2**20)):
+        part = chunk.float()
+        weights = torch.arange(number, number + len(part), device=part.device).float().cos()
+        projection += float(part @ weights)
+        squares += float(part @ part)
+    tolerance = _relative_tolerance(value.dtype) * math.sqrt(squares)
+    return EntrySummary(checksum, form, projection, tolerance)
+
+
+def _relative_tolerance(dtype: torch.dtype) -> float:
+    return max(_ROUNDING_TOLERANCE, torch.finfo(dtype).eps)

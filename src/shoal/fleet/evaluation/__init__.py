@@ -1,0 +1,1 @@
+"""Evaluate across workers, and log the results."""

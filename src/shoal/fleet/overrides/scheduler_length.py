@@ -1,0 +1,168 @@
+"""Fit a scheduler's planned number of steps to the run, or warn that the two differ.
+
+A scheduler is usually planned from ``len(loader)``, which does not know the number of workers.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from shoal._support.torch_internals import inner_schedulers_of, milestones_of
+from shoal.errors import UsageError
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.step.schedulers import SchedulerClock
+
+_log = logging.getLogger(__name__)
+
+# A schedule may miss the end of the run by this share of its length, or by one step per epoch.
+_TOLERANCE = 0.05
+
+
+def measure_progress(session: WorkerSession, global_batch: int) -> Fraction | None:
+    """Return the share of the run's steps that are done, or None if the run has no known length.
+
+    Steps are counted as if the whole run had ``global_batch``, so a resize does not shift the result
+    by more than a step. As in a plain loop, an epoch's short last step counts as a whole one.
+    """
+    progress, source = session.progress, session.source
+    cursor = session.executor.progress.cursor  # includes the local steps since the last round
+    shares = [
+        Fraction(done, limit)
+        for done, limit in ((progress.step, session.max_steps), (cursor, session.max_samples))
+        if limit
+    ]
+    if session.max_epochs and source is not None:
+        batches = Fraction(source.length or 0, global_batch)
+        steps = math.floor(batches) if source.reader.settings.drop_last else math.ceil(batches)
+        if steps := min(filter(None, (steps, source.limit_steps)), default=0):
+            epoch, offset = divmod(cursor + progress.skipped, source.batching.samples)
+            in_epoch = min(Fraction(offset, global_batch * steps), 1)
+            shares.append(Fraction(epoch + in_epoch, session.max_epochs))
+    return min(max(shares), Fraction(1)) if shares else None
+
+
+class StretchedClock(SchedulerClock):
+    """Steps schedulers ``planned_steps`` times over the whole run. It counts steps, not samples."""
+
+    def __init__(
+        self, schedulers: Sequence[Any], planned_steps: int, session: WorkerSession
+    ) -> None:
+        super().__init__(schedulers, reference_batch=0)
+        self._planned_steps = planned_steps
+        self._session = session
+        self._global_batch = 0
+
+    def seek(self, samples: int, epoch: int, global_batch: int = 0) -> None:
+        self._global_batch = global_batch or self._global_batch
+        if not samples:  # the script may have loaded a scheduler state of its own
+            self._positions = self._read_positions()
+            self._counted_samples = getattr(
+                self._schedulers[0], "last_epoch", self._counted_samples
+            )
+        self.advance(samples)
+
+    def advance(self, samples: int, plan: StepPlan | None = None) -> None:
+        if not self._global_batch:
+            return
+        if (share := measure_progress(self._session, self._global_batch)) is None:
+            raise UsageError(
+                "scheduler_steps= needs the length of the run. Use fleet.epochs(N) with data that has a "
+                "length or with limit_steps=, or use fleet.steps(data, max_steps=N)."
+            )
+        while self._counted_samples + 1 <= share * self._planned_steps:
+            self._step(1)
+
+    def load_state_dict(self, state: Mapping[str, int]) -> None:
+        super().load_state_dict(state)
+        if self._batch:  # The run was started without scheduler_steps.
+            self._counted_samples //= self._batch
+            self._batch = 0
+
+
+def find_decay_steps(scheduler: Any) -> int | None:
+    """Return the step at which a decay ends. Warm-ups, cycles and unknown schedules have none."""
+    if milestones := milestones_of(scheduler):  # SequentialLR
+        last = find_decay_steps(inner_schedulers_of(scheduler)[-1])
+        return last and milestones[-1] + last
+    if chained := inner_schedulers_of(scheduler):
+        return max(filter(None, map(find_decay_steps, chained)), default=None)
+    settings = dict(vars(scheduler))
+    for function in settings.get("lr_lambdas", ()):  # transformers binds its arguments with partial
+        settings |= getattr(function, "keywords", {})
+    if "power" in settings or settings.get("end_factor", 1) < settings.get("start_factor", 0):
+        settings.setdefault("total_steps", settings.get("total_iters"))
+    return next(
+        filter(None, map(settings.get, ("T_max", "total_steps", "num_training_steps"))), None
+    )
+
+
+class ScheduleLengthCheck:
+    """Warns once if, at its present pace, a per-step decay ends before or after the run.
+
+    The pace of a scheduler that the script steps is measured between two steps of one epoch, so
+    per-epoch schedulers have none. It is measured again after the global batch has changed.
+    """
+
+    def __init__(self, session: WorkerSession) -> None:
+        self._session = session
+        # Weak, because the script may replace a scheduler, which must then disappear.
+        self._decays: WeakKeyDictionary[Any, int] | None = None
+        self._checked_batch = 0
+        # The previous step's epoch, number and global batch, the schedulers' positions, and the progress.
+        self._previous: tuple[tuple[int, int, int], list[int], Fraction | None] | None = None
+
+    def __call__(self, step: CommittedStep) -> None:
+        session, batch = self._session, step.plan.global_batch
+        if batch == self._checked_batch or not session.executor.rates.is_user_owned:
+            return
+        if self._decays is None:
+            session.executor.rates.search()
+            found = (
+                s for s in session.executor.rates.list_schedulers() if hasattr(s, "last_epoch")
+            )
+            self._decays = WeakKeyDictionary({s: n for s in found if (n := find_decay_steps(s))})
+        if not (decays := list(self._decays.items())):
+            self._checked_batch = batch
+            return
+        epoch, number = session.progress.completed_epochs, session.progress.step
+        positions = [scheduler.last_epoch for scheduler, _ in decays]
+        share = measure_progress(session, batch)
+        previous, self._previous = self._previous, ((epoch, number, batch), positions, share)
+        if previous is None or previous[0] != (epoch, number - 1, batch):
+            return
+        if share is None or previous[2] is None or share <= previous[2]:
+            return
+        self._checked_batch = batch
+        steps_left = (1 - share) / (share - previous[2])
+        clock = session.executor.rates.clock
+        for (scheduler, planned), before, now in zip(decays, previous[1], positions, strict=False):
+            if clock is not None and (pace := clock.count_per_step(scheduler, batch)):
+                final = now + steps_left * pace
+            elif now > before:  # The script has yet to step it for this step.
+                final = now + (steps_left + 1) * (now - before)
+            else:
+                continue
+            if abs(final - planned) > max(_TOLERANCE * planned, session.max_epochs or 1):
+                self._warn(scheduler, planned, round(final), step.plan)
+
+    def _warn(self, scheduler: Any, planned: int, final: int, plan: StepPlan) -> None:
+        self._decays = WeakKeyDictionary()
+        if 0 in plan.membership.ranks:
+            _log.warning(
+                "The %s schedule is planned for %d steps, but at a global batch of %d it will get about "
+                "%d, so %s. To stretch it over the run, pass scheduler= and scheduler_steps=%d to "
+                "shoal.init, and do not step it yourself.",
+                type(scheduler).__name__,
+                planned,
+                plan.global_batch,
+                final,
+                "the run ends before it does" if final < planned else "it ends before the run does",
+                planned,
+            )

@@ -1,0 +1,1 @@
+"""Train with a loop that was written for plain PyTorch."""

@@ -1,0 +1,586 @@
+"""Train with the script's own ``loss.backward()`` and ``optimizer.step()``.
+
+A fleet becomes *plain* at the first ``Tensor.backward`` that reaches its model before any ``fleet.backward``.
+That fact is part of the run's state, so a joiner or a resumed run knows it before its first batch.
+
+Each batch is one step of the fleet. As under DDP, ``backward()`` returns with the mean gradient added to
+``p.grad``. The step is committed in ``optimizer.step()``, or without an update if the script accumulates or its
+scaler skips. Accumulated gradients are therefore equal on all workers, and are carried as the weights are.
+
+A batch is undone if its step has failed, or if another micro-batch of its step follows. The script cannot know
+that, so its ``optimizer.step()`` does nothing, and the state is restored after the loop body. Only such a
+batch needs a copy of the state.
+
+That covers one backward pass per batch. With a second one, a closure, or a step of several of the loader's
+batches, the loop becomes *manual* for the rest of the run. Every step then starts with a copy of the state,
+each backward pass ends with a collective that averages ``p.grad``, and the commit follows its last batch.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict, dataclass
+from types import MethodType
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+from torch.optim import Optimizer
+
+from shoal._support.patches import Patch, Undo
+from shoal._support.torch_internals import SCHEDULER_MARK, tree_leaves
+from shoal.errors import UsageError
+from shoal.fleet.default_group.peers import FleetPeers
+from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.plain_loop.gradients import average_gradients, list_gradients, load_gradients
+from shoal.fleet.replica import PLAIN_LOOP
+from shoal.fleet.step.combined import split
+from shoal.fleet.step.device import walk_graph
+from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.scaling import Unscaled
+
+_log = logging.getLogger(__name__)
+
+PLAIN_CALLS = Patch(
+    "`Tensor.backward`, and `GradScaler.scale` and `update`",
+    active="from a fleet's first batch to its first `fleet.backward`, or else to `fleet.close()`",
+    purpose="A plain backward pass averages the gradients, and the loss scale is part of the run's state.",
+)
+PLAIN_STEP = Patch(
+    "The optimizer's `step`",
+    active="from the first plain `loss.backward()` to `fleet.close()`",
+    purpose="It commits the step, or does nothing if the step will be retried.",
+)
+
+_SEARCH_DEPTH = 3
+_thread = threading.local()  # `loop` is the PlainLoop whose batch the thread's script holds.
+_users: set[PlainLoop] = set()  # those that need PLAIN_CALLS
+_lock = threading.Lock()
+
+
+@dataclass
+class _Counts:
+    """What the run's step count does not tell about updates and batches.
+
+    Attributes:
+        steps_without_update: those in which the script accumulated, or its scaler skipped.
+        pending_samples: the global batches of the earlier steps that ``p.grad`` holds.
+        factors: those of the schedule and the scaling rule in the last step.
+        index: the number of the latest batch in its epoch.
+        extra_batches: those of a manual loop that were not their step's first.
+    """
+
+    steps_without_update: int = 0
+    pending_samples: int = 0
+    factors: Sequence[float] = (1.0, 1.0)
+    index: int = -1
+    extra_batches: int = 0
+
+
+class PlainLoop:
+    """Call :meth:`begin_batch` before the script gets a batch, and :meth:`end_batch` after.
+
+    Attributes:
+        is_count_lost: whether a counter in the script has missed a retry, a join or a resume.
+    """
+
+    differs_by_worker = True  # The replica check compares the weights, which follow from this.
+
+    def __init__(self, loop: TrainingLoop, peers: FleetPeers) -> None:
+        self._loop = loop
+        self._peers = peers
+        self._session = loop.session
+        self._executor = loop.session.executor
+        self._parameters = self._executor.reducer.parameters
+        self.is_active = False
+        self.is_ruled_out = False
+        self.is_manual = False
+        self.is_count_lost = False
+        self.counts = _Counts()
+        self._scaler: GradScaler | None = None
+        self._scaler_state: dict[str, Any] = {}  # loaded before this worker's first scale()
+        self._unscaled_loss: Any = None
+        self._manual_loss: Tensor | None = None
+        self._has_backward = False
+        self._undone_step: int | None = None
+        self._is_in_backward = False
+        self._is_updating = False
+        self._warn_once = functools.cache(_log.warning)
+        self._undo: list[Undo] = []
+        self._session.on_state_loaded.append(self._follow_state)
+        self._executor.managed_optimizer.allows_step = self._allows_step
+
+    def _follow_state(self) -> None:
+        if self._session.replica.has_unclaimed(PLAIN_LOOP):
+            self._activate()
+
+    def _activate(self) -> None:
+        if self.is_active:
+            return
+        if self._session.rounds is not None:
+            _refuse("under a sync rule or with --groups", "or use sync=AllReduce()")
+        if self._executor.loss_scale is not None:
+            _refuse('with precision="fp16"', "or use the script's own autocast and GradScaler")
+        self.is_active = True
+        self._executor.reducer.keeps_gradients = True
+        self._session.replica.register(PLAIN_LOOP, self)
+        for optimizer in split(self._executor.optimizer):
+            self._undo.append(PLAIN_STEP.set(optimizer, "step", self._wrap_step(optimizer)))
+
+    def _become_manual(self, reason: str) -> None:
+        """Switch in the middle of a batch. The reducer keeps its buckets until the step has ended."""
+        if self.is_manual:
+            return
+        if self._executor.collectives is None:
+            raise UsageError(
+                f"A plain loop with {reason} needs shoal.init_process_group() at the top of the script, "
+                'and sync=AllReduce(). Otherwise see "Other kinds of loop" in the porting guide.'
+            )
+        self._activate()
+        self.is_manual = True
+        self._executor.reducer.close()
+        self._begin_manual_step()
+
+    def _begin_manual_step(self) -> None:
+        executor = self._executor
+        assert self._loop.step is not None
+        shares = set(self._loop.step.plan.all_shares) - {0}
+        if len(shares) > 1 or max(shares) > self.batches_per_step:
+            raise UsageError(
+                "In a plain loop with several backward passes per step, every worker needs the batches of "
+                "one local_batch. Omit batch_policy, and give the loader drop_last=True."
+            )
+        if executor.rule != Unscaled() or executor.factors != (1, 1) or executor.rates.imposed:
+            raise UsageError(
+                "A plain loop with several backward passes per step sets its own rates. Remove scaling= "
+                "and schedule= from shoal.init."
+            )
+        executor.measures_noise = False
+        if self._open_step is not None and not (self._session.is_alone or self._will_be_undone):
+            self._copy_state([parameter.grad for parameter in self._parameters])
+
+    def _allows_step(self, has_closure: bool) -> bool:
+        """Whether an optimizer may step outside the fleet's commit."""
+        if has_closure and not self.is_ruled_out and self._open_step is not None:
+            self._become_manual("a closure")
+        return self.is_manual
+
+    def _wrap_step(self, optimizer: Optimizer) -> MethodType:
+        original = optimizer.step
+
+        # A scheduler needs a method. GradScaler reads its signature.
+        @functools.wraps(type(optimizer).step, updated=())
+        def step(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            update = functools.partial(original, *args, **kwargs)
+            has_closure = any(map(callable, [*args, *kwargs.values()]))
+            if self._allows_step(has_closure and not self._has_backward):
+                return update() if has_closure else self._update_manually(update)
+            return self._update(update)
+
+        if hasattr(original, SCHEDULER_MARK):
+            vars(step)[SCHEDULER_MARK] = True
+        return MethodType(step, optimizer)
+
+    def rule_out(self, call: str) -> None:
+        """Note that the script calls ``fleet.backward`` or ``fleet.step``."""
+        if self.is_active:
+            raise UsageError(
+                f"fleet.{call}() was called in a run that trains with loss.backward(). Use either "
+                "loss.backward() and optimizer.step(), or fleet.backward(loss) and fleet.step()."
+            )
+        if not self.is_ruled_out:
+            self.is_ruled_out = True
+            self.close()
+
+    def close(self) -> None:
+        self._unscaled_loss = None
+        with _lock:
+            _users.discard(self)
+            if not _users:
+                PLAIN_CALLS.undo()
+        if getattr(_thread, "loop", None) is self:
+            _thread.loop = None
+        for undo in self._undo:
+            undo()
+
+    def begin_batch(self, index: int) -> None:
+        self._has_backward = False
+        self._undone_step = None
+        self.counts.index = index
+        if self.is_ruled_out:
+            return
+        with _lock:
+            if not _users:
+                _replace_calls()
+            _users.add(self)
+        _thread.loop = self
+        step = self._loop.step
+        assert step is not None
+        if self.is_manual and not step.backward_calls:
+            self._begin_manual_step()
+        elif self.is_active and not (self.is_manual or step.sync_gradients):
+            gradients = [parameter.grad for parameter in self._parameters]
+            self._executor.reducer.set_aside()
+            self._prepare_undo(gradients)
+
+    def end_batch(self) -> None:
+        """Skip a batch without a backward pass, and commit a step that the script did not update in."""
+        may_be_manual = not self.is_ruled_out and self._executor.collectives is not None
+        if may_be_manual and self.batches_per_step > 1:
+            self._become_manual("a local_batch of several micro-batches")
+        if self.is_manual:
+            self._end_manual_batch()
+        if not self.is_active or self.is_manual or (step := self._open_step) is None:
+            return
+        if not self._has_backward:
+            self._pass_batch(step, None)
+            is_reduced = step.state is StepState.REDUCED and self._executor.wait()
+            if is_reduced and self._executor.summed_weight:
+                raise UsageError(
+                    "loss.backward() was not called for a batch that other workers or micro-batches "
+                    "trained. Skip a batch on all workers or on none, as under DDP."
+                )
+        if self._will_be_undone:
+            self._loop.undo_repeat()
+            self._executor.rates.rewind(self._session.progress.completed_epochs)
+        if step.state is StepState.REDUCED and not self._commit(step) and not self._will_be_undone:
+            self._warn_about_repeat("after loss.backward()")
+        if self.is_count_lost and self.counts.pending_samples:
+            self._warn_once(
+                "The script accumulates gradients, and a counter of its own does not follow the retry, "
+                "join or resume that has happened. Updates may then cover other batches, and differ "
+                "between workers. Decide when to update from enumerate() over the batches."
+            )
+
+    def end_epoch(self, length: int | None) -> None:
+        """Warn if a test for the last batch, against the loader's ``length``, cannot have worked."""
+        is_whole = not (self.is_manual or self._session.progress.stopped)
+        if self.counts.pending_samples and is_whole and length not in (None, self.counts.index + 1):
+            self._warn_once(
+                "An epoch ended in an accumulation, after another number of batches than its loader has. "
+                "If the script applies the last gradients, it must do so after the loop, under "
+                "`if (batches.index + 1) % accumulation:`."
+            )
+
+    def _warn_about_repeat(self, place: str) -> None:
+        step = self._session.progress.step
+        _log.warning("Step %d failed late, so the code %s runs twice for its batch.", step, place)
+
+    def _pass_batch(self, step: TrainingStep, loss: Tensor | None) -> None:
+        """Count a batch and report its loss, without any gradient."""
+        self._executor.reducer.set_aside()
+        step.skip() if loss is None else step.backward(loss.clone().requires_grad_())
+        self._executor.reducer.put_back()
+
+    def _end_manual_batch(self) -> None:
+        loss = self._manual_loss
+        self._manual_loss = None
+        executor = self._executor
+        if (step := self._open_step) is not None and step.state is StepState.ACCUMULATING:
+            self._pass_batch(step, loss)
+        if step is not None and step.state is StepState.REDUCED:
+            if step.commit():
+                self.counts.extra_batches += len(step) - 1
+                executor.rates.drop_hold()
+            else:
+                if not (executor.reducer.is_released or self._will_be_undone):
+                    self._warn_about_repeat("before its second backward pass or its closure")
+                self._loop.undo_repeat()
+                self._loop.undo_rest_of_step()
+        if self._open_step is None:
+            executor.reducer.release()
+
+    @property
+    def batches_per_step(self) -> int:
+        """The loader's batches in one ``local_batch``."""
+        assert self._session.source is not None
+        batching = self._session.source.batching
+        return -(-batching.local_batch // batching.micro_batch)
+
+    @property
+    def is_in_batch(self) -> bool:
+        """Whether the state holds effects of a batch that the run's position does not count."""
+        return self.is_active and (self._open_step is not None or self._will_be_undone)
+
+    @property
+    def _open_step(self) -> TrainingStep | None:
+        step = self._loop.step
+        return None if step is None or step.state is StepState.ENDED else step
+
+    @property
+    def _will_be_undone(self) -> bool:
+        """A worker that is healed in the loop body has its peers' committed step from then on."""
+        return self._loop.step is not None and self._undone_step == self._session.progress.step
+
+    def _prepare_undo(self, gradients: list[Tensor | None]) -> None:
+        if self._will_be_undone:
+            self._set_gradients(gradients)
+        else:
+            self._undone_step = self._session.progress.step
+            self._copy_state(gradients)
+
+    def _copy_state(self, gradients: list[Tensor | None]) -> None:
+        """Copy the state with the gradients before this batch, and leave the script ``gradients``."""
+        self._executor.reducer.put_back()
+        self._loop.copy_for_undo()
+        self._executor.rates.hold(self._session.progress.completed_epochs)
+        self._set_gradients(gradients)
+
+    def _set_gradients(self, gradients: list[Tensor | None]) -> None:
+        for parameter, gradient in zip(self._parameters, gradients, strict=True):
+            parameter.grad = gradient
+
+    # The script's calls
+
+    def backward(
+        self,
+        loss: Tensor,
+        gradient: Tensor | None = None,
+        retain_graph: bool | None = None,
+        create_graph: bool = False,
+        inputs: Any = None,
+    ) -> bool:
+        """Run a backward pass that reaches the model, and return whether it is one."""
+        if self._is_in_backward:
+            return False
+        trained = {parameter for parameter in self._parameters if parameter.requires_grad}
+        if inputs is not None:
+            trained &= {*tree_leaves(inputs)}
+        # A reentrant checkpoint builds the graph of its block only during the backward pass.
+        if not any(
+            getattr(node, "variable", None) in trained
+            or (inputs is None and node.name() == "CheckpointFunctionBackward")
+            for node in walk_graph(loss)
+        ):
+            return False  # The reducer's hooks refuse it if it writes a trained gradient after all.
+        if self._loop.step is None:
+            raise UsageError("loss.backward() was called outside the loop over the batches.")
+        if create_graph:
+            raise UsageError(
+                "loss.backward(create_graph=True) cannot be averaged over workers. Take the "
+                "differentiable gradient with torch.autograd.grad."
+            )
+        if self._has_backward or inputs is not None:
+            self._become_manual("loss.backward() twice for one batch, or with inputs=,")
+        elif self.batches_per_step > 1:
+            self._become_manual("a local_batch of several micro-batches")
+        self._activate()
+        self._has_backward = True
+        loss = (loss if gradient is None else (loss * gradient).sum()).reshape(()).clone()
+        if self._scaler is not None and isinstance(self._unscaled_loss, Tensor):
+            # This changes only the reported loss. The scaler deals with one that is not finite.
+            loss.detach().copy_(self._unscaled_loss.detach().mean().nan_to_num(0.0, 0.0, 0.0))
+        self._unscaled_loss = None
+        self._is_in_backward = True
+        try:
+            if self.is_manual:
+                self._backward_manually(loss, bool(retain_graph), inputs)
+            else:
+                self._backward_in_step(self._loop.step, loss, bool(retain_graph))
+        finally:
+            self._is_in_backward = False
+        return True
+
+    def _backward_manually(self, loss: Tensor, retains_graph: bool, inputs: Any) -> None:
+        loss.backward(retain_graph=retains_graph, inputs=inputs)
+        earlier = self._manual_loss
+        self._manual_loss = loss.detach() + (0 if earlier is None else earlier)
+        if not self._session.is_alone:
+            average_gradients(self._executor.model, self._peers.average)
+
+    def _backward_in_step(self, step: TrainingStep, loss: Tensor, retains_graph: bool) -> None:
+        executor = self._executor
+        if executor.rule.needs_noise and self._scaler is not None:
+            _refuse(f"with a GradScaler and the {executor.rule.name} rule", "or use another rule")
+        executor.measures_noise &= self._scaler is None
+        if len(step) > 1:
+            self._warn_once(
+                "This worker has several micro-batches per step. After all but the last, shoal undoes the "
+                "loop body from a copy of the state, which is slow. fleet.backward and fleet.step need no copy."
+            )
+        if not executor.reducer.set_aside():
+            self.counts.pending_samples = 0
+        executor.retains_graph = retains_graph
+        step.backward(loss)
+        if step.state is StepState.REDUCED and executor.wait():
+            executor.reducer.add_kept()
+            return
+        if step.state is StepState.REDUCED:
+            executor.restore_buffers()
+            executor.restore_variables()
+        self._prepare_undo(executor.reducer.clone_gradients())
+
+    def note_scaler(self, scaler: GradScaler, loss: Any) -> None:
+        if self._open_step is None:
+            return
+        if self._scaler is not scaler:
+            if self._scaler is not None and self.is_active:
+                _refuse("with a second GradScaler", "or create one scaler before the loop")
+            self._scaler = scaler
+            if self._scaler_state:
+                scaler.load_state_dict(self._scaler_state)
+        self._unscaled_loss = loss
+
+    def end_scaled_step(self, scaler: GradScaler) -> None:
+        """Commit a step whose update the scaler has skipped, before the script's state moves on."""
+        if scaler is self._scaler and not self.is_manual:
+            self.end_step()
+            self.counts.pending_samples = 0
+        if (last := self._session.last_step) is not None and last.loss == 0 and last.weight:
+            self._warn_once(
+                "The run's metrics show a loss of 0. They do so for a loss that is not finite, whose "
+                "update the GradScaler skips."
+            )
+
+    def end_step(self, update: Callable[[], object] | None = None) -> None:
+        """End a step that has had its last backward pass, in the middle of the loop body."""
+        step = self._open_step
+        if self.is_manual and step is not None and step.sync_gradients:
+            self._end_manual_batch()
+        if step is None or step.state is not StepState.REDUCED or not self._has_backward:
+            return
+        gradients = [parameter.grad for parameter in self._parameters]
+        if not self._commit(step, update):
+            self._prepare_undo([None if g is None else g.clone() for g in gradients])
+
+    def _update_manually(self, update: Callable[[], Any]) -> Any:
+        collectives = self._executor.collectives
+        assert collectives is not None
+        collectives.was_called = False
+        result = update()
+        if collectives.was_called:  # State that is split by rank would not be shared.
+            _refuse("twice in a step if optimizer.step() has collectives", "or add the losses")
+        return result
+
+    def _update(self, update: Callable[[], Any]) -> Any:
+        """Replace ``optimizer.step()``."""
+        if self._is_updating:
+            return update()
+        if self._will_be_undone:
+            return self.end_step()
+        step = self._open_step
+        if step is not None and not self._has_backward:
+            raise UsageError(
+                "optimizer.step() was called before this batch's loss.backward(). Call it afterwards."
+            )
+        results: list[Any] = []
+        evaluation = self._session.replica.evaluation
+        calls = evaluation.calls
+        self._is_updating = True
+        try:
+            run = self._update_outside_step if step is None else self.end_step
+            run(lambda: results.append(update()))
+        finally:
+            self._is_updating = False
+        if evaluation.calls != calls:  # They ran outside the step, so split state was not shared.
+            _refuse(
+                "with collectives in optimizer.step(), unless it is a batch's first and every worker "
+                "has that batch",
+                "or step that optimizer first and pass drop_last=True",
+            )
+        return results[0] if results else None
+
+    def _update_outside_step(self, update: Callable[[], object]) -> None:
+        """Step a second optimizer, or apply an epoch's last gradients. All workers have the same."""
+        counts = self.counts
+        is_scaled = counts.pending_samples and self._executor.rule != Unscaled()
+        if is_scaled or self._executor.rates.clock:  # The clock has set the next step's rates.
+            _refuse(
+                "with a scaling rule or scheduler=, and an optimizer.step() after its batch has ended",
+                "or step the scheduler yourself and update before the next batch, evaluation or gather",
+            )
+        factor, multiplier = counts.factors
+        self._executor.managed_optimizer.step(factor, multiplier, momentum_factor=1.0, run=update)
+        counts.pending_samples = 0
+
+    def _commit(self, step: TrainingStep, update: Callable[[], object] | None = None) -> bool:
+        executor = self._executor
+        counts = self.counts
+        if update is not None:
+            if counts.pending_samples and (executor.rule.needs_noise or executor.rates.clock):
+                _refuse(
+                    "with the script's own accumulation, and scheduler= or a rule that measures noise",
+                    "and accumulate with local_batch=",
+                )
+            executor.plan_update(update, counts.steps_without_update, counts.pending_samples)
+        if not step.commit():
+            return False
+        if update is None:
+            counts.steps_without_update += 1
+            counts.pending_samples += step.plan.global_batch if self._has_backward else 0
+        else:
+            counts.pending_samples = 0
+        counts.factors = executor.factors
+        return True
+
+    # State
+
+    def carried_objects(self) -> list[Any]:
+        return [self._scaler]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "gradients": list_gradients(self._parameters),
+            "is_manual": self.is_manual,
+            "scaler": self._scaler_state if self._scaler is None else self._scaler.state_dict(),
+            "counts": asdict(self.counts),
+        }
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        load_gradients(self._parameters, state_dict["gradients"])
+        if state_dict["is_manual"]:
+            self.is_manual = True
+            self._executor.reducer.release()
+        self._scaler_state = dict(state_dict["scaler"])
+        if self._scaler is None and self._scaler_state:
+            # The script may read or save its scaler before this worker's first batch.
+            script = self._executor.rates.script
+            objects = script.reach(script.list_values(), _SEARCH_DEPTH)
+            found = [o for o in objects if issubclass(type(o), GradScaler) and o.is_enabled()]
+            self._scaler = found[0] if len(found) == 1 else None
+        if self._scaler is not None and self._scaler_state:
+            self._scaler.load_state_dict(self._scaler_state)
+            # Its step() needs the tensors that scale() creates, and this worker may get no batch first.
+            self._scaler.scale(torch.zeros((), device=self._session.device))
+            self._unscaled_loss = None
+        self.counts = _Counts(**state_dict["counts"])
+
+
+def _refuse(where: str, alternative: str) -> NoReturn:
+    raise UsageError(
+        f"A plain loss.backward() does not work {where}. Call fleet.backward(loss) and fleet.step() "
+        f"instead, {alternative}."
+    )
+
+
+def _replace_calls() -> None:
+    originals: Any = Tensor.backward, GradScaler.scale, GradScaler.update
+    run_backward, run_scale, run_update = originals
+
+    @functools.wraps(run_backward)
+    def backward(loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        loop = getattr(_thread, "loop", None)
+        if isinstance(kwargs.get("inputs"), Iterator):
+            kwargs["inputs"] = list(kwargs["inputs"])
+        if loop is None or not loop.backward(loss, *args, **kwargs):
+            run_backward(loss, *args, **kwargs)
+
+    @functools.wraps(run_scale)
+    def scale(scaler: GradScaler, outputs: Any) -> Any:
+        if (loop := getattr(_thread, "loop", None)) is not None and scaler.is_enabled():
+            loop.note_scaler(scaler, outputs)
+        return run_scale(scaler, outputs)
+
+    @functools.wraps(run_update)
+    def update(scaler: GradScaler, *args: Any, **kwargs: Any) -> None:
+        if (loop := getattr(_thread, "loop", None)) is not None:
+            loop.end_scaled_step(scaler)
+        run_update(scaler, *args, **kwargs)
+
+    PLAIN_CALLS.set(Tensor, "backward", backward)
+    PLAIN_CALLS.set(GradScaler, "scale", scale)
+    PLAIN_CALLS.set(GradScaler, "update", update)

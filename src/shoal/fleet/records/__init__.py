@@ -1,0 +1,1 @@
+"""Record a worker's settings, metrics and events."""

@@ -1,0 +1,1 @@
+"""Read the running script's variables and source."""

@@ -1,0 +1,549 @@
+"""Read data sets, loaders and streams by offset, and check training data against the run's state."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Sized
+from contextlib import AbstractContextManager, suppress
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+from torch.utils.data import default_collate
+
+from shoal._support.torch_internals import tree_leaves
+from shoal.data.draws import Draws, Upcoming
+from shoal.data.interleaving import InterleavedStep
+from shoal.data.loaders import (
+    LoaderSettings,
+    SampledEpoch,
+    continues_order,
+    draw_base_seed,
+    is_permutation,
+    may_remember_epochs,
+    parse_loader,
+    run_sampler,
+    shares_random_state,
+)
+from shoal.data.order import MAX_SAMPLES
+from shoal.data.randomness import SampleRandomness, sample_seed
+from shoal.data.reading import IndexRequest, Request
+from shoal.data.samples import copy_sample
+from shoal.data.sources import Collate, runs_user_code, source_of
+from shoal.data.streams import (
+    Stream,
+    StreamPass,
+    StreamPosition,
+    StreamWindow,
+    first_bookmark,
+    open_window,
+    repeat_passes,
+)
+from shoal.distributed.transfer.serialization import copy_to_host
+from shoal.errors import ShoalError, UsageError
+from shoal.fleet.sources.fingerprint import Fingerprint, fingerprint_dataset
+from shoal.fleet.sources.legacy_fingerprint import match_legacy_fingerprint
+from shoal.fleet.state.progress import TrainingProgress
+
+_log = logging.getLogger(__name__)
+
+
+class EpochReader(ABC):
+    """The current epoch's samples. A reader and its loader processes outlive an epoch.
+
+    Attributes:
+        size: positions per epoch; ``MAX_SAMPLES`` if only reading an epoch shows its length.
+        checksum: a label for what was last read, and its CRC. Equal labels must have equal CRCs.
+        next_epoch: the first epoch that this worker has not read.
+        interleaved: the current step, if a sampler's indices are dealt to its micro-batches in turn.
+    """
+
+    def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
+        self.settings, self.progress = settings, progress
+        self.size = MAX_SAMPLES
+        self.checksum = ("", 0)
+        self.next_epoch = 0
+        self.interleaved: InterleavedStep | None = None
+
+    @property
+    def length(self) -> int | None:
+        """The expected samples per epoch, if known."""
+        return None
+
+    @property
+    def boundaries(self) -> list[int] | None:
+        """A batch sampler's batch offsets, followed by the epoch's length."""
+        return None
+
+    @property
+    def rereads(self) -> bool:
+        """Whether negative offsets can be fetched. They count back into the earlier epochs."""
+        return False
+
+    @abstractmethod
+    def available(self, stop: int) -> int:
+        """Return ``stop``, or the epoch's length if that is less."""
+
+    def fetch(self, start: int, stop: int, upcoming: Upcoming, *, restores: bool = False) -> Any:
+        """Return the batch at these offsets. Unless it ``restores`` them, this reseeds the generators."""
+        batch, progress = self._read(start, stop, upcoming), self.progress
+        if self.settings.wrapper is None:
+            return batch
+        with SampleRandomness(progress.seed, progress.epoch, restores=restores) as randomness:
+            randomness.at(2 * MAX_SAMPLES + start)
+            return self.settings.wrapper.apply(batch, progress.epoch)
+
+    @abstractmethod
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        """Return the collated samples at these offsets."""
+
+    def follow(self, previous: EpochReader) -> None:
+        """Take over from the reader of the data that the script passed in earlier epochs."""
+        self.next_epoch = previous.next_epoch
+        previous.close()
+
+    def refresh(self) -> None:  # noqa: B027 - optional hook
+        """Take in what the script has changed in the data since the last epoch."""
+
+    def fingerprint(self) -> Fingerprint | None:
+        """Summarize the data, unless checksums of what is read cover it."""
+        return None
+
+    def match_legacy_fingerprint(self) -> bool | None:
+        """Whether this is the data of a checkpoint of shoal 0.1 or 0.2, or None if that is unknown."""
+        return None
+
+    def release(self, offset: int) -> None:  # noqa: B027 - optional hook
+        """Note that no worker will need the samples before ``offset`` again."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Stop the loader processes."""
+
+
+class DatasetReader(EpochReader):
+    """Reads a map-style data set in its own order, shoal's or a sampler's."""
+
+    def __init__(
+        self,
+        settings: LoaderSettings,
+        progress: TrainingProgress,
+        *,
+        pin_memory: bool,
+        restores: bool = False,
+    ) -> None:
+        super().__init__(settings, progress)
+        self._dataset = settings.indexable()
+        self._pin_memory = pin_memory
+        self._restores = restores
+        self._shards = 0
+        self._sampled: SampledEpoch | None = None
+        self._epoch = -1
+        self._refreshed_for = -1
+        self._is_comparable = True
+        self.draws = self._open()
+        self.size = self._count_positions()
+
+    def _open(self) -> Draws:
+        settings = self.settings
+        self._seed = self.progress.seed
+        try:
+            self._is_gathered = source_of(self._dataset, settings.collate).in_memory
+            return Draws(
+                self._dataset,
+                seed=self.progress.seed,
+                shuffled=settings.shuffle,
+                num_workers=0 if self._is_gathered and settings.is_loader else settings.num_workers,
+                collate=settings.collate,
+                prefetch=settings.prefetch_factor,
+                pin_memory=self._pin_memory,
+                restores=self._restores,
+                worker_init=settings.worker_init_fn,
+                multiprocessing_context=settings.multiprocessing_context,
+            )
+        except TypeError as error:
+            raise UsageError(str(error)) from error
+
+    def divide(self, shards: int) -> None:
+        """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
+        self._shards = shards
+        self.draws.divide(shards)
+
+    def _count_positions(self) -> int:
+        settings = self.settings
+        if settings.sampler is None:
+            return self.draws.n
+        if isinstance(settings.sampler, Sized) and not settings.samples_batches:
+            return len(settings.epoch_sampler()) or MAX_SAMPLES
+        return MAX_SAMPLES
+
+    def follow(self, previous: EpochReader) -> None:
+        super().follow(previous)
+        settings, progress = self.settings, self.progress
+        if settings.sampler is None and settings.generator is None:
+            return
+        if not shares_random_state(settings, previous.settings):
+            # A worker that joins before the epoch's first step must know that too.
+            progress.data = {**progress.data, "since": progress.epoch}
+
+    def _count_missed(self, epoch: int) -> int:
+        """Count the epochs in which the run used this sampler or generator, and this worker did not."""
+        settings, progress, last = self.settings, self.progress, self.progress.data
+        since = last.get("since", 0)
+        missed = max(0, epoch - max(since, self.next_epoch))
+        if settings.sampler is not None and not may_remember_epochs(settings):
+            return 0
+        if missed == 1 and not self.next_epoch and last.get("epoch") == since:
+            # The run stopped after one epoch with a sampler. The script may make a new one for each.
+            is_new = since or (
+                settings.sampler is not None
+                and not continues_order(settings, seed=progress.seed, checksum=last["checksum"])
+            )
+            if is_new:
+                progress.data = {**last, "since": epoch}
+                return 0
+        return missed
+
+    def refresh(self) -> None:
+        self._refreshed_for = self.progress.completed_epochs
+        # A source holds on to columns and a Subset's indices, which the script may have replaced.
+        is_held = not runs_user_code(self._dataset) and not self.settings.persistent_workers
+        if is_held or self._is_gathered or len(source_of(self._dataset, list)) != self.draws.n:
+            self.draws.close()
+            self.draws = self._open()
+        self.size = self._count_positions()
+
+    def fingerprint(self) -> Fingerprint:
+        if self.settings.worker_data == "unchecked":
+            return Fingerprint(length=self.draws.n, is_computed=True)
+        if not isinstance(self.settings.dataset, Sized):
+            return Fingerprint(length=self.draws.n, samples={}, is_computed=True)
+        dataset = self.settings.dataset if self.settings.indexes_lists else self._dataset
+        found = fingerprint_dataset(dataset, reads_samples=self._is_comparable)
+        self._is_comparable = bool(found.samples)
+        return found
+
+    def match_legacy_fingerprint(self) -> bool | None:
+        stored = self.progress.legacy_fingerprint
+        if not stored or self.settings.worker_data != "same":
+            return None
+        return match_legacy_fingerprint(self._dataset, stored)
+
+    @property
+    def length(self) -> int:
+        return self.size if self.size < MAX_SAMPLES else self.available(MAX_SAMPLES)
+
+    @property
+    def boundaries(self) -> list[int] | None:
+        sampled = self._enter_epoch()
+        return sampled.boundaries if sampled else None
+
+    @property
+    def rereads(self) -> bool:
+        return self.settings.sampler is None and not self.progress.sets_differ
+
+    def available(self, stop: int) -> int:
+        sampled = self._enter_epoch()
+        return min(stop, len(sampled.indices) if sampled else self.size)
+
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        try:
+            self.draws.check_length()
+        except UsageError as error:
+            raise UsageError(f"Stopped at step {self.progress.step}. {error}") from None
+        sampled, first = self._enter_epoch(), self._epoch * self.size
+
+        def request(start: int, stop: int) -> Request:
+            if sampled is None:
+                return first + start, first + stop
+            if self.interleaved is None:
+                return IndexRequest(sampled.epoch, start, stop, sampled.indices[start:stop])
+            step = self.interleaved.find_step(start, len(sampled.indices))
+            indices = step.select(sampled.indices, start, stop)
+            return IndexRequest(sampled.epoch, start, stop, indices, step)
+
+        return self.draws.read(request(start, stop), lambda: (request(*s) for s in upcoming()))
+
+    def _enter_epoch(self) -> SampledEpoch | None:
+        settings, progress, epoch = self.settings, self.progress, self.progress.epoch
+        if self._seed != progress.seed:  # This worker has joined, and taken the run's seed.
+            self.draws.close()
+            self.draws = self._open()
+            self.draws.divide(self._shards)
+            if settings.sampler is not None and not may_remember_epochs(settings):
+                self._epoch = -1
+        if epoch != self._epoch:
+            if self._epoch >= 0 and self._refreshed_for < epoch and progress.sets_differ:
+                self._check_skipped_epoch_start()
+            generator = None
+            if settings.sampler is not None:
+                self._sampled = self._sample(epoch)
+                generator = self._sampled.generator
+            elif settings.generator is not None:
+                for each in range(epoch - self._count_missed(epoch), epoch + 1):
+                    generator = draw_base_seed(settings, each)
+            if settings.persistent_workers and progress.sets_differ and not self.next_epoch:
+                _log.warning(
+                    "The data set has changed between epochs. Persistent loader processes do not see "
+                    "that, but this worker's new ones do. Remove persistent_workers=True."
+                )
+            if settings.persistent_workers and self._epoch >= 0:
+                self.draws.rewind()
+            else:
+                self.draws.restart(generator)
+            self._epoch, self.next_epoch = epoch, epoch + 1
+            checksum = self._sampled.checksum if self._sampled else int(not settings.shuffle)
+            self.checksum = str(epoch), checksum
+        last, checksum = progress.data, self.checksum[1]
+        if (last.get("epoch"), last.get("checksum")) != (epoch, checksum):
+            if progress.offset and last.get("epoch") == epoch and settings.worker_data != "shard":
+                raise UsageError(
+                    f"The sampler's order for epoch {epoch} differs from the one that the run has "
+                    "partly trained, so samples would be skipped or repeated. Use the run's sampler "
+                    "and seed, or a new run directory."
+                )
+            progress.data = {"epoch": epoch, "checksum": checksum, "since": last.get("since", 0)}
+        return self._sampled
+
+    def _check_skipped_epoch_start(self) -> None:
+        """A worker that loads a later epoch's state in mid-loop has not run the top of that epoch."""
+        run = Fingerprint.decode(self.progress.fingerprint)
+        if (
+            run.epoch == self.progress.epoch
+            and run.unit == "samples"
+            and self.fingerprint().find_difference(run)
+        ):
+            raise ShoalError(
+                f"This worker missed the start of epoch {run.epoch}, at which the script changed its "
+                "data. It exits, and a replacement continues with the right data."
+            )
+
+    def _sample(self, epoch: int) -> SampledEpoch:
+        missed = self._count_missed(epoch)
+        last, seed = self.progress.data, self.progress.seed
+        is_from_0_2 = last.get("epoch") == epoch and "since" not in last
+        sampled = run_sampler(
+            self.settings, seed=seed, epoch=epoch, missed=missed, overrides_epoch=is_from_0_2
+        )
+        if self.size not in (len(sampled.indices), MAX_SAMPLES):
+            raise UsageError(
+                f"The sampler yielded {len(sampled.indices):,} indices in epoch {epoch}, but its length "
+                f"was {self.size:,}. If the number varies, remove its __len__ method."
+            )
+        if self._is_gathered and sampled.indices.dtype.hasobject:
+            raise UsageError(
+                f"The sampler must yield integer indices for tensors, got {sampled.indices[0]!r}. Pass a "
+                "sampler of batches as batch_sampler=."
+            )
+        return sampled
+
+    def close(self) -> None:
+        self.draws.close()
+
+
+class StreamReader(EpochReader):
+    """Reads a stream that is the same on every worker. ``busy`` tells the watchdog about a replay."""
+
+    def __init__(
+        self,
+        settings: LoaderSettings,
+        progress: TrainingProgress,
+        *,
+        busy: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        super().__init__(settings, progress)
+        self._busy = busy
+        self._stream = Stream(settings)
+        self._window: StreamWindow | None = None
+        self._saves_state = True
+        self._new_in_epoch = -1
+
+    def follow(self, previous: EpochReader) -> None:
+        super().follow(previous)
+        old, new = previous.settings, self.settings
+        if old.dataset is not new.dataset or old.persistent_loader is not new.persistent_loader:
+            self._new_in_epoch = self.progress.epoch
+            # Tell a worker that joins before the epoch's first step.
+            self.progress.data = {**self.progress.data, "is_new": True}
+
+    @property
+    def length(self) -> int | None:
+        try:
+            return len(self.settings.dataset)
+        except (TypeError, NotImplementedError):
+            return None
+
+    def available(self, stop: int) -> int:
+        try:
+            window = self._seek()
+            stop = window.extend(stop)
+        except BaseException:
+            self.close()  # a generator that has raised would look like the end of the epoch
+            raise
+        self.checksum = self.progress.lineage, window.checksum(stop)
+        return stop
+
+    def _seek(self) -> StreamWindow:
+        """Move to the run's bookmark, which jumps when this worker loads a state."""
+        progress, window = self.progress, self._window
+        bookmark: StreamPosition = progress.data
+        if bookmark.get("epoch") != progress.epoch or "offset" not in bookmark:
+            bookmark = first_bookmark(progress.epoch)
+        if window and window.epoch == progress.epoch and window.reaches(bookmark):
+            return window
+        if not self.next_epoch and progress.data.get("is_new"):
+            self._new_in_epoch = progress.epoch
+        with self._busy():
+            self._repeat_last_epoch_end()
+            self._close_window()
+            missed = [each for each in self._earlier_passes() if each["epoch"] >= self.next_epoch]
+            if missed and not progress.data.get("saved"):
+                repeat_passes(self._stream, missed, seed=progress.seed)
+            self._window = open_window(self._stream, bookmark, seed=progress.seed)
+        self.next_epoch = progress.epoch + 1
+        return self._window
+
+    def _earlier_passes(self) -> list[StreamPosition]:
+        """List the passes that the run has made over this stream object before the current epoch."""
+        last = self.progress.data
+        if last.get("epoch") == self.progress.epoch:
+            return last.get("earlier", [])
+        # After one new stream, expect a new one in every epoch.
+        if last.get("is_new") or "head" not in last or not self._stream.may_remember_passes:
+            return []
+        end = {"read_to": last["read_to"], "has_ended": last["has_ended"]}
+        return [*last["earlier"], {**last["head"], **end}]
+
+    def _repeat_last_epoch_end(self) -> None:
+        """Leave a stateful stream as the last epoch left it, since the next pass may continue from there."""
+        settings, progress, last = self.settings, self.progress, self.progress.data
+        restarts_each_epoch = settings.num_workers or hasattr(settings.dataset, "set_epoch")
+        if restarts_each_epoch or not last.get("saved") or last["epoch"] != progress.epoch - 1:
+            return
+        if self.next_epoch < progress.epoch:
+            self._close_window()
+            # The script may pass another stream in each epoch.
+            with suppress(UsageError):
+                self._window = open_window(self._stream, last, seed=progress.seed)
+        if self._window is not None:
+            self._window.extend(last["read_to"])
+
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        assert self._window is not None, "planning the step has read its samples"
+        samples, collate = self._window.take(start, stop), self.settings.collate
+        if collate is not None:  # it or the loop may edit the samples, and the step may be retried
+            samples = list(map(copy_sample, samples))
+        with SampleRandomness(
+            self.progress.seed, self.progress.epoch, restores=False
+        ) as randomness:
+            randomness.at(MAX_SAMPLES + start)
+            return (collate or default_collate)(samples)
+
+    def release(self, offset: int) -> None:
+        bookmark, last = self._seek().advance(offset), self.progress.data
+        if last.get("epoch") == bookmark["epoch"] and last.get("offset") and "head" in last:
+            bookmark |= {key: last[key] for key in ("head", "earlier", "is_new")}
+        else:
+            head = {key: bookmark[key] for key in ("epoch", "offset", "checksum", "version")}
+            is_new = self._new_in_epoch == bookmark["epoch"]
+            bookmark |= {"head": head, "earlier": self._earlier_passes(), "is_new": is_new}
+        if self._saves_state and bookmark["saved"] is not self.progress.data.get("saved"):
+            try:
+                copy_to_host(bookmark["saved"], "stream")
+            except UsageError as error:
+                self._saves_state = False
+                _log.warning("%s Until then, a join or a resume replays the stream.", error)
+        self.progress.data = bookmark if self._saves_state else {**bookmark, "saved": None}
+
+    def close(self) -> None:
+        self._close_window()
+        self._stream.close()
+
+    def _close_window(self) -> None:
+        window, self._window = self._window, None
+        if window is not None:
+            window.close()
+
+
+class LiveStreamReader(EpochReader):
+    """Fills this worker's batches from its own stream, and restarts the stream when it ends."""
+
+    def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
+        super().__init__(settings, progress)
+        self._stream = Stream(settings)
+        self._pass: StreamPass | None = None
+        self._passes = 0
+        self._samples: deque[Any] = deque()
+
+    def available(self, stop: int) -> int:
+        return stop
+
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        seed, epoch = self.progress.seed, self.progress.epoch
+        with SampleRandomness(seed, epoch, restores=False) as randomness:
+            randomness.at(start)
+            while len(self._samples) < stop - start:
+                samples = self._pass and self._pass.read()
+                self._samples.extend(samples or self._restart(sample_seed(seed, epoch, start)))
+            batch = [self._samples.popleft() for _ in range(start, stop)]
+            return (self.settings.collate or default_collate)(batch)
+
+    def _restart(self, seed: int) -> list[Any]:
+        if self._pass is not None:
+            self._pass.close()
+        self._pass = StreamPass(self._stream, seed=seed, epoch=self._passes)
+        self._passes += 1
+        if samples := self._pass.read():
+            return samples
+        raise UsageError(
+            f"The stream has no samples left at step {self.progress.step}. With replayable=False it must "
+            "last until the step limit. Lower the limit, or have the stream wait for more samples."
+        )
+
+    def close(self) -> None:
+        if self._pass is not None:
+            self._pass.close()
+        self._stream.close()
+
+
+class EvaluationReader:
+    """Reads evaluation data in this process. A stream is first loaded into memory.
+
+    Attributes:
+        n: the number of items, which are whole batches if the loader makes its own.
+        chunk: items per forward pass.
+        rows: samples in the batch that was fetched last.
+    """
+
+    def __init__(self, data: Any, *, local_batch: int, collate: Collate | None) -> None:
+        found = parse_loader(data, collate=collate)
+        settings = replace(found, num_workers=0, shuffle=False, generator=None)
+        if settings.is_stream:
+            with SampleRandomness(0, 0) as randomness:
+                randomness.at(0)
+                samples = list(map(copy_sample, settings.dataset))
+            settings = replace(settings, dataset=samples, is_loader=True)
+        elif is_permutation(settings.sampler, settings.dataset):
+            settings = replace(settings, sampler=None)
+        self._reader = DatasetReader(settings, TrainingProgress(), pin_memory=False, restores=True)
+        self._boundaries = self._reader.boundaries
+        self.chunk = 1 if settings.is_prebatched else settings.batch_size or local_batch
+        self.n = len(self._boundaries) - 1 if self._boundaries else self._reader.length
+        self.rows = 0
+        if settings.drop_last:
+            self.n -= self.n % self.chunk
+        if not self.n:
+            raise UsageError("The DataLoader has no batches. Check its sampler and drop_last.")
+
+    def fetch(self, start: int, stop: int) -> Any:
+        if self._boundaries:
+            start, stop = self._boundaries[start], self._boundaries[stop]
+        batch, self.rows = self._reader.fetch(start, stop, list, restores=True), stop - start
+        if self._reader.settings.is_prebatched and not self._boundaries:
+            tensors = (
+                leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor) and leaf.dim()
+            )
+            self.rows = next(map(len, tensors), 1)
+        return batch

@@ -1,0 +1,351 @@
+"""Cut an epoch's data into steps, and decide where the epoch ends.
+
+Position ``epoch * size + offset`` names one sample of one epoch. An epoch that ends early skips its
+remaining positions; see :attr:`TrainingProgress.position`.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Generator, Iterable, Iterator, Sized
+from dataclasses import replace
+from itertools import islice, pairwise
+from typing import Any
+
+from shoal.data.draws import Upcoming
+from shoal.data.loaders import LoaderSettings
+from shoal.data.order import MAX_SAMPLES
+from shoal.data.segment import GroupSegment
+from shoal.data.spans import Span
+from shoal.distributed.base import Membership
+from shoal.errors import UsageError
+from shoal.fleet.arguments import check_batch_sizes, check_count
+from shoal.fleet.sources.fingerprint import DataCheck, Fingerprint
+from shoal.fleet.sources.readers import DatasetReader, EpochReader
+from shoal.fleet.step.batch_policy import BatchPolicy, count_full_batches
+from shoal.fleet.step.plan import Batching, StepPlan
+from shoal.sync.conflicts import Feature, check_features
+
+
+class BatchSource:
+    """Training data, addressed by position. :meth:`shoal.Fleet.source` makes one.
+
+    Args:
+        can_resize: whether epochs may differ in length, which sample leases do not allow.
+    """
+
+    def __init__(
+        self,
+        reader: EpochReader,
+        policy: BatchPolicy,
+        check: DataCheck,
+        *,
+        can_resize: bool,
+        local_batch: int | None,
+        micro_batch: int | None,
+        limit_steps: int | None,
+    ) -> None:
+        self.reader, self._progress, settings = reader, reader.progress, reader.settings
+        local, micro = _resolve_batch_sizes(settings, local_batch, micro_batch)
+        self.batching = Batching(
+            policy=policy, samples=reader.size, local_batch=local, micro_batch=micro
+        )
+        self.limit_steps = None if limit_steps is None else check_count("limit_steps", limit_steps)
+        # An epoch has a multiple of this many samples.
+        self.multiple = (settings.batch_size or local) if settings.drop_last else 1
+        self._drops_last = settings.drop_last
+        self._batches_per_step = 1
+        self._groups = 1
+        self._epoch_size: int | None = None  # if `batching` describes one group's part
+        self.check = check
+        self._can_resize = can_resize
+
+    @property
+    def length(self) -> int | None:
+        """Samples per epoch before ``limit_steps``, or None if that is not known."""
+        length = self.reader.length if self.ends_early else self.batching.samples
+        return length and length - length % self.multiple
+
+    @property
+    def ends_early(self) -> bool:
+        """Whether an epoch can end before its last position."""
+        is_resized = self._can_resize and self._progress.skipped
+        is_unsized = self.reader.size == MAX_SAMPLES
+        return bool(self.limit_steps or self._drops_last or is_unsized or is_resized)
+
+    def start_epoch(self) -> None:
+        """Take in what the script has changed in the data. Does not communicate."""
+        size = self.reader.size
+        self.reader.refresh()
+        if self.reader.size != size:
+            self.batching = replace(self.batching, samples=self.reader.size)
+        self.check.start_epoch(self._fingerprint)
+
+    def _fingerprint(self) -> Fingerprint | None:
+        return self.reader.fingerprint()
+
+    def bind(self, *, resumed: bool) -> None:
+        """Check that this is the data that the run was trained on, and record its identity."""
+        progress, size = self._progress, self.batching.samples
+        # At a resume, only the fingerprint tells a data set that has grown from another one.
+        is_free = self._can_resize and not progress.offset and (progress.fingerprint or not resumed)
+        is_free = is_free and progress.step and MAX_SAMPLES not in (size, progress.samples)
+        if progress.samples not in (None, size) and not is_free:
+            now, then = (
+                "an unknown number of" if n == MAX_SAMPLES else f"{n:,}"
+                for n in (size, progress.samples)
+            )
+            raise UsageError(
+                f"The data set has {now} samples, but this run started with {then} samples. Pass the "
+                "same training set, or use a new run directory. The length may differ between epochs "
+                "only under all-reduce."
+            )
+        self.check.verify(self._fingerprint, self.reader.match_legacy_fingerprint, resumed=resumed)
+        progress.resize_epochs(size)
+
+    def count_batches(self, workers: int) -> int | None:
+        """Count the first worker's micro-batches in a whole epoch, if the data has a length."""
+        settings, batching = self.reader.settings, self.batching
+        if settings.samples_batches:
+            sampler = settings.epoch_sampler()
+            total = len(sampler) if isinstance(sampler, Sized) else None
+        else:
+            length = self.reader.length if settings.replayable else None
+            total = length and -(-self._trim(length, workers) // batching.micro_batch)
+        per_step = batching.count_micro_batches(workers)
+        if self.limit_steps and (total is not None or not settings.replayable):
+            total = min(total or MAX_SAMPLES, self.limit_steps * per_step)
+        if total is None:
+            return None
+        steps, rest = divmod(total, per_step)
+        return steps * -(-per_step // workers) + -(-rest // workers)
+
+    def fetch(self, start: int, stop: int, upcoming: Upcoming) -> Any:
+        """Return the batch at positions ``start`` to ``stop``. ``upcoming`` guides prefetching."""
+        return self.reader.fetch(
+            *self._to_offsets((start, stop)), lambda: map(self._to_offsets, upcoming())
+        )
+
+    def _to_offsets(self, span: Span) -> Span:
+        """Convert positions to the reader's offsets, which are negative for an earlier epoch."""
+        start, stop = span
+        epoch, offset = divmod(start, self.epoch_size)
+        offset += (epoch - self._progress.epoch) * self.reader.size
+        return offset, offset + stop - start
+
+    @property
+    def epoch_size(self) -> int:
+        """Positions per epoch, over all groups."""
+        return self._epoch_size or self.batching.samples
+
+    @property
+    def _epoch_start(self) -> int:
+        return self._progress.epoch * self.epoch_size
+
+    # Modes that divide an epoch in advance
+
+    def fix_length(self, parts: int = 1) -> None:
+        """Apply ``drop_last`` in advance, to data that has a length."""
+        size = self.reader.size
+        if size == MAX_SAMPLES:
+            return
+        if self.reader.settings.drop_last:
+            size -= size % (self.multiple * parts)
+        if not size:
+            raise self.empty_error()
+        self.batching = replace(self.batching, samples=size)
+        self._drops_last = False
+
+    def select_group(self, group: int, groups: int) -> None:
+        """Count the epoch's length and the run's as those of one group's part."""
+        self.fix_length(groups)
+        self._groups = groups
+        self._epoch_size = size = self.batching.samples
+        if size < MAX_SAMPLES:
+            segment = GroupSegment(group=group, groups=groups, samples=size)
+            self.batching = replace(self.batching, samples=segment.size)
+
+    def check_fixed_shards(self) -> None:
+        """Raise UsageError unless the data can be split into fixed shards."""
+        settings = self.reader.settings
+        if settings.is_stream or self.reader.size == MAX_SAMPLES or not settings.shuffle:
+            check_features({Feature.FIXED_SHARDS, Feature.OWN_ORDER})
+
+    def use_fixed_shards(self, shards: int) -> None:
+        """Order the samples as ``shards`` fixed shards; 0 means one shared order."""
+        if isinstance(self.reader, DatasetReader):
+            self.reader.divide(shards)
+
+    # The end of an epoch
+
+    @property
+    def steps_left(self) -> int:
+        """The steps that ``limit_steps`` still allows in this epoch."""
+        done = self._progress.step - self._progress.epoch_start_step
+        return max(0, (self.limit_steps or MAX_SAMPLES) - done)
+
+    def require_whole_steps(self) -> None:
+        """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step."""
+        self._batches_per_step = max(1, self.batching.local_batch // self.multiple)
+
+    def _last_step_multiple(self, workers: int) -> int:
+        batches = count_full_batches(self.batching.policy, workers) if self._drops_last else 1
+        return self.multiple * batches * (self._batches_per_step if self._drops_last else 1)
+
+    def _trim(self, samples: int, workers: int) -> int:
+        # After a join, the remaining whole batches may be fewer than the workers.
+        whole = samples - samples % self._last_step_multiple(workers)
+        return whole or samples - samples % self.multiple
+
+    def count_next(self, wanted: int, workers: int) -> int:
+        """Count how many of the next ``wanted`` samples the epoch has."""
+        offset = self._progress.offset
+        stop = self.reader.available(min(offset + wanted, self.batching.samples))
+        return wanted if stop == offset + wanted else self._trim(max(0, stop - offset), workers)
+
+    def is_exhausted(self, workers: int, *, after: int = 0) -> bool:
+        """Whether the data has no step left ``after`` that many more samples."""
+        stop = self._progress.offset + after + self._last_step_multiple(workers)
+        return self.reader.available(stop) < stop
+
+    def estimate_total(self, epochs: int, workers: int) -> int | None:
+        """Estimate the samples of a run of ``epochs`` epochs that keeps its present workers."""
+        progress, batching = self._progress, self.batching
+        length, limit = self.reader.length, self.limit_steps
+        if length is None and limit is None:
+            return None
+        length, limit = (length or MAX_SAMPLES) // self._groups, limit or MAX_SAMPLES
+        batch = batching.policy.global_batch(batching.local_batch, workers)
+        rest = min(self._trim(max(0, length - progress.offset), workers), self.steps_left * batch)
+        whole = min(self._trim(length, workers), limit * batch)
+        return progress.cursor + rest + (epochs - progress.epoch - 1) * whole
+
+    def empty_error(self) -> UsageError:
+        """Explain why the current epoch has no step."""
+        settings, epoch = self.reader.settings, self._progress.epoch
+        if count := self.reader.available(MAX_SAMPLES):
+            return UsageError(
+                f"drop_last=True drops all {count} samples. Use a smaller batch, or drop_last=False."
+            )
+        advice = "Check its path and any filters."
+        if epoch:
+            advice = "Pass an object whose __iter__ starts again, not an iterator or a generator."
+        kind = "stream" if settings.is_stream else "sampler"
+        return UsageError(f"The {kind} yielded no samples in epoch {epoch}. {advice}")
+
+    # Steps
+
+    def sampled_batches(self, spans: Iterable[Span]) -> Iterator[Span]:
+        """Cut positions of this epoch into the batch sampler's batches."""
+        boundaries, first = self.reader.boundaries or [], self._epoch_start
+        for start, stop in spans:
+            inside = range(*(bisect_left(boundaries, p - first) for p in (start, stop + 1)))
+            yield from pairwise(first + boundaries[i] for i in inside)
+
+    def plan(self, membership: Membership) -> StepPlan:
+        """Plan the next step that all workers take together. It is empty if the epoch has none."""
+        progress, workers = self._progress, membership.workers
+        batch = self.batching.policy.global_batch(self.batching.local_batch, workers)
+        wanted = MAX_SAMPLES if self.reader.settings.samples_batches else batch
+        count = self.count_next(wanted, workers) if self.steps_left else 0
+        plan = self._cut(progress.position, progress.position + count, membership)
+        size = plan.stop - plan.start
+        is_last = self.ends_early and (
+            self.steps_left <= 1 or self.is_exhausted(workers, after=size)
+        )
+        checksum = self.reader.checksum[1] + is_last
+        if progress.skipped:  # every worker must have seen the same change of length
+            checksum += self.batching.samples
+        if not (progress.skipped or checksum):
+            return plan
+        start = progress.cursor
+        return replace(plan, start=start, stop=start + size, ends_epoch=is_last, checksum=checksum)
+
+    def _cut(self, start: int, stop: int, membership: Membership) -> StepPlan:
+        if not self.reader.settings.samples_batches:
+            return self.batching.plan(start, membership, stop)
+        count = self.batching.count_micro_batches(membership.workers)
+        batches = list(islice(self.sampled_batches([(start, stop)]), count))
+        return self.batching.plan_batches(start, membership, batches)
+
+    def upcoming(self, plan: StepPlan, index: int) -> Iterator[Span]:
+        """Yield this process's micro-batches after number ``index``, assuming the same membership."""
+        yield from plan.micro_batches[index + 1 :]
+        position, end = plan.stop + self._progress.skipped, self._epoch_start + (self.length or 0)
+        for _ in range(self.steps_left - 1):
+            if position >= end:
+                return
+            plan = self._cut(position, end, plan.membership)
+            position = plan.stop
+            yield from plan.micro_batches
+
+
+class EpochBatches(Iterator[Any]):
+    """One worker's micro-batches of an epoch. :meth:`shoal.Fleet.batches` returns it.
+
+    It takes the loader's place in the script, so it reads and writes the loader's other attributes.
+    """
+
+    _batches: Generator[Any]
+    _loader: object
+    _count: Callable[[], int | None]
+    _index: Callable[[], int]
+
+    def __init__(
+        self,
+        batches: Generator[Any],
+        loader: object,
+        count: Callable[[], int | None],
+        index: Callable[[], int],
+    ) -> None:
+        vars(self).update(_batches=batches, _loader=loader, _count=count, _index=index)
+
+    @property
+    def index(self) -> int:
+        """The number of the latest batch in its epoch, counted from 0."""
+        return self._index()
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._batches
+
+    def __next__(self) -> Any:
+        return next(self._batches)
+
+    def __getattr__(self, name: str) -> Any:
+        # Libraries probe for special methods, and a tensor's would bypass the fleet.
+        is_own = name.startswith("_") or hasattr(self._batches, name)  # close(), send() and throw()
+        return getattr(self._batches if is_own else self._loader, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._loader, name, value)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def __len__(self) -> int:
+        if (count := self._count()) is None:
+            raise TypeError("fleet.batches() has no len(), because its stream or sampler has none.")
+        return count
+
+
+def _resolve_batch_sizes(
+    settings: LoaderSettings, local_batch: int | None, micro_batch: int | None
+) -> tuple[int, int]:
+    size = settings.batch_size
+    if size is None and local_batch is None and settings.samples_batches:
+        sampler = settings.epoch_sampler()
+        if not (isinstance(sampler, Sized) and isinstance(settings.dataset, Sized)):
+            raise UsageError(
+                "The batch sampler or its data set has no length. Pass a batch's usual size as "
+                "local_batch=."
+            )
+        size = -(-len(settings.dataset) // max(1, len(sampler)))
+    local, micro = check_batch_sizes(size if local_batch is None else local_batch, micro_batch)
+    if size is not None and micro_batch is None:
+        micro = min(local, size)
+    if settings.is_prebatched and size not in (None, micro):
+        raise UsageError(
+            f"This DataLoader makes its own batches, which cannot be resized to {micro}. Remove "
+            f"micro_batch=, and make local_batch a multiple of {size}."
+        )
+    return local, micro

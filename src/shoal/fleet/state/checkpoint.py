@@ -1,0 +1,462 @@
+"""Write atomic, checksummed checkpoints in a background thread, using torch DCP.
+
+``RUN/checkpoints/step-000000001234/`` holds DCP's files (each tensor under a name such as
+``model.0.weight``), ``state.json`` (everything else, and where the tensors belong) and
+``manifest.json`` (the sizes and SHA-256 sums of the other files). A checkpoint is written under a
+temporary name, synced and renamed. One that is damaged later is skipped in favor of the previous
+one. Checkpoints do not depend on the number of workers, and the primary writes them. If the run
+cannot continue, any survivor may: it claims the step by creating a directory.
+
+Format 2 keeps large frozen parameters outside DCP's files (:mod:`shoal.fleet.state.frozen`). A checkpoint
+without them has format 1.
+
+DCP's ``.metadata`` file is a pickle. It is checked against an allowlist of types before DCP loads it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import pickle
+import shutil
+import threading
+import time
+import warnings
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal._support.torch_internals import tree_leaves
+from shoal.distributed.control.failover import check_lease, find_lease
+from shoal.distributed.transfer.serialization import (
+    allocate_tensors,
+    copy_to_host,
+    flatten_state,
+    unflatten_state,
+)
+from shoal.errors import UsageError
+from shoal.fleet.state.frozen import (
+    PREFIX,
+    FrozenTensor,
+    file_sha256,
+    load_frozen,
+    read_frozen,
+    replace_frozen,
+)
+from shoal.fleet.state.progress import TrainingProgress
+from shoal.fleet.state.staging import LARGE_STATE_BYTES, CpuThrottle, release_staged_pages
+
+logger = logging.getLogger(__name__)
+
+_CLAIM_ATTEMPTS, _CLAIM_SECONDS = 3, 15.0
+KEPT = 3
+FORMAT = 2
+_DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)
+
+
+class Checkpointer:
+    """Writes and loads the checkpoints of one run.
+
+    Attributes:
+        on_event: Receives a ``checkpoint`` event for each completed background write, and a
+            ``checkpoint_failed`` event for any failed write. It is called on the training thread.
+        long_operation: Wraps the work on frozen parameters, which blocks the training thread.
+    """
+
+    def __init__(self, directory: Path, *, every_seconds: float) -> None:
+        self._directory = directory
+        self._interval_seconds = every_seconds
+        self._last_write = time.monotonic()
+        self._thread: threading.Thread | None = None
+        self._throttle = CpuThrottle()
+        self._writer_id = os.urandom(6).hex()  # Process ids repeat across machines.
+        self._claim: Path | None = None
+        self._damaged: set[Path] = set()
+        self._events: deque[dict[str, Any]] = deque()
+        self.on_event: Callable[[dict[str, Any]], None] = lambda event: None
+        self.long_operation: Callable[[], AbstractContextManager[None]] = nullcontext
+        self._frozen_sums: dict[str, str] = {}
+
+    @property
+    def directory(self) -> Path:
+        return self._directory
+
+    def newest_step(self) -> int:
+        """Return the step of the newest complete checkpoint, or -1."""
+        found = self._list_complete()
+        return _step_of(found[-1]) if found else -1
+
+    def load_newest(self) -> dict[str, Any]:
+        """Load the newest checkpoint that is not damaged, or raise UsageError if there is none."""
+        for path in reversed(self._list_complete()):
+            try:
+                return _read(path)
+            except (*_DAMAGE, RuntimeError, EOFError, pickle.UnpicklingError) as error:
+                self._damaged.add(path)
+                logger.warning(
+                    "Checkpoint %s is damaged (%s). Trying the previous one.", path.name, error
+                )
+        raise UsageError(
+            f"Cannot resume: no checkpoint in {self._directory} is readable. Either restore one from "
+            "a copy, or start a new run directory."
+        )
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the interval has passed and the previous write has finished."""
+        self._report()
+        is_writing = self._thread is not None and self._thread.is_alive()
+        return not is_writing and time.monotonic() - self._last_write >= self._interval_seconds
+
+    def write(self, snapshot: Callable[[], Mapping[str, Any]], step: int, *, wait: bool) -> None:
+        """Take a snapshot now and write it in a thread. With ``wait``, block until that ends."""
+        self._join()
+        self._last_write = time.monotonic()
+        started = time.thread_time()
+        tree = snapshot()
+        self._throttle = CpuThrottle(spent_seconds=time.thread_time() - started)
+        if sum(t.nbytes for t in tree_leaves(tree) if isinstance(t, Tensor)) < LARGE_STATE_BYTES:
+            self._throttle.lifted.set()
+        with self.long_operation() if tree.get("frozen") else nullcontext():
+            if _is_up_to_date(self._directory / _name(step), tree):
+                return
+            tree = self._hash_frozen(tree)
+            # New files are written from the live parameters, which the next step may change.
+            stored = {path.name for path in self._directory.glob(f"step-*/{PREFIX}*")}
+            has_new = any(
+                isinstance(value, FrozenTensor) and PREFIX + value.sha256 not in stored
+                for value in read_frozen(tree).values()
+            )
+            self._start(tree, step, is_periodic=not wait)
+            if wait or has_new:
+                self._join()
+
+    def write_once(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> None:
+        """Write and wait, unless another worker that stops at the same step does so.
+
+        If that worker fails or stalls, the next one tries.
+        """
+        launch = Path(find_lease()).name
+        for attempt in range(_CLAIM_ATTEMPTS):
+            claim = self._directory / f".{_name(step)}{launch}.{attempt}.part"
+            try:
+                claim.mkdir(parents=True)
+            except FileExistsError:
+                _await_claim(claim)
+                if self.newest_step() >= step:
+                    return
+                continue
+            except OSError:
+                pass  # the write reports a full or read-only disk
+            self._claim = claim
+            try:
+                return self.write(snapshot, step, wait=True)
+            finally:
+                self._claim = None
+                with suppress(OSError):
+                    claim.rmdir()
+
+    def _touch_claim(self) -> None:
+        if (claim := self._claim) is not None:
+            with suppress(OSError):
+                os.utime(claim)
+
+    def _on_progress(self) -> None:
+        self._touch_claim()
+        self._throttle.pause()
+
+    def _hash_frozen(self, tree: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Mark frozen parameters for separate storage, but copy those that have changed."""
+        values = read_frozen(tree)
+        for name, value in values.items():
+            self._touch_claim()
+            earlier = self._frozen_sums.get(name)
+            frozen = None if earlier == "" else FrozenTensor.from_tensor(value)
+            is_same = frozen is not None and earlier in (None, frozen.sha256)
+            values[name] = frozen if is_same else copy_to_host(value)
+            # A registered module that changes is an average, which is not worth hashing again.
+            self._frozen_sums[name] = (
+                frozen.sha256 if frozen and (is_same or ".." not in name) else ""
+            )
+        return replace_frozen(tree, values)
+
+    def _start(self, tree: Mapping[str, Any], step: int, *, is_periodic: bool) -> None:
+        # A new thread defaults to GPU 0, where torch would take another worker's memory.
+        gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+
+        def work() -> None:
+            if gpu is not None:
+                torch.cuda.set_device(gpu)
+            self._throttle.pause()
+            self._write(tree, step, is_periodic=is_periodic)
+
+        self._thread = threading.Thread(target=work, name="shoal-checkpoint", daemon=False)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Wait for any write in progress."""
+        self._join()
+
+    def _join(self) -> None:
+        if self._thread is not None:
+            self._throttle.lifted.set()
+            self._thread.join()
+            self._thread = None
+        self._report()
+
+    def _report(self) -> None:
+        while self._events:
+            self.on_event(self._events.popleft())
+
+    def _list_complete(self) -> list[Path]:
+        if not self._directory.is_dir():
+            return []
+        return sorted(
+            path
+            for path in self._directory.glob("step-*")
+            if path.name[5:].isdigit()
+            and path not in self._damaged
+            and (path / "manifest.json").is_file()
+        )
+
+    def _prune(self, newest: Path) -> None:
+        """Remove old checkpoints, and the partial ones of killed writers."""
+        old = self._list_complete()[:-KEPT]
+        for kind in (".", ".old-"):
+            parts = self._directory.glob(f"{kind}step-*.part")
+            old += [path for path in parts if path.name.removeprefix(kind) < newest.name]
+        for path in old:
+            shutil.rmtree(path, ignore_errors=True)
+
+    def _part(self, step: int) -> Path:
+        return self._directory / f".{_name(step)}.{self._writer_id}.part"
+
+    def _write(self, tree: Mapping[str, Any], step: int, *, is_periodic: bool = False) -> None:
+        try:
+            if name := _find_diverged(tree):
+                raise ValueError(f"{name} is not finite")
+            final = self._directory / _name(step)
+            part = self._part(step)
+            shutil.rmtree(part, ignore_errors=True)
+            part.mkdir(parents=True)
+            _save(tree, part, self._on_progress)
+            if _is_up_to_date(final, tree):
+                shutil.rmtree(part)
+                return
+            check_lease()
+            # An existing one is damaged, or was written before the epoch's loop body ended.
+            old = part.with_name(f".old-{part.name[1:]}")
+            if final.exists():
+                os.replace(final, old)
+            os.replace(part, final)
+            shutil.rmtree(old, ignore_errors=True)
+            self._damaged.discard(final)
+            _sync(self._directory)
+            if is_periodic:
+                self._events.append({"kind": "checkpoint", "step": step})
+            self._prune(final)
+        except Exception as error:
+            # A partial checkpoint would keep a full disk full.
+            shutil.rmtree(self._part(step), ignore_errors=True)
+            if _is_up_to_date(self._directory / _name(step), tree):
+                return  # Another worker wrote the same checkpoint.
+            self._events.append({"kind": "checkpoint_failed", "step": step, "error": str(error)})
+            logger.warning(
+                "The checkpoint at step %d was not written: %s. Earlier checkpoints are kept.",
+                step,
+                error,
+            )
+
+
+def _await_claim(claim: Path) -> None:
+    """Wait until another writer removes its claim or stops touching it."""
+    seen, deadline = None, math.inf
+    with suppress(OSError):
+        while time.monotonic() < deadline:
+            time.sleep(0.1)
+            os.listdir(claim)  # makes NFS revalidate the time
+            if (touched := claim.stat().st_mtime_ns) != seen:
+                seen, deadline = touched, time.monotonic() + _CLAIM_SECONDS
+
+
+def _name(step: int) -> str:
+    return f"step-{step:012d}"
+
+
+def _step_of(path: Path) -> int:
+    return int(path.name.removeprefix("step-"))
+
+
+def _save(tree: Mapping[str, Any], part: Path, pause: Callable[[], None]) -> None:
+    from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
+    from torch.distributed.checkpoint.filesystem import FileSystemWriter
+    from torch.distributed.checkpoint.state_dict_saver import save
+
+    class PausingPlanner(DefaultSavePlanner):
+        unsynced_bytes = 0
+
+        def resolve_data(self, write_item: Any) -> Any:
+            # One sync at the end would take a core from training for as long as it lasts.
+            if self.unsynced_bytes >= LARGE_STATE_BYTES:
+                self.unsynced_bytes = 0
+                for path in part.glob("*.distcp"):
+                    _sync(path)
+            pause()
+            release_staged_pages()
+            self.unsynced_bytes += write_item.tensor_storage_size() or 0
+            return super().resolve_data(write_item)
+
+    earlier = sorted(part.parent.glob("step-*"), reverse=True)
+    frozen = {}
+    for name, value in read_frozen(tree).items():
+        if isinstance(value, FrozenTensor):
+            frozen[name] = value.store(part, earlier)
+            pause()
+    skeleton, tensors = flatten_state(replace_frozen(tree, dict.fromkeys(frozen)))
+    # Copying ahead waits for the training stream, although these tensors are on the host.
+    writer = FileSystemWriter(part, per_thread_copy_ahead=0)
+    _call_dcp(partial(save, storage_writer=writer, planner=PausingPlanner()), tensors, part)
+    (part / "state.json").write_text(json.dumps({"tree": skeleton, "frozen": frozen}))
+    sums = {}
+    for path in sorted(part.iterdir()):
+        is_frozen = path.name.startswith(PREFIX)
+        sha256 = path.name.removeprefix(PREFIX) if is_frozen else file_sha256(path, pause)
+        sums[path.name] = {"bytes": path.stat().st_size, "sha256": sha256}
+        _sync(path)
+    manifest = {"format": FORMAT if frozen else 1, "files": sums}
+    (part / "manifest.json").write_text(json.dumps(manifest, indent=1))
+    _sync(part / "manifest.json")
+
+
+def _read(path: Path) -> dict[str, Any]:
+    from torch.distributed.checkpoint.state_dict_loader import load
+
+    _check_files(path)
+    document = json.loads((path / "state.json").read_text())
+    skeleton = document["tree"]
+    tensors = allocate_tensors(skeleton)
+    with (path / ".metadata").open("rb") as file:
+        _MetadataUnpickler(file).load()
+    _call_dcp(load, tensors, path)
+    frozen = {name: load_frozen(path, entry) for name, entry in document.get("frozen", {}).items()}
+    return replace_frozen(unflatten_state(skeleton, tensors), frozen)
+
+
+def _call_dcp(operation: Callable[..., object], tensors: dict[str, Tensor], path: Path) -> None:
+    from torch.distributed.checkpoint.api import CheckpointException
+
+    # catch_warnings() would hide the training thread's warnings too.
+    warnings.filterwarnings("ignore", message="torch.distributed is .* in a single process")
+    warnings.filterwarnings(
+        "ignore", message="TypedStorage is deprecated"
+    )  # DCP's own, in torch 2.9
+    try:
+        operation(tensors, checkpoint_id=str(path), no_dist=True)
+    except CheckpointException as error:  # It derives from BaseException.
+        cause, _ = next(iter(error.failures.values()))
+        if not isinstance(cause, Exception):
+            raise cause from None
+        raise OSError(str(cause.__context__ or cause)) from error
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    """Rejects a metadata file that refers to anything but the types that DCP stores there."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module in ("torch", "torch.distributed.checkpoint.metadata") and "." not in name:
+            found = super().find_class(module, name)
+            is_dcp_type = isinstance(found, type) and found.__module__ == module != "torch"
+            if is_dcp_type or isinstance(found, torch.dtype) or found is torch.Size:
+                return found
+        if (module.removesuffix("._local"), name) in (
+            ("torch.distributed.checkpoint.filesystem", "_StorageInfo"),
+            ("torch.serialization", "_get_layout"),
+            ("pathlib", "PosixPath"),
+            ("pathlib", "WindowsPath"),
+        ):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f".metadata refers to the unexpected {module}.{name}")
+
+
+def _check_files(path: Path) -> None:
+    """Raise ValueError or OSError unless all files match the manifest."""
+    manifest = json.loads((path / "manifest.json").read_text())
+    if manifest.get("format", 1) > FORMAT:
+        raise ValueError(f"format {manifest['format']} needs a newer version of shoal")
+    for name, expected in manifest["files"].items():
+        file = path / name
+        if not file.is_file() or file.stat().st_size != expected["bytes"]:
+            raise ValueError(f"{name} is missing or truncated")
+        if file_sha256(file) != expected["sha256"]:
+            raise ValueError(f"{name} has the wrong checksum")
+
+
+def _is_intact(path: Path) -> bool:
+    try:
+        _check_files(path)
+    except _DAMAGE:
+        return False
+    return True
+
+
+def _is_up_to_date(path: Path, tree: Mapping[str, Any]) -> bool:
+    """Check for an intact checkpoint that is as recent. An epoch can complete without a new step."""
+    if not _is_intact(path):
+        return False
+    entries = json.loads((path / "state.json").read_text())["tree"]["dict"]
+    stored = {key: unflatten_state(value, {}) for key, value in entries if key == "progress"}
+    return _completed_epochs(stored) >= _completed_epochs(tree)
+
+
+def _completed_epochs(tree: Mapping[str, Any]) -> int:
+    progress = TrainingProgress()
+    if "progress" in tree:
+        progress.load_state_dict(dict(tree["progress"]))
+    return progress.completed_epochs
+
+
+def is_finite(value: Any, *, allow_inf: bool = False) -> bool:
+    """Return whether every dense floating-point tensor in a nested state is finite."""
+    if isinstance(value, Tensor):
+        if not value.is_floating_point() or value.layout != torch.strided:
+            return True
+        value = value.float() if value.element_size() == 1 else value
+        release_staged_pages()
+        if value.sum().isfinite():  # Ten times as fast, and needs no temporary tensors.
+            return True
+        return not value.isnan().any() if allow_inf else bool(value.isfinite().all())
+    items = list(value.values()) if isinstance(value, Mapping) else value
+    return not isinstance(items, list | tuple) or all(
+        is_finite(item, allow_inf=allow_inf) for item in items
+    )
+
+
+def _find_diverged(tree: Mapping[str, Any]) -> str | None:
+    """Name the first entry that shows divergence. Masks and best-so-far values may be infinite."""
+    exempt, buffers = set(tree.get("initially_nonfinite", ())), set(tree.get("buffers", ()))
+    for name, value in tree.get("model", {}).items():
+        allow_inf = name in buffers or name.endswith("_extra_state")
+        if name not in exempt and not is_finite(value, allow_inf=allow_inf):
+            return name
+    for name, value in tree.get("extra", {}).items():
+        if name.startswith("shoal.") and not is_finite(value):
+            return "the sync rule's state"
+    return None if is_finite(tree.get("optimizer")) else "the optimizer's state"
+
+
+def _sync(path: Path) -> None:
+    if os.name == "nt" and path.is_dir():
+        return  # Windows cannot open a directory.
+    descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_RDWR)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,109 @@
+"""Seed the global random generators at fixed places in the training loop.
+
+During a micro-batch's forward and backward pass, draws depend on its position in the data, so that
+dropout does not depend on the number of workers. Everywhere else they depend on the place in the loop
+and on a *key* for each generator, which is read from the state that the script gave it. So generators
+that the script seeded equally are equal on all workers, and others differ, as under DDP. No state is
+carried from one place to the next, so joiners, idle workers and resumed runs need none.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from shoal.data.randomness import GlobalRandomState, sample_seed
+from shoal.fleet.state.progress import TrainingProgress
+
+# Streams of `sample_seed`, above those that data sets use.
+_MICRO_BATCH, _BATCHES_END, _UPDATE, _EPOCH_START, _LOOP_END = range(2**32, 2**32 + 5)
+
+
+class GeneratorKeys(NamedTuple):
+    """One 64-bit integer for each generator."""
+
+    torch: int = 0
+    accelerator: int = 0
+    numpy: int = 0
+    python: int = 0
+
+
+_NO_KEYS = GeneratorKeys()
+
+
+class GlobalGenerators:
+    """The generators of torch, its accelerator ``device``, NumPy and ``random``."""
+
+    def __init__(self, progress: TrainingProgress, device: torch.device) -> None:
+        self._progress = progress
+        self._accelerator = None if device.type == "cpu" else torch.get_device_module(device)
+        self._loop_keys: GeneratorKeys | None = None
+        self._epoch_keys = _NO_KEYS
+        self._epoch: int | None = None
+        self._ended_loops = 0
+
+    def start_loop(self) -> None:
+        self._loop_keys = self._read_keys()
+
+    def start_epoch(self, epoch: int) -> None:
+        """Seed for the top of an epoch's body. In the first epoch, all workers still have their own state."""
+        assert self._loop_keys is not None
+        if epoch:
+            self._seed(self._loop_keys, epoch, 0, _EPOCH_START)
+
+    def start_batches(self, epoch: int | None) -> None:
+        """Read the keys again, since the top of the epoch's body may have seeded the generators.
+
+        ``epoch`` is None without ``fleet.epochs``. A joiner then cannot reproduce that state, so the
+        first keys stay.
+        """
+        self._loop_keys = self._loop_keys or self._read_keys()
+        self._epoch_keys = self._loop_keys if epoch is None else self._read_keys()
+        self._epoch = epoch
+
+    def follow(self, epoch: int | None) -> None:
+        """Take the keys of an epoch that this worker was healed into without running its top."""
+        if epoch is not None and epoch != self._epoch:
+            self.start_epoch(epoch)
+            self.start_batches(epoch)
+
+    def start_micro_batch(self, position: int) -> None:
+        self._seed(_NO_KEYS, self._progress.epoch, position, _MICRO_BATCH)
+
+    def start_update(self) -> None:
+        """Seed for the optimizer and the rest of the loop body, after a step's last backward pass."""
+        self._seed(self._epoch_keys, 0, self._progress.step, _UPDATE)
+
+    def end_batches(self) -> None:
+        self._seed(self._epoch_keys, self._progress.epoch, 0, _BATCHES_END)
+
+    def end_loop(self) -> None:
+        """Seed for the code after the loop, which a joiner may reach without running any epoch."""
+        assert self._loop_keys is not None
+        self._seed(self._loop_keys, 0, self._ended_loops, _LOOP_END)
+        self._ended_loops += 1
+
+    def _seed(self, keys: GeneratorKeys, epoch: int, index: int, stream: int) -> None:
+        seed = sample_seed(self._progress.seed, epoch, index, stream)
+        # torch.manual_seed also queues a call for every accelerator, at 100 times the cost.
+        torch.default_generator.manual_seed(seed ^ keys.torch)
+        if self._accelerator is not None:
+            self._accelerator.manual_seed(seed ^ keys.accelerator)
+        # torch takes the low half, and uses the same algorithm.
+        np.random.seed((seed ^ keys.numpy) >> 32)
+        random.seed(seed ^ keys.python)
+
+    def _read_keys(self) -> GeneratorKeys:
+        """Read torch's seeds, and the next draws of the generators that do not remember theirs."""
+        state = GlobalRandomState()
+        keys = GeneratorKeys(
+            torch=torch.initial_seed(),
+            accelerator=getattr(self._accelerator, "initial_seed", torch.initial_seed)(),
+            numpy=int(np.random.random() * 2**64),
+            python=random.getrandbits(64),
+        )
+        state.restore()
+        return keys

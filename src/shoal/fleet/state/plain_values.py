@@ -1,0 +1,211 @@
+"""Give ``state_dict`` and ``load_state_dict`` to registered values that have neither."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import logging
+import sys
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Mapping
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from shoal._support.torch_internals import tree_leaves
+from shoal.errors import UsageError
+from shoal.fleet.state.attributes import GENERATORS, read_generator, write_generator
+
+_log = logging.getLogger(__name__)
+
+KEPT = "shoal kept"
+"""The entry of a state that says how to load it. It may differ between workers."""
+
+
+class RegisteredValue:
+    """What :meth:`shoal.Fleet.register` returns for a number, a string, a tuple or None.
+
+    Such a value cannot be changed in place, so the script reads and assigns :attr:`value` instead.
+    """
+
+    def __init__(self, name: str, state: dict[str, Any]) -> None:
+        self._name = name
+        self._state = state
+        self._is_used = False
+
+    @property
+    def value(self) -> Any:
+        """The current value. It follows the run through joins and resumes."""
+        self._is_used = True
+        return self._state["value"]
+
+    @value.setter
+    def value(self, value: Any) -> None:
+        self._is_used = True
+        self._state["value"] = value
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # The module's globals may be cleared by now.
+        if not (self._is_used or is_finalizing()):
+            _log.warning(
+                "The result of fleet.register(%r, ...) was never used. Keep it, and read and assign its "
+                ".value: the script's own variable does not follow joins and resumes.",
+                self._name,
+            )
+
+
+class ValueState:
+    """Saves a value, and loads it into the objects that the script already has, so that aliases stay valid.
+
+    An item that training has *replaced* is replaced in the loading process too. Writing into the old item
+    would change whatever else it belongs to, such as the model or the data. So a state lists the items
+    that are still those from the start of training. Without that list, all are written in place.
+    """
+
+    def __init__(self, value: Any = None, *, is_training: bool = True) -> None:
+        # Ids keep no replaced tensor alive. If one is reused, the old item had no alias left.
+        self._originals = _list_mutable(value) if is_training else None
+
+    @staticmethod
+    def encode(value: Any) -> Any:
+        if hasattr(value, "load_state_dict"):
+            numbers = {key: v for key, v in vars(value).items() if isinstance(v, int | float)}
+            return {"state": value.state_dict(), "numbers": numbers}
+        if isinstance(value, torch.Generator):
+            return value.get_state()
+        if isinstance(value, GENERATORS):
+            return read_generator(value)
+        if isinstance(value, np.ndarray):
+            return torch.from_numpy(np.ascontiguousarray(value).reshape(value.shape))
+        if isinstance(value, deque):
+            return list(value)
+        return dict(value) if isinstance(value, dict) else value
+
+    def is_original(self, value: Any) -> bool:
+        return "" in self._list_kept(value)
+
+    def _list_kept(self, value: Any) -> list[str]:
+        found = _list_mutable(value)
+        originals = found if self._originals is None else self._originals
+        return [path for path, key in found.items() if originals.get(path) == key]
+
+    def save(self, value: Any) -> dict[str, Any]:
+        """Return the state, without a copy of its tensors."""
+        state = {"value": self.encode(value)}
+        if (kept := self._list_kept(value)) != list(_list_mutable(value)):
+            tensors = (leaf for leaf in tree_leaves(state["value"]) if isinstance(leaf, Tensor))
+            state[KEPT] = {"paths": kept, "is_on_cpu": all(tensor.is_cpu for tensor in tensors)}
+        return state
+
+    @torch.no_grad()
+    def load(self, own: Any, state: Mapping[str, Any], device: torch.device | None = None) -> Any:
+        """Return ``own`` with the saved content, or a new value if it cannot take it.
+
+        Args:
+            device: for new tensors that were not on the CPU, if ``own`` has none.
+        """
+        saved = state["value"]
+        kept = set(self._list_kept(own))
+        layout = state.get(KEPT, {})
+        kept &= set(layout.get("paths", kept))
+        if hasattr(own, "load_state_dict"):
+            own.load_state_dict(saved["state"])
+            vars(own).update(saved["numbers"])
+        elif isinstance(own, torch.Generator):
+            own.set_state(saved)
+        elif isinstance(own, GENERATORS):
+            write_generator(own, saved)
+        elif isinstance(own, np.ndarray):
+            if "" not in kept or own.shape != saved.shape:
+                return saved.numpy().copy()
+            own[...] = saved.numpy()
+        else:
+            devices = [leaf.device for leaf in tree_leaves(own) if isinstance(leaf, Tensor)]
+            device = devices[0] if devices else None if layout.get("is_on_cpu") else device
+            return _load(own, saved, "", kept, device)
+        return own
+
+
+def _list_mutable(value: Any, path: str = "", parents: tuple[int, ...] = ()) -> dict[str, int]:
+    """Return the ids of a value and of the containers and tensors in it, by path."""
+    if isinstance(value, int | float | str | np.generic | None):
+        return {}
+    found = {path: id(value)}
+    if isinstance(value, dict | list | tuple | deque) and id(value) not in parents:
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            found |= _list_mutable(item, f"{path}/{key}", (*parents, id(value)))
+    return found
+
+
+def _load(own: Any, saved: Any, path: str, kept: set[str], device: torch.device | None) -> Any:
+    """Nothing of ``saved`` ends up in the result, because the same state may be loaded again."""
+    if isinstance(saved, Tensor):
+        fits = isinstance(own, Tensor) and (own.shape, own.dtype) == (saved.shape, saved.dtype)
+        if fits and path in kept and 0 not in own.stride():
+            return own.copy_(saved)
+        return saved.to(own.device if fits else device, copy=True)
+    if isinstance(saved, dict):
+        old = own if isinstance(own, dict) else {}
+        items = {k: _load(old.get(k), v, f"{path}/{k}", kept, device) for k, v in saved.items()}
+    elif isinstance(saved, list | tuple):
+        old = dict(enumerate(own)) if isinstance(own, list | tuple | deque) else {}
+        items = [_load(old.get(i), v, f"{path}/{i}", kept, device) for i, v in enumerate(saved)]
+    else:
+        return saved
+    if isinstance(saved, tuple):
+        return tuple(items)
+    if not isinstance(own, dict if isinstance(saved, dict) else list | deque):
+        return items
+    target: Any = own if path in kept else copy.copy(own)  # A copy keeps the type and its settings.
+    target.clear()
+    (target.update if isinstance(target, dict) else target.extend)(items)
+    return target
+
+
+class InPlaceState:
+    """Saves a container, tensor, array, generator, namespace or dataclass, and restores it in place."""
+
+    def __init__(self, target: Any) -> None:
+        self._object = target
+        self._target = vars(target) if is_record(type(target)) else target
+        self._state = ValueState(is_training=False)
+
+    def carried_objects(self) -> list[Any]:
+        return [self._object]
+
+    def begin_training(self) -> None:
+        self._state = ValueState(self._target)
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._state.save(self._target)
+
+    @torch.no_grad()
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if isinstance(self._target, Tensor):
+            self._target.copy_(state_dict["value"])
+        elif self._state.load(self._target, state_dict) is not self._target:
+            raise UsageError(
+                f"A registered {type(self._target).__name__} has another shape or type than in the "
+                "run's state. Use the same as the run, or start a new run directory."
+            )
+
+
+def is_record(kind: type) -> bool:
+    """Whether instances are namespaces or dataclasses."""
+    is_kind = issubclass(kind, Namespace | SimpleNamespace) or dataclasses.is_dataclass(kind)
+    return is_kind and bool(kind.__dictoffset__)
+
+
+def make_stateful(name: str, obj: Any) -> tuple[Any, Any]:
+    """Return the object that the script keeps, and one with its ``state_dict``, if it can have one."""
+    if hasattr(obj, "state_dict"):
+        return obj, obj
+    if obj is None or isinstance(obj, int | float | str | tuple | np.generic):
+        state = {"value": obj}
+        return RegisteredValue(name, state), InPlaceState(state)
+    is_plain = isinstance(obj, (dict, list, deque, Tensor, np.ndarray, *GENERATORS))
+    return obj, InPlaceState(obj) if is_plain or is_record(type(obj)) else obj

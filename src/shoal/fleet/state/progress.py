@@ -1,0 +1,248 @@
+"""Training and evaluation progress: the counters that all workers share."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+
+from shoal.errors import UsageError
+
+FORMAT = 2
+_READABLE_FORMATS = (1, 2)
+_HEADER = struct.Struct("<Bqqq")
+
+
+def extend_lineage(parent: str, *parts: object) -> str:
+    """Return the next link of a hash chain. Workers with the same history get the same value."""
+    text = "|".join((parent, *map(str, parts)))
+    return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+class StopPoint(enum.IntEnum):
+    """Where the worker that stopped the run was in its loop."""
+
+    NONE = 0
+    IN_EPOCH = 1
+    BETWEEN_EPOCHS = 2
+
+
+class MessageKind(enum.IntEnum):
+    """What a worker contributes to an all-gather between steps."""
+
+    READY = 0
+    """Nothing. It is waiting for the next step."""
+    STALE = 1
+    """Nothing. It did not run the loop body for the last step."""
+    CHUNK = 2
+    """The result for the evaluation samples ``start`` to ``stop`` of ``total``."""
+    VALUE = 3
+    """A value for ``fleet.gather``."""
+
+
+class GatherMessage(NamedTuple):
+    """One worker's part of an all-gather between steps.
+
+    Messages describe themselves, so a worker that is not in the user's call can follow its progress.
+    """
+
+    kind: int
+    start: int = 0
+    stop: int = 0
+    total: int = 0
+    payload: bytes = b""
+
+    def encode(self) -> bytes:
+        return _HEADER.pack(self.kind, self.start, self.stop, self.total) + self.payload
+
+    @classmethod
+    def decode(cls, data: bytes) -> GatherMessage:
+        kind, start, stop, total = _HEADER.unpack_from(data)
+        return cls(kind, start, stop, total, data[_HEADER.size :])
+
+
+@dataclass
+class EvaluationState:
+    """The progress of ``evaluate``, ``predict`` and ``gather``.
+
+    Attributes:
+        calls: finished calls.
+        cursor: samples done in the current call.
+        parts: its results so far, in sample order.
+        finished: the last call's results. They are kept until the next training step, for a worker
+            that missed the last round.
+    """
+
+    calls: int = 0
+    cursor: int = 0
+    parts: list[bytes] = field(default_factory=list)
+    finished: list[bytes] = field(default_factory=list)
+
+    def add_round(self, messages: Sequence[GatherMessage]) -> None:
+        """Apply one all-gather. Chunks after a gap are dropped and computed again."""
+        results = [m.payload for m in messages if m.kind == MessageKind.VALUE]
+        for message in messages:
+            if message.kind == MessageKind.CHUNK and self.cursor == message.start < message.stop:
+                self.parts.append(message.payload)
+                self.cursor = message.stop
+                if message.stop == message.total:
+                    results = self.parts
+        if results:
+            self.finished, self.parts, self.cursor = results, [], 0
+            self.calls += 1
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "calls": self.calls,
+            "cursor": self.cursor,
+            "parts": [_as_tensor(part) for part in self.parts],
+            "finished": [_as_tensor(part) for part in self.finished],
+        }
+
+    def load_state_dict(self, values: dict[str, Any]) -> None:
+        self.calls = int(values["calls"])
+        self.cursor = int(values["cursor"])
+        self.parts = [bytes(part.numpy()) for part in values["parts"]]
+        self.finished = [bytes(part.numpy()) for part in values["finished"]]
+
+
+def _as_tensor(payload: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(payload), dtype=torch.uint8)
+
+
+@dataclass
+class TrainingProgress:
+    """How far the run has come. Every field is equal on all workers after a commit.
+
+    Attributes:
+        commits: committed collectives of any kind; -1 before this worker has joined.
+        lineage: hash chain over those commits.
+        step: committed optimizer steps.
+        cursor: committed samples, counted over all epochs.
+        skipped: positions that were passed over because epochs ended early or changed their length.
+        epoch_start_step: ``step`` at the start of the current epoch.
+        data: what a reader needs to continue and verify the epoch's order.
+        samples: positions per epoch; None before the first batch.
+        seed: key of the data order.
+        completed_epochs: epochs whose loop body has ended.
+        row: hash chain over training steps, for merging the workers' metrics.
+        fingerprint: of the training set, encoded; empty if it has none.
+        legacy_fingerprint: the one in a checkpoint of shoal 0.1 or 0.2, until ``fingerprint`` is set.
+        sets_differ: whether the training set has changed between epochs.
+        workers: members of the last collective.
+        stopped: whether ``fleet.stop`` has taken effect. A resume clears it.
+        limits: the epochs, steps and samples of the script's current loop.
+        catch_up_due: whether a catch-up precedes the next step (:mod:`shoal.fleet.checks.consistency`).
+    """
+
+    commits: int = -1
+    lineage: str = ""
+    step: int = 0
+    cursor: int = 0
+    skipped: int = 0
+    epoch_start_step: int = 0
+    data: dict[str, Any] = field(default_factory=dict[str, Any])
+    samples: int | None = None
+    seed: int = 0
+    completed_epochs: int = 0
+    row: str = ""
+    fingerprint: str = ""
+    legacy_fingerprint: list[float] = field(default_factory=list[float])
+    sets_differ: bool = False
+    workers: int = 0
+    stopped: StopPoint = StopPoint.NONE
+    catch_up_due: bool = False
+    limits: list[int | None] = field(default_factory=list)
+
+    @property
+    def epoch(self) -> int:
+        """The epoch that the cursor is in."""
+        return self.position // self.samples if self.samples else self.completed_epochs
+
+    @property
+    def position(self) -> int:
+        """The next sample's place in the data: ``epoch * samples + offset``."""
+        return self.cursor + self.skipped
+
+    @property
+    def offset(self) -> int:
+        """Samples committed in the current epoch."""
+        return self.position % (self.samples or 1)
+
+    def end_epoch(self) -> None:
+        """Skip to the next epoch boundary, unless the cursor is at one."""
+        self.skipped += -self.position % (self.samples or 1)
+        self.epoch_start_step = self.step
+
+    def resize_epochs(self, samples: int) -> None:
+        """Set the positions per epoch, at an epoch boundary. The epoch's number stays."""
+        if self.samples != samples:
+            self.skipped = self.epoch * samples - self.cursor
+        self.samples = samples
+
+    def commit(self, *, token: str, cursor: int | None = None) -> None:
+        """Count one collective. With ``cursor``, also count one optimizer step."""
+        self.commits += 1
+        self.lineage = extend_lineage(self.lineage, token, self.commits)
+        if cursor is not None:
+            self.step += 1
+            self.cursor = cursor
+            self.row = extend_lineage(self.row, token, self.step, cursor)
+
+    def resume(self) -> None:
+        """Clear what applied only to the workers that wrote the checkpoint."""
+        self.stopped, self.catch_up_due, self.limits = StopPoint.NONE, False, []
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "format": FORMAT,
+            "commits": self.commits,
+            "lineage": self.lineage,
+            "step": self.step,
+            "cursor": self.cursor,
+            "skipped": self.skipped,
+            "epoch_start_step": self.epoch_start_step,
+            "data": self.data,
+            "samples": self.samples,
+            "seed": self.seed,
+            "bodies": self.completed_epochs,
+            "row": self.row,
+            "fingerprint": self.fingerprint,
+            "mark": [] if self.fingerprint else list(self.legacy_fingerprint),
+            "sets_differ": self.sets_differ,
+            "workers": self.workers,
+            "stopped": int(self.stopped),
+            "limits": list(self.limits),
+            "catch_up_due": self.catch_up_due,
+        }
+
+    def load_state_dict(self, values: dict[str, Any]) -> None:
+        if values.get("format") not in _READABLE_FORMATS:
+            raise UsageError(
+                f"The state has format {values.get('format')}, but this version of shoal reads formats "
+                f"up to {FORMAT}. Use the version that wrote it."
+            )
+        self.commits = int(values["commits"])
+        self.lineage = str(values["lineage"])
+        self.step = int(values["step"])
+        self.cursor = int(values["cursor"])
+        self.skipped = int(values.get("skipped", 0))
+        self.epoch_start_step = int(values.get("epoch_start_step", self.step))
+        self.data = dict(values.get("data", {}))
+        self.samples = None if values["samples"] is None else int(values["samples"])
+        self.seed = int(values["seed"])
+        # Format 1 treats every trained epoch as complete.
+        self.completed_epochs = self.epoch if values["format"] == 1 else int(values["bodies"])
+        self.row = str(values["row"])
+        self.fingerprint = str(values.get("fingerprint", ""))
+        self.legacy_fingerprint = [float(value) for value in values.get("mark", ())]
+        self.sets_differ = bool(values.get("sets_differ", False))
+        self.workers = int(values.get("workers", 0))
+        self.stopped = StopPoint(values.get("stopped", 0))
+        self.limits = list(values.get("limits", ()))
+        self.catch_up_due = bool(values.get("catch_up_due", False))

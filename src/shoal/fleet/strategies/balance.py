@@ -1,0 +1,281 @@
+"""Give faster workers more of a step's micro-batches.
+
+The micro-batches stay the same, so the result changes only by the order of summation.
+
+Invariant: the shares follow from sums that committed steps carried, so all members plan alike. A
+failure starts a new membership, which starts from equal shares. Nothing is stored or sent to a joiner.
+
+1. The ranks take turns to put their median time per micro-batch into a step's header. One time from
+   each rank makes a *row*.
+2. After a *window* of rows, other shares are chosen if they would have been faster in nearly every row.
+3. A *trial* step with equal shares precedes their use, and starts each later epoch. In it, every
+   worker must find that its script would not notice unequal shares.
+"""
+
+from __future__ import annotations
+
+import dis
+import heapq
+import inspect
+import logging
+from collections.abc import Callable, Sequence
+from itertools import islice
+from statistics import median
+from types import CodeType, FunctionType, SimpleNamespace
+from typing import Any
+
+import torch
+
+from shoal.data.shares import shares
+from shoal.fleet.script.stack import ScriptStack, list_attributes, read_closure
+from shoal.fleet.script.variable_use import list_assigned_globals, list_loop_variables
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.plan import StepPlan
+
+_log = logging.getLogger(__name__)
+SIGNALS = 2
+"""A worker's time per micro-batch, and its consent in a trial."""
+ROW_STEPS = 5
+WINDOW_ROWS = 5
+WINDOW_SECONDS = 5.0
+# Unequal shares must save this much of the time, in this part of the rows. They end at half the gain.
+_MIN_GAIN = 0.1
+_MIN_ROWS_WON = 0.9
+_REPORTED_SLOWDOWN = 1.5
+_ADVISED_PARTS = 4
+_MAX_ENTRIES = 256
+
+Shares = tuple[int, ...]
+"""The number of micro-batches of each rank."""
+Row = Sequence[float]
+"""The seconds per micro-batch of each rank."""
+
+
+def deal(count: int, row: Row) -> Shares:
+    """Deal micro-batches so that the last worker finishes earliest. Each worker gets at least one."""
+    dealt = [1] * len(row)
+    ends = sorted((2 * seconds, rank) for rank, seconds in enumerate(row))
+    for _ in range(count - len(row)):
+        rank = ends[0][1]
+        dealt[rank] += 1
+        heapq.heapreplace(ends, ((dealt[rank] + 1) * row[rank], rank))
+    return tuple(dealt)
+
+
+def choose_shares(count: int, rows: Sequence[Row], current: Shares) -> Shares:
+    """Return the shares of ``count`` micro-batches after a window. Empty shares mean equal ones."""
+    typical = _take_medians(rows)
+    equal = tuple(map(len, shares(count, 1, len(typical))))
+    current = current if sum(current) == count else equal
+    best = deal(count, typical)
+    limits = ((1 - _MIN_GAIN) * min(_time(current, row), _time(equal, row)) for row in rows)
+    wins = sum(_time(best, row) <= limit for row, limit in zip(rows, limits, strict=True))
+    if wins >= _MIN_ROWS_WON * len(rows):
+        return best
+    return current if _time(current, typical) < (1 - _MIN_GAIN / 2) * _time(equal, typical) else ()
+
+
+def _take_medians(rows: Sequence[Row]) -> Row:
+    return [median(column) for column in zip(*rows, strict=True)]
+
+
+def _time(dealt: Shares, row: Row) -> float:
+    return max(count * seconds for count, seconds in zip(dealt, row, strict=True))
+
+
+class SpeedBalancer:
+    """One worker's end of the protocol.
+
+    Args:
+        first_signal: where its ``SIGNALS`` start among the executor's.
+        summarize_state: returns a value that changes with the state that workers keep equal.
+
+    Attributes:
+        is_trial: whether the open step is one. Without :meth:`examine_loop`, this worker does not consent.
+    """
+
+    def __init__(
+        self, session: WorkerSession, first_signal: int, summarize_state: Callable[[], object]
+    ) -> None:
+        self._session = session
+        self._first_signal = first_signal
+        self._summarize_state = summarize_state
+        self._state: object = None
+        self._numbers: dict[tuple[int, object], float] = {}
+        self._objection = ""
+        self._has_reported = False
+        self._events: list[torch.cuda.Event] = []
+        if session.device.type == "cuda":
+            self._events = [torch.cuda.Event(enable_timing=True) for _ in range(2)]
+            session.executor.on_launch = self._events[1].record
+        self.reset()
+
+    def reset(self, token: str | None = None) -> None:
+        """Start again from equal shares. All members must do so between the same two steps."""
+        self._token = token
+        self._shares: Shares = ()
+        self._is_trial_due = False
+        self.is_trial = False
+        self._own_seconds: list[float] = []
+        self._row: list[float] = []
+        self._rows: list[Row] = []
+        self._window_seconds = 0.0
+        self._report: tuple[str, str] | None = None
+
+    def plan_shares(self, token: str) -> Shares:
+        """Return the shares of the next step, if it is a full one."""
+        if token != self._token:
+            self.reset(token)
+        starts_epoch = not self._session.progress.offset
+        self.is_trial = self._is_trial_due or (starts_epoch and bool(self._shares))
+        return () if self.is_trial else self._shares
+
+    def begin_step(self, plan: StepPlan) -> None:
+        """Send this worker's time, if it is its turn."""
+        self._objection = ""
+        if self._events:
+            self._events[0].record()
+        if len(self._row) == plan.membership.ranks[0] and self._own_seconds:
+            self._session.executor.signals[self._first_signal] = median(self._own_seconds)
+            self._own_seconds = []
+
+    def examine_loop(self, index: int, call: tuple[CodeType, int]) -> None:
+        """In a trial, call this before yielding micro-batch ``index``.
+
+        Args:
+            call: the code that asked for the batches, and the offset of that call.
+        """
+        script = self._session.executor.rates.script
+        if index == 0:
+            self._objection = _find_objection(self._session, *call)
+            self._state = None if self._objection else self._summarize_state()
+            self._numbers = {} if self._objection else _read_numbers(script)
+        elif index == 1 and not self._objection:
+            numbers = _read_numbers(script)
+            if self._state != self._summarize_state():
+                self._objection = "each micro-batch changes a buffer, a rate or a registered object"
+            elif changed := [k for k, v in self._numbers.items() if numbers.get(k, v) != v]:
+                self._objection = f"each micro-batch changes `{changed[0][1]}`"
+        self._session.executor.signals[self._first_signal + 1] = float(not self._objection)
+
+    def end_step(self, plan: StepPlan) -> None:
+        """Take in a committed step."""
+        signals = self._session.executor.summed_signals
+        seconds, consents = signals[self._first_signal : self._first_signal + SIGNALS]
+        workers = plan.membership.workers
+        if self.is_trial:
+            self._end_trial(plan, is_accepted=consents == workers)
+        if plan.micro_batches:
+            self._own_seconds.append(self._measure_seconds() / len(plan.micro_batches))
+        self._row.append(seconds)
+        if len(self._row) < max(workers, ROW_STEPS):
+            return
+        row = self._row[:workers]
+        if min(row) > 0:  # An idle worker has no time, and neither has rank 0 in its first turn.
+            self._rows.append(row)
+            self._window_seconds += len(self._row) * _time(plan.all_shares, row)
+        self._row = []
+        if len(self._rows) >= WINDOW_ROWS and self._window_seconds >= WINDOW_SECONDS:
+            self._end_window(plan)
+            self._rows = []
+            self._window_seconds = 0.0
+
+    def _measure_seconds(self) -> float:
+        """Return the last step's time without waiting. A GPU may finish long after its host."""
+        seconds = self._session.recorder.last_compute_seconds
+        if self._events and all(event.query() for event in self._events):
+            return max(seconds, self._events[0].elapsed_time(self._events[1]) / 1000)
+        return seconds
+
+    def _end_window(self, plan: StepPlan) -> None:
+        source = self._session.source
+        assert source is not None
+        names = plan.membership.names
+        count = source.batching.count_micro_batches(len(names))
+        chosen = choose_shares(count, self._rows, self._shares)
+        self._is_trial_due = bool(chosen) and not self._shares
+        self._shares = chosen
+        typical = _take_medians(self._rows)
+        slowdown = max(typical) / min(typical)
+        smaller = -(-source.batching.micro_batch // _ADVISED_PARTS)
+        finer = choose_shares(-(-plan.global_batch // smaller), self._rows, ())
+        if slowdown < _REPORTED_SLOWDOWN or not (chosen or finer):
+            return
+        slowest, fastest = (names[typical.index(find(typical))] for find in (max, min))
+        advice = ""
+        if not (chosen or source.reader.settings.is_prebatched):
+            now = source.batching.micro_batch * _time(deal(count, [1.0] * len(names)), typical)
+            gain = 1 - smaller * _time(finer, typical) / now
+            advice = (
+                f"Pass micro_batch={smaller} to give faster workers more of each step. That would "
+                f"save up to {gain:.0%} of its computing time."
+            )
+        self._report = f"{slowest} computes {slowdown:.1f} times as long as {fastest}.", advice
+        self._is_trial_due |= not chosen
+
+    def _end_trial(self, plan: StepPlan, *, is_accepted: bool) -> None:
+        self._is_trial_due = False
+        if not is_accepted:
+            self._shares = ()
+        if self._report is None or self._has_reported or 0 not in plan.membership.ranks:
+            return
+        finding, advice = self._report
+        if self._objection:
+            advice = f"Faster workers cannot take more of each step, because {self._objection}."
+        if self._objection or (advice and is_accepted):
+            self._has_reported = True
+            _log.warning("%s %s", finding, advice)
+
+
+def _read_numbers(script: ScriptStack) -> dict[tuple[int, object], float]:
+    """Return the numbers that a function could keep between its calls, by their holder's id and name.
+
+    They are in globals, closures, dicts, lists and the script's own objects.
+    """
+    namespaces = script.list_namespaces(script.reach(script.list_values(), 0, follows_own=True))
+    holders: dict[int, dict[str, Any]] = {
+        id(each): {name: each.get(name) for name in list_assigned_globals(each["__file__"])}
+        for each in namespaces
+    }
+    roots = [
+        *script.list_values(),
+        *(v for each in namespaces for k, v in each.copy().items() if k[:2] != "__"),
+    ]
+    for value in script.reach(roots, 0, map(id, namespaces), follows_own=True):
+        kind = type(value)
+        if kind is FunctionType:
+            holders[id(value)] = read_closure(value)
+        elif issubclass(kind, dict):
+            holders[id(value)] = dict(islice(dict.items(value), _MAX_ENTRIES))
+        elif kind is list:
+            holders[id(value)] = {f"[{i}]": v for i, v in enumerate(value[:_MAX_ENTRIES])}
+        elif kind is SimpleNamespace or script.defines(kind):
+            holders[id(value)] = list_attributes(value)
+    return {
+        (holder, name): value
+        for holder, values in holders.items()
+        for name, value in values.items()
+        if type(value) in (int, float) and value == value
+    }
+
+
+def _find_objection(session: WorkerSession, code: CodeType, offset: int) -> str:
+    """Say why the script would notice unequal shares, or return an empty string."""
+    executor = session.executor
+    assert session.source is not None
+    settings = session.source.reader.settings
+    if executor.reducer.keeps_gradients:
+        return "the loop does not call fleet.backward()"
+    if executor.collectives is not None or executor.synchronizes_norm:
+        return "forward passes may communicate"
+    if settings.worker_data != "same" or not settings.replayable or settings.is_split_by_rank:
+        return "each rank has its own data"
+    # Only a `for` statement that takes the result at once cannot count the batches or ask for their number.
+    following = (each.opname for each in dis.get_instructions(code) if each.offset > offset)
+    names = list(islice((name for name in following if name != "EXTENDED_ARG"), 2))
+    if names != ["GET_ITER", "FOR_ITER"] or code.co_flags & inspect.CO_GENERATOR:
+        return "the script may count its batches. Write `for ... in fleet.batches(...)` directly"
+    for scope in executor.rates.script.list_scopes():
+        if variables := list_loop_variables(scope):
+            return f"the loop passes `{variables[0]}` from one batch to the next"
+    return ""

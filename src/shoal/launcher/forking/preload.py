@@ -1,0 +1,303 @@
+"""Run imports in a fork server, and check that its forks will see what a new interpreter would."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import itertools
+import logging
+import os
+import random
+import signal
+import sys
+import tempfile
+import warnings
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Any, NamedTuple
+
+from shoal._support.patches import Patch
+
+_log = logging.getLogger(__name__)
+# jemalloc, which pyarrow uses, stops using its thread in a fork.
+_FORK_SAFE_THREADS = {"jemalloc_bg_thd"}
+# These copy LOCAL_RANK into ``rank_zero_only.rank``, where a fork can correct it. An import by any
+# other module that reads it is left to the forks.
+_RANK_HOLDERS = {
+    "lightning.fabric.utilities.rank_zero",
+    "lightning_fabric.utilities.rank_zero",
+    "torchmetrics.utilities.prints",
+}
+# In torch 2.9, its temporary directory serves only RPC's remote modules.
+_UNUSED_DIRECTORY_OWNER = "torch.distributed.nn.jit.instantiator"
+_PROBE_SECONDS = 120
+NEVER = -1
+
+_WATCHES = Patch(
+    "Reads of `os.environ`, the entropy sources of `random`, `tempfile.mkdtemp`, and "
+    "`PYTORCH_NVML_BASED_CUDA_CHECK`",
+    active="In a fork server, during its imports",
+    purpose="Finds imports whose result differs between workers, and keeps CUDA's driver from starting.",
+)
+_FORK = Patch(
+    '`os.putenv`, `os.unsetenv`, `sys.modules["__mp_main__"]`, and `rank_zero_only.rank` of Lightning '
+    "and torchmetrics",
+    active="In a forked worker",
+    purpose="Gives the worker what it would have if it had imported its libraries itself.",
+)
+
+
+def is_per_process(name: str) -> bool:
+    """Return whether a variable may differ between the forks of one server."""
+    is_shoals = name.startswith("SHOAL_") and name != "SHOAL_START_SEED"
+    return is_shoals or name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")
+
+
+class UnsafeImport(Exception):
+    """The process must not be forked. It could have been after ``safe_statements``, or ``NEVER``."""
+
+    def __init__(self, message: str, safe_statements: int) -> None:
+        super().__init__(message)
+        self.safe_statements = safe_statements
+
+
+class Preload:
+    """The imports of a fork server.
+
+    A statement is unsafe if it fails, reads a variable that differs between forks, or leaves behind a
+    thread, an open file, a temporary directory, a copy of the environment or an unseeded NumPy
+    generator. So is one of ``ahead`` that reads a variable with ``assignments``. The forks run it, and
+    all that follow, themselves.
+    """
+
+    def __init__(
+        self,
+        statements: Iterable[str],
+        ahead: Iterable[str],
+        assignments: Mapping[str, int],
+        limit: int = sys.maxsize,
+    ) -> None:
+        self._assignments = assignments
+        self._statements = statements
+        self._ahead = iter(ahead)
+        self._limit = limit
+        self._count = 0
+        # The variables that were read ahead of the program's own order.
+        self._read_ahead: set[str] = set()
+        self._is_ahead = False
+        self._rank_holders: set[str] = set()
+        self._unseeded: list[random.Random] = []
+        self._entropy: set[int] = set()
+        self._directories: list[str] = []
+        self._copying_at: _Caller | None = None
+        self._copies: weakref.WeakSet[_CopiedValue] = weakref.WeakSet()
+        self._hazard = ""
+
+    def run(self) -> None:
+        """Run the new statements up to the limit, or raise :class:`UnsafeImport`."""
+        before = self._count
+        with self._watch():
+            for statement in itertools.islice(
+                self._list_statements(), max(self._limit - before, 0)
+            ):
+                self._run_checked(statement)
+                self._count += 1
+        if self._count > before and not _can_fork_use_gpu():
+            raise UnsafeImport("Workers are not forked, because a fork cannot use the GPU.", NEVER)
+
+    def _list_statements(self) -> Iterator[str]:
+        yield from self._statements
+        # Native code reads variables unseen, so torch itself is never imported ahead.
+        for statement in self._ahead if "torch" in sys.modules else ():
+            self._is_ahead = True
+            yield statement
+
+    def adapt_to_fork(self) -> None:
+        """Correct what the imports have copied. Call it in a fork that has its own environment."""
+        for generator in self._unseeded:
+            generator.seed()
+        for name in self._rank_holders:
+            rank = int(os.environ.get("LOCAL_RANK", "0"))
+            _FORK.set(sys.modules[name].rank_zero_only, "rank", rank)
+        if "__mp_main__" in sys.modules:
+            # multiprocessing made this an alias of ``__main__``, which is not yet the script.
+            alias = sys.modules["__mp_main__"] = ModuleType("__mp_main__")
+            _FORK.set(alias, "__getattr__", lambda name: getattr(sys.modules["__main__"], name))
+        for name in ("putenv", "unsetenv") if self._read_ahead else ():
+            _FORK.set(os, name, self._guard_change(getattr(os, name)))
+
+    def _guard_change(self, change: Callable[..., None]) -> Callable[..., None]:
+        """Warn if the program changes a variable that an import has read too early."""
+        pid = os.getpid()
+
+        def guarded(key: Any, *value: Any) -> None:
+            name = os.fsdecode(key)
+            if (
+                name in self._read_ahead
+                and os.getpid() == pid
+                and os.environ.get(name) != next(map(os.fsdecode, value), None)
+                and _find_caller(sys._getframe(1)).module.partition(".")[0]
+                not in ("torch", "shoal")
+            ):
+                self._read_ahead.remove(name)
+                _log.warning(
+                    "%s is set after the fork server's imports have read it. If it has no effect, "
+                    "set it at the top of the script, or pass --no-fork.",
+                    name,
+                )
+            change(key, *value)
+
+        return guarded
+
+    def _run_checked(self, statement: str) -> None:
+        files = _list_open_files()
+        try:
+            exec(statement, {"os": os})
+        except BaseException:
+            raise UnsafeImport("", self._count) from None  # The forks will show the error.
+        if self._copies:
+            self._hazard = "keeps a copy of the environment"
+        if _has_numpy_generator(self._entropy):
+            self._hazard = "keeps an unseeded NumPy generator"
+        self._entropy.clear()
+        if any(map(os.path.isdir, self._directories)):
+            self._hazard = "keeps a temporary directory"
+        if opened := _list_open_files() - files:
+            self._hazard = f"leaves {min(opened)} open"
+        # OpenBLAS ends its threads when the process forks.
+        if _has_threads() and _succeeds_in_fork(lambda: None) and _has_threads():
+            self._hazard = "starts a thread"
+        if self._hazard:
+            text = f"Each worker runs `{statement}` itself, because it {self._hazard}."
+            raise UnsafeImport(text, self._count)
+
+    @contextlib.contextmanager
+    def _watch(self) -> Iterator[None]:
+        read = type(os.environ).__getitem__
+        iterate = type(os.environ).__iter__
+        seed = random.Random.seed
+        mkdtemp = tempfile.mkdtemp
+
+        def list_variables(environment: Any) -> Iterator[Any]:
+            self._copying_at = _find_caller(sys._getframe(1))
+            return iterate(environment)
+
+        def read_variable(environment: Any, key: Any) -> Any:
+            name = os.fsdecode(key)
+            caller = _find_caller(sys._getframe(1))
+            if caller == self._copying_at:
+                value = read(environment, key)
+                if key == "LOCAL_RANK":
+                    value = _CopiedValue(value)
+                    self._copies.add(value)
+                return value
+            if self._is_ahead:
+                self._read_ahead.add(name)
+                if self._assignments.get(name):
+                    self._hazard = f"reads {name}, which the script sets"
+            if is_per_process(name) and caller.module in _RANK_HOLDERS:
+                self._rank_holders.add(caller.module)
+            elif is_per_process(name):
+                self._hazard = f"reads {name} in {caller.module}"
+            return read(environment, key)
+
+        def seed_generator(generator: random.Random, a: Any = None, version: int = 2) -> None:
+            if a is None:
+                self._unseeded.append(generator)
+            elif generator in self._unseeded:
+                self._unseeded.remove(generator)
+            seed(generator, a, version)
+
+        def draw_entropy(size: int) -> bytes:
+            data = os.urandom(size)
+            self._entropy.add(int.from_bytes(data))
+            return data
+
+        def create_directory(*arguments: Any, **options: Any) -> Any:
+            path = mkdtemp(*arguments, **options)
+            if _find_caller(sys._getframe(1)).module != _UNUSED_DIRECTORY_OWNER:
+                self._directories.append(path)
+            return path
+
+        # Otherwise torch.cuda.is_available() starts the driver, which a fork cannot use.
+        if (name := "PYTORCH_NVML_BASED_CUDA_CHECK") not in os.environ:
+            os.environ[name] = "1"
+            _WATCHES.track(lambda: os.environ.pop(name, None))
+        _WATCHES.set(type(os.environ), "__getitem__", read_variable)
+        _WATCHES.set(type(os.environ), "__iter__", list_variables)
+        _WATCHES.set(random.Random, "seed", seed_generator)
+        _WATCHES.set(tempfile, "mkdtemp", create_directory)
+        _WATCHES.set(random, "_urandom", draw_entropy)
+        try:
+            yield
+        finally:
+            _WATCHES.undo()
+
+
+class _Caller(NamedTuple):
+    module: str
+    line: int
+    instruction: int
+
+
+class _CopiedValue(str):
+    """A value in a copy of the environment. It lives as long as the copy does."""
+
+    __hash__ = object.__hash__
+
+
+def _find_caller(frame: FrameType) -> _Caller:
+    """Return the nearest place on the stack that is not in the standard library."""
+    name = frame.f_globals.get("__name__") or ""
+    if name.partition(".")[0] in sys.stdlib_module_names and frame.f_back is not None:
+        return _find_caller(frame.f_back)
+    return _Caller(name, frame.f_lineno, frame.f_lasti)
+
+
+def _has_numpy_generator(entropy: set[int]) -> bool:
+    """Return whether a generator that was seeded with one of these numbers still exists."""
+    if not entropy or (module := sys.modules.get("numpy.random")) is None:
+        return False
+    seeds = [seed for seed in gc.get_objects() if type(seed) is module.SeedSequence]
+    return any(type(seed.entropy) is int and seed.entropy in entropy for seed in seeds)
+
+
+def _list_open_files() -> set[str]:
+    """Forks would share their offsets and connections. Devices have neither."""
+    links = [link for link in Path("/proc/self/fd").iterdir() if link.is_symlink()]
+    return {os.readlink(link) for link in links if not link.is_char_device()}
+
+
+def _has_threads() -> bool:
+    names = []
+    for task in Path("/proc/self/task").iterdir():
+        with contextlib.suppress(OSError):  # It has just ended.
+            names.append((task / "comm").read_text().strip())
+    return sum(name not in _FORK_SAFE_THREADS for name in names) > 1
+
+
+def _succeeds_in_fork(function: Callable[[], object]) -> bool:
+    with warnings.catch_warnings(action="ignore"):  # Python 3.12 warns about threads.
+        pid = os.fork()
+    if pid == 0:
+        try:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+            signal.alarm(_PROBE_SECONDS)
+            function()
+            os._exit(0)
+        finally:
+            os._exit(1)
+    return os.waitpid(pid, 0)[1] == 0
+
+
+def _can_fork_use_gpu() -> bool:
+    """Try it, because a library can start the driver without torch's knowledge.
+
+    No tensor is created, because its context would take memory from a worker that is training.
+    """
+    torch = sys.modules.get("torch")
+    if torch is None or not torch.backends.cuda.is_built():
+        return True
+    return _succeeds_in_fork(lambda: torch.cuda.device_count() and torch.cuda.init())

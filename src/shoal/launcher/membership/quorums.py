@@ -1,0 +1,124 @@
+"""The supervisor's routes for quorums. :mod:`shoal.distributed.control.quorum` has the rule."""
+
+from __future__ import annotations
+
+import json
+import math
+import socket
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Set
+from dataclasses import dataclass, field
+from typing import Any
+
+from shoal.distributed.control.http import HttpRequest
+from shoal.distributed.control.quorum import QuorumRule, worker_of
+
+
+@dataclass
+class _Waiter:
+    entry: dict[str, Any]
+    reply: bytes = b"{}"  # without a quorum
+    done: threading.Event = field(default_factory=threading.Event)
+
+
+class QuorumService:
+    """Forms the quorums of one run. Thread-safe.
+
+    Args:
+        live_workers: Returns the workers that a quorum may wait for, or None to form none yet. It is
+            called with ``lock`` held. Call :meth:`update` when its result may have changed.
+
+    Attributes:
+        join_seconds: The ``--join-timeout``. Set it before the first request.
+        heard_at: When each worker last called, on ``clock``.
+        admitted: The participants that have been in a quorum.
+    """
+
+    def __init__(
+        self,
+        live_workers: Callable[[], Set[str] | None],
+        lock: threading.Condition,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.join_seconds = math.inf
+        self.heard_at: dict[str, float] = {}
+        self.admitted: set[str] = set()
+        self._live_workers = live_workers
+        self._lock = lock
+        self._clock = clock
+        self._rules: dict[str, QuorumRule] = defaultdict(lambda: QuorumRule(self.join_seconds))
+        self._waiters: dict[str, dict[str, _Waiter]] = defaultdict(dict)
+        self._connections: dict[tuple[str, str], HttpRequest] = {}
+
+    def on_attend(self, request: HttpRequest, quorum: str, name: str) -> None:
+        """The participant attends until this connection closes.
+
+        The kernel keeps it open while the worker is busy, and closes it when the worker dies.
+        """
+        request.idle_seconds = None
+        # Keep-alive probes detect a lost machine.
+        request.connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        with self._lock:
+            self.heard_at[worker_of(name)] = self._clock()
+            self._rules[quorum].attend(name)
+            if self._connections.get((quorum, name)) is not request:
+                self._connections[quorum, name] = request
+                request.on_close.callback(self._leave, request, quorum, name)
+                self._form(quorum)
+
+    def on_quorum(
+        self, quorum: str, name: str, members: list[str], entry: dict[str, Any], seconds: float
+    ) -> bytes:
+        """Wait up to ``seconds`` for a quorum, and return its ``entries`` if one forms."""
+        waiter = _Waiter(entry)
+        with self._lock:
+            self.heard_at[worker_of(name)] = self._clock()
+            self._dismiss(quorum, name)
+            self._waiters[quorum][name] = waiter
+            self._rules[quorum].ask(name, self._clock(), members)
+            self._form(quorum)
+        if not waiter.done.wait(min(seconds, threading.TIMEOUT_MAX)):
+            with self._lock:
+                if not waiter.done.is_set():
+                    self._dismiss(quorum, name)
+        return waiter.reply
+
+    def update(self) -> None:
+        """Form the quorums that no longer have to wait."""
+        with self._lock:
+            for quorum in self._waiters:
+                self._form(quorum)
+
+    def restart(self) -> None:
+        """Forget everything and end all requests, as a change of supervisor does."""
+        with self._lock:
+            for quorum, waiters in self._waiters.items():
+                for name in list(waiters):
+                    self._dismiss(quorum, name)
+            self._rules.clear()
+
+    def _leave(self, request: HttpRequest, quorum: str, name: str) -> None:
+        with self._lock:
+            if self._connections.get((quorum, name)) is request:  # it may have reconnected
+                del self._connections[quorum, name]
+                self._rules[quorum].leave(name)
+                self._dismiss(quorum, name)
+                self._form(quorum)
+
+    def _dismiss(self, quorum: str, name: str) -> None:
+        if waiter := self._waiters[quorum].pop(name, None):
+            self._rules[quorum].withdraw(name)
+            waiter.done.set()
+
+    def _form(self, quorum: str) -> None:
+        if not self._waiters[quorum] or (live := self._live_workers()) is None:
+            return
+        names = self._rules[quorum].form(lambda name: worker_of(name) in live, self._clock())
+        self.admitted |= names
+        waiters = [self._waiters[quorum].pop(name) for name in names]
+        reply = json.dumps({"entries": [waiter.entry for waiter in waiters]}).encode()
+        for waiter in waiters:
+            waiter.reply = reply
+            waiter.done.set()

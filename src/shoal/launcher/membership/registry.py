@@ -1,0 +1,894 @@
+"""The supervisor's table of workers, shared by its main loop and the control server.
+
+The registry is thread-safe and never starts or kills a process. The supervisor and the node agents
+act on the target size and the leave and kill requests that it records.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from shoal._support.open_files import require_open_files
+from shoal.distributed.elastic.timeouts import MAX_POLL_SECONDS, ElasticTimeouts, fleet_scale
+from shoal.errors import UsageError
+from shoal.launcher.membership import grouping
+from shoal.launcher.membership.coordination_store import CoordinationStore
+from shoal.launcher.membership.quorums import QuorumService
+
+Rows = list[tuple[str, dict[str, object]]]
+_T = TypeVar("_T")
+# A remote worker that is silent for this long is presumed dead.
+REMOTE_SILENCE_SECONDS = 5.0
+# A large fleet's joiners wait this long, times the timeout scale, for those still starting.
+JOIN_BATCH_SECONDS = 5.0
+MAX_REPORT_SECONDS = 8.0
+# A fleet must stay smaller for this long before its timeouts shrink.
+SHRINK_DELAY_SECONDS = 30.0
+NO_LIMIT = 1_000_000
+# After a takeover, quorums wait this long for an adopted worker's agent to find the new supervisor.
+ADOPTION_SECONDS = 2.0
+_INHERITED = (
+    *("name", "index", "host", "group", "pid", "at_barrier"),
+    *("closed", "join_requests", "fleet", "start_rank"),
+)
+
+
+@dataclass(kw_only=True)
+class WorkerRecord:
+    """What the supervisor knows about one worker. Times are on its monotonic clock."""
+
+    name: str
+    index: int
+    host: str  # empty on the supervisor's own machine
+    started_at: float
+    group: int | None = None  # None in a run without groups
+    pid: int | None = None
+    connected_at: float | None = None
+    at_barrier: bool = False
+    reported_at: float | None = None
+    row: dict[str, object] = field(default_factory=dict)
+    phase_started_at: float = 0.0
+    advanced_at: float = 0.0  # when its step count last changed
+    agent_polled_at: float = 0.0  # when its node agent last listed it as running
+    heartbeat_at: float = math.inf  # its launcher's last one. The supervisor's children need none.
+    is_running: bool = True  # False while it is stopped, and until its exit is recorded
+    leave_requested_at: float | None = None
+    rebalancing: bool = False  # leaving so that a replacement can start in a smaller group
+    closed: bool = False  # it disconnected cleanly
+    killed: str | None = None  # why the supervisor killed it: "script", "hang", "drain"
+    is_victim: bool = False  # killed as hung while another worker caused the stall
+    exited_at: float | None = None
+    code: int | None = None
+    join_requests: int = 0
+    fleet: int = 0  # the number of the script's fleet that it is in, or waits for
+    start_rank: int | None = None  # the rank that its script has read, if no other worker has it
+    is_adopted: bool = False  # an earlier supervisor started it
+
+    @property
+    def alive(self) -> bool:
+        return self.exited_at is None
+
+    @property
+    def active(self) -> bool:
+        """Whether the worker is alive and has been neither asked to leave nor killed."""
+        return self.alive and self.leave_requested_at is None and self.killed is None
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the worker has committed something, and is neither gone nor being killed."""
+        return self.alive and self.commits > 0 and self.killed is None
+
+    @property
+    def cancelled_before_connect(self) -> bool:
+        """Whether the worker was asked to leave before it connected."""
+        return self.alive and self.leave_requested_at is not None and self.connected_at is None
+
+    @property
+    def group_field(self) -> dict[str, object]:
+        """The ``group`` field for event rows. Empty in a run without groups."""
+        return {} if self.group is None else {"group": self.group}
+
+    @property
+    def commits(self) -> float:
+        """The reported number of committed collectives, or -1 before the first report."""
+        return get_number(self.row, "commits", -1)
+
+
+def get_number(row: Mapping[str, object], key: str, default: _T) -> float | _T:
+    """Return ``row[key]`` if it is a number, else ``default``."""
+    value = row.get(key)
+    return value if isinstance(value, int | float) and not isinstance(value, bool) else default
+
+
+class StartBarrier:
+    """Holds workers until enough have arrived or a timeout expires, then stays open."""
+
+    def __init__(self, workers: int, patience_seconds: float, now: float) -> None:
+        self._timeout_seconds = patience_seconds
+        self._workers = workers
+        self._closed_at: float | None = now
+
+    def reset(self, workers: int, now: float) -> None:
+        """Close the barrier until ``workers`` have arrived."""
+        self._workers, self._closed_at = max(1, workers), now
+
+    def try_open(self, waiting: int, wanted: int, now: float) -> bool:
+        """Return whether the barrier is open. ``wanted`` lowers the count if the fleet has shrunk."""
+        if self._closed_at is not None:
+            late = now - self._closed_at > self._timeout_seconds
+            if waiting >= max(1, min(self._workers, wanted)) or (late and waiting):
+                self._closed_at = None
+        return self._closed_at is None
+
+
+class RowInbox:
+    """A thread-safe queue of ``(worker name, row)`` that ignores retransmitted rows."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._rows: Rows = []
+        self._next: dict[str, int | None] = {}
+
+    def put(self, name: str, row: dict[str, object]) -> None:
+        """Queue a row that the supervisor itself wrote about a worker."""
+        with self._lock:
+            self._rows.append((name, row))
+
+    def receive(self, name: str, first: int, rows: Iterable[dict[str, object]]) -> int:
+        """Queue a worker's rows, numbered from ``first``. Return the number that is expected next."""
+        with self._lock:
+            expected = self._next.get(name, 0)
+            expected = first if expected is None else expected
+            for index, row in enumerate(rows, start=first):
+                if index == expected:
+                    self._rows.append((name, row))
+                    expected += 1
+            self._next[name] = expected
+            return expected
+
+    def expect(self, name: str, index: int | None) -> None:
+        """Set the number of a worker's next row. None accepts any, and a negative one none yet."""
+        with self._lock:
+            self._next[name] = index
+
+    def drain(self) -> Rows:
+        with self._lock:
+            rows, self._rows = self._rows, []
+            return rows
+
+
+@dataclass(kw_only=True, eq=False)
+class WorkerRegistry:
+    """Tracks every worker of a run, the target fleet size and the start barriers.
+
+    Each group has its own barrier and sees only its own join requests. A new worker goes to the
+    smallest group, or to its machine's group with ``by_machine``.
+
+    Args:
+        start: Initial number of local workers.
+        by_machine: Also makes the start wait until every group has a machine.
+        gather_seconds: Timeout of the start barriers.
+        machines_seconds: Replaces it as the time to wait until every group has a worker.
+        patience_seconds: How long workers wait while there are fewer than ``minimum``.
+        wake: Called when the supervisor's loop has work to do.
+    """
+
+    start: int
+    groups: int | None = None
+    by_machine: bool = False
+    minimum: int = 1
+    maximum: int = NO_LIMIT
+    gather_seconds: float = 120.0
+    machines_seconds: float | None = None
+    patience_seconds: float = 300.0
+    wake: Callable[[], None] = lambda: None
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
+        self.target_local = self.start
+        self.local_capacity = NO_LIMIT  # a scheduler may have room for fewer than the target
+        self._changed = threading.Condition(threading.RLock())
+        self._members: dict[str, WorkerRecord] = {}
+        self._next_index = 0
+        self._version = 0
+        self.timeouts: dict[str, float] = {}
+        self.timeout_scale = 1
+        self._shrink_at = 0.0
+        self.hang_seconds = math.inf
+        self.store = CoordinationStore(self.clock)
+        self.quorums = QuorumService(self.live_workers, self._changed, self.clock)
+        self.events, self.metrics = RowInbox(), RowInbox()
+        self.stopping = False
+        self.is_handing_over = False  # the local workers leave, so that another machine takes over
+        self.is_closed = False  # the journals are complete, so rows must go to the next supervisor
+        self.is_serving = True  # until the connections close, which would look like leaves
+        self.awaits_checkpoints = False  # the newest ones may be on other machines
+        self._adopted_at = -math.inf
+        self.finished = False
+        self.ever_committed = False
+        # The step after which a primary was allowed to run the final code.
+        self.final_step: int | None = None
+        self.fleet = 0  # which of the fleets that the script creates in turn is the current one
+        self._target_at_finish = 0
+        self._report_triggers: tuple[float | None, float | None] = (None, None)
+        self._lost = False
+        self._remote_exits: list[WorkerRecord] = []
+        self._emptied: list[int] = []
+        # Machines arrive in any order, so the local one may end up in any group.
+        groups = self.groups or 1
+        even = grouping.spread([0] * groups, self.start)
+        self._barriers = [
+            StartBarrier(workers, self.gather_seconds * fleet_scale(workers), self.clock())
+            for workers in ([self.start] * groups if self.by_machine else even)
+        ]
+        if self.machines_seconds is None:
+            self.machines_seconds = self.gather_seconds if self.by_machine else 0.0
+        self._machines_deadline = self.clock() + self.machines_seconds
+        # By host: the group to which a machine returns, also across a takeover.
+        self.machine_groups: dict[str, int | None] = {}
+
+    @property
+    def expected_local(self) -> int:
+        return min(self.target_local, self.local_capacity)
+
+    @property
+    def remote_workers(self) -> int:
+        """The number of active workers on other machines."""
+        return sum(bool(member.host) for member in self.active())
+
+    @property
+    def is_ending(self) -> bool:
+        return self.stopping or self.finished
+
+    @property
+    def timing(self) -> ElasticTimeouts:
+        """The run's timeouts at the fleet's current size."""
+        return ElasticTimeouts().with_options(self.timeouts).for_fleet(self)
+
+    @property
+    def slow_poll_seconds(self) -> float:
+        """The least interval between polls and reports, if ``--timeout heartbeat`` has raised it."""
+        if "heartbeat" not in self.timeouts:
+            return 0.0
+        return min(
+            ElasticTimeouts().with_options(self.timeouts).heartbeat_seconds, MAX_POLL_SECONDS
+        )
+
+    def live_workers(self) -> set[str] | None:
+        """Return the workers that a quorum waits for, or None once no quorum may form.
+
+        A remote worker is presumed dead once both it and its launcher are silent.
+        """
+        if not self.is_serving:
+            return None
+        since = self.clock() - self.timing.heartbeat_timeout_seconds
+        running = (m for m in self._members.values() if m.is_running and m.alive)
+        heard_at = self.quorums.heard_at
+        return {m.name for m in running if max(m.heartbeat_at, heard_at.get(m.name, 0.0)) > since}
+
+    def record_heartbeat(self, running: Mapping[str, bool]) -> None:
+        """Record whether each worker of another machine is running."""
+        with self._changed:
+            for name in running.keys() & self._members.keys():
+                self._members[name].is_running = bool(running[name])
+                self._members[name].heartbeat_at = self.clock()
+            if not all(running.values()):
+                self.quorums.update()
+
+    def follow_fleet_size(self, now: float) -> None:
+        """Scale the timeouts. Call this before starting workers."""
+        alive = self.alive()
+        planned = self.target_local + sum(bool(member.host) for member in alive)
+        scale = fleet_scale(max(len(alive), planned))
+        if scale >= self.timeout_scale:
+            self._shrink_at = now + SHRINK_DELAY_SECONDS
+        if scale > self.timeout_scale or now > self._shrink_at:
+            self.timeout_scale = scale
+            self.notify()
+
+    def reserve_names(self, taken: int) -> None:
+        """Number new workers from ``taken``, so a resumed run does not reuse names."""
+        with self._changed:
+            self._next_index = max(self._next_index, taken)
+
+    def describe(self, seen: int) -> dict[str, Any]:
+        """Return what a successor needs for :meth:`adopt`, or nothing if version ``seen`` is current."""
+        with self._changed:
+            if seen == self._version:
+                return {}
+            workers = [
+                {key: getattr(member, key) for key in _INHERITED}
+                | {"commits": member.commits, "is_active": member.active}
+                | {"is_connected": member.connected_at is not None}
+                for member in self.alive()
+                if member.killed is None
+            ]
+            counters = {"version": self._version, "next_index": self._next_index}
+            return {
+                **counters,
+                "fleet": self.fleet,
+                "final_step": self.final_step,
+                "workers": workers,
+            }
+
+    def adopt(self, described: Mapping[str, Any], local: Iterable[str]) -> None:
+        """Take over the workers of the previous supervisor's :meth:`describe`, except its own.
+
+        Args:
+            local: Those that run on this machine.
+        """
+        now = self._adopted_at = self.clock()
+        self._version = described["version"] + (1 << 20)  # No worker has seen this one.
+        self._next_index = described["next_index"]
+        self.fleet = described["fleet"]
+        self.final_step = described["final_step"]
+        for worker in described["workers"]:
+            member = WorkerRecord(started_at=now, **{key: worker[key] for key in _INHERITED})
+            if not member.host:
+                self.store.record_exit(member.name)
+                continue
+            member.host = "" if member.name in local else member.host
+            member.is_adopted = True
+            member.heartbeat_at = now + ADOPTION_SECONDS if member.host else math.inf
+            member.connected_at = now if worker["is_connected"] else None
+            member.leave_requested_at = None if worker["is_active"] else now
+            if worker["commits"] > 0:
+                member.row = {"commits": worker["commits"]}
+                member.reported_at = member.phase_started_at = now
+                self.ever_committed = True
+            self._members[member.name] = member
+            self.events.expect(member.name, None)
+            self.metrics.expect(member.name, -1)
+        self.target_local = min(self.target_local, self.maximum - self.remote_workers)
+        self.follow_fleet_size(now)
+
+    def has_idled_since_adoption(self, member: WorkerRecord) -> bool:
+        """Return whether a worker has made no step under this supervisor, having done so under the last."""
+        return member.is_adopted and member.advanced_at < self._adopted_at
+
+    def is_in_current_period(self, name: str) -> bool:
+        """Return whether a worker's last sync point was this supervisor's, which then has its counter."""
+        return not self._members[name].is_adopted or name in self.quorums.admitted
+
+    @property
+    def needs_checkpoints(self) -> bool:
+        """Whether new workers have to wait until this machine has fetched the newest checkpoints."""
+        return self.awaits_checkpoints and not any(map(self.is_trained, self.members()))
+
+    def add(self, host: str = "") -> WorkerRecord:
+        """Register a worker under a new name.
+
+        Local workers are named ``wN`` and remote ones ``xN``. The primary is
+        local, and writes checkpoints locally, whenever a local worker exists.
+        """
+        with self._changed:
+            member = WorkerRecord(
+                name=f"{'x' if host else 'w'}{self._next_index}",
+                index=self._next_index,
+                host=host,
+                started_at=self.clock(),
+                group=self._next_group(host),
+                heartbeat_at=self.clock() if host else math.inf,
+            )
+            if self.finished:  # the run finished while the caller was deciding to start it
+                member.leave_requested_at = member.started_at
+            self.machine_groups[host] = member.group
+            self._next_index += 1
+            self._members[member.name] = member
+            self.notify()
+            return member
+
+    def members(self) -> list[WorkerRecord]:
+        """Return all workers, including those that have exited, oldest first."""
+        with self._changed:
+            return list(self._members.values())
+
+    def alive(self) -> list[WorkerRecord]:
+        return [m for m in self.members() if m.alive]
+
+    def active(self) -> list[WorkerRecord]:
+        return [m for m in self.members() if m.active]
+
+    def get(self, name: str) -> WorkerRecord | None:
+        with self._changed:
+            return self._members.get(name)
+
+    def is_alive(self, name: str) -> bool:
+        member = self.get(name)
+        return member is not None and member.alive
+
+    def sizes(self) -> list[int]:
+        """Return the number of active workers per group. A run without groups counts as one group."""
+        return group_sizes(self.members(), self.groups or 1)
+
+    def another_group_trains(self, member: WorkerRecord) -> bool:
+        return any(m.is_training and m.group != member.group for m in self.members())
+
+    def notify(self) -> None:
+        """Wake the supervisor and all long polls."""
+        with self._changed:
+            self._version += 1
+            self._changed.notify_all()
+            self.wake()
+
+    def admit(self, count: int, host: str) -> list[WorkerRecord]:
+        """Register remote workers, or raise ``UsageError`` if the run is full or ending."""
+        with self._changed:
+            self._refuse_if_ending()
+            before = len(self.active())
+            if before + count > self.maximum:
+                raise UsageError(
+                    f"Cannot add {count} workers: the fleet has {before} and allows at most "
+                    f"{self.maximum}. Join with fewer, or restart the fleet with a larger --workers."
+                )
+            require_open_files(before + count)
+            sizes = self.sizes()
+            members = [self.add(host) for _ in range(count)]
+            group = members[0].group or 0
+            if self.by_machine and not sizes[group]:
+                self._barriers[group].reset(count, self.clock())
+            for member in members:
+                self.events.put(member.name, {"kind": "worker_joined", "host": host})
+            return members
+
+    def record_exit(self, name: str, code: int) -> WorkerRecord | None:
+        """Record an exit. Return None if the worker is unknown or its exit was already recorded."""
+        with self._changed:
+            member = self._members.get(name)
+            if member is None or not member.alive:
+                return None
+            member.exited_at, member.code = self.clock(), code
+            if member.host:
+                self._remote_exits.append(member)
+            self.store.record_exit(name)
+            self.quorums.update()
+            peers = [m for m in self.alive() if m.group == member.group]
+            has_state = any(m.is_training for m in self.members())
+            if self.groups is not None and not peers:
+                self._emptied.append(member.group or 0)
+            was_last = member.commits > 0 and not has_state
+            if was_last and not self.stopping and self._all_left_cleanly():
+                self.finish()
+            lost_state = code != 0 or (was_last and not self.finished)
+            peers_train = any(m.is_training for m in peers)
+            if lost_state and not peers_train and (member.commits > 0 or not peers):
+                # The group lost its state, so its new workers must start together.
+                group = member.group or 0
+                wanted = self.target_local if self.groups is None else self._target_size(group)
+                self._barriers[group].reset(wanted, self.clock())
+                if not has_state:
+                    self._lost = member.commits > 0
+            self.notify()
+            return member
+
+    def pop_remote_exits(self) -> list[WorkerRecord]:
+        with self._changed:
+            ended, self._remote_exits = self._remote_exits, []
+            return ended
+
+    def pop_fleet_lost(self) -> bool:
+        """Return whether all trained state was lost since the last call."""
+        with self._changed:
+            lost, self._lost = self._lost, False
+            return lost
+
+    def pop_emptied_groups(self) -> list[int]:
+        with self._changed:
+            emptied, self._emptied = self._emptied, []
+            return emptied
+
+    def record_connect(self, name: str, pid: int, host: str) -> bool:
+        """Record a worker's first request. Return False if the worker is unknown."""
+        with self._changed:
+            member = self._members.get(name)
+            if member is None or not member.alive:
+                return False
+            member.connected_at = self.clock()
+            member.pid = pid if member.pid is None else member.pid
+            member.host = member.host and (host or member.host)
+            self.notify()
+            return True
+
+    def wait_ready(self, name: str, seconds: float) -> bool:
+        """Wait up to ``seconds`` at the start barrier and return whether the worker may pass."""
+        with self._changed:
+            member = self._members.get(name)
+            if member is not None and not member.at_barrier:
+                member.at_barrier = True
+                self.notify()
+            end = self.clock() + seconds
+            group = 0 if member is None else member.group or 0
+
+            def is_open() -> bool:
+                return self._is_open(group) and not (member and self._defers_join(member))
+
+            while not (is_open() or self.stopping or self.is_unneeded(name)):
+                if (left := end - self.clock()) <= 0:
+                    break
+                self._changed.wait(min(0.5 * self.timeout_scale, left))
+            return is_open() and not self.is_unneeded(name)
+
+    def is_unneeded(self, name: str) -> bool:
+        """Return whether a worker became unnecessary before it trained."""
+        member = self.get(name)
+        if member is None or member.leave_requested_at is None or self.stopping:
+            return False
+        return member.commits <= 0
+
+    def record_join_requests(self, name: str, join_requests: int) -> None:
+        """Record a worker's cumulative number of join requests."""
+        with self._changed:
+            member = self._members.get(name)
+            if member and join_requests > member.join_requests:
+                member.join_requests = join_requests
+                self.notify()
+
+    def _defers_join(self, member: WorkerRecord) -> bool:
+        """Admit a large fleet's joiners together, because each admission reconnects all workers."""
+        if self.timeout_scale == 1 or not self.ever_committed or member.connected_at is None:
+            return False
+        if self.clock() - member.connected_at > JOIN_BATCH_SECONDS * self.timeout_scale:
+            return False
+        return member.commits <= 0 and not all(other.at_barrier for other in self.active())
+
+    def record_progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
+        with self._changed:
+            member = self._members.get(name)
+            if member is None:
+                return
+            now = self.clock()
+            committed_before = member.commits > 0
+            is_step_known = "step" in member.row or not committed_before
+            if is_step_known and row.get("step") != member.row.get("step"):
+                member.advanced_at = now - age_seconds
+            member.reported_at, member.row = now, row
+            if self.final_step is not None and get_number(row, "step", 0) > self.final_step:
+                self.final_step = None  # The script trains on in another loop.
+            member.phase_started_at = now - age_seconds - get_number(row, "phase_seconds", 0.0)
+            if member.commits > 0:
+                self.ever_committed = True
+                if not committed_before:
+                    self.notify()
+            if self._report_triggers != (None, None):
+                self.wake()
+
+    def record_disconnect(self, name: str) -> None:
+        """Record that a worker closed its client and will send no more heartbeats."""
+        with self._changed:
+            member = self._members.get(name)
+            if member is not None:
+                member.closed = True
+                self.store.record_disconnect(name)
+                self.notify()
+
+    def add_events(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
+        if self.get(name) is not None:
+            self._receive(self.events, name, first, rows)
+
+    def add_metrics(self, name: str, first: int, rows: list[dict[str, object]]) -> int:
+        """Queue a remote worker's metrics, and return the next row's number. Local ones write their own."""
+        member = self.get(name)
+        if member is None or not member.host:
+            raise UsageError("Only remote workers can forward metrics.")
+        return self._receive(self.metrics, name, first, rows)
+
+    def _receive(self, inbox: RowInbox, name: str, first: int, rows: list[dict[str, Any]]) -> int:
+        with self._changed:
+            if self.is_closed:
+                raise UsageError("This supervisor has closed its journals.")
+            self.wake()
+            return inbox.receive(name, first, rows)
+
+    def close(self) -> None:
+        """Accept no more rows or workers."""
+        with self._changed:
+            self.is_closed = True
+
+    def request_leave(self, name: str) -> bool:
+        """Ask a worker to leave gracefully, without a replacement."""
+        with self._changed:
+            member = self._members.get(name)
+            if member is None or not member.active:
+                return False
+            member.leave_requested_at = self.clock()
+            if not member.host:
+                self.target_local = max(0, self.target_local - 1)
+            self.notify()
+            return True
+
+    def finish(self, writer: str = "") -> None:
+        """Mark training as complete and dismiss the workers that have not trained yet.
+
+        Args:
+            writer: Has the final state. If it joined at the very end, no report has said so yet.
+        """
+        with self._changed:
+            if (member := self._members.get(writer)) is not None and member.commits <= 0:
+                member.row = {**member.row, "commits": 1}
+            if not self.finished:
+                self._target_at_finish = self.target_local
+            self.finished = True
+            for member in self.alive():
+                if member.commits <= 0:
+                    self.request_leave(member.name)
+            self.notify()
+
+    def wait_for_fleet(self, name: str, number: int, seconds: float) -> int:
+        """Wait up to ``seconds`` for the run to reach fleet ``number``, and return the current one."""
+        with self._changed:
+            member = self._members[name]
+            member.fleet = number
+            if number > self.fleet:
+                member.closed |= member.is_adopted  # It may have told the previous supervisor.
+                self.notify()
+                self._changed.wait_for(lambda: self.fleet >= number or self.stopping, seconds)
+            if number < self.fleet:
+                member.connected_at = self.clock()  # passing through a fleet has no time limit
+            elif number == self.fleet and member.closed:
+                member.closed = False
+                self.events.expect(name, 0)
+            return self.fleet
+
+    def is_next_fleet_due(self) -> bool:
+        """Return whether a worker waits for the next fleet, and the current one is complete."""
+        with self._changed:
+            if self.stopping or all(m.fleet <= self.fleet for m in self.alive()):
+                return False
+            trained = [m for m in self._members.values() if m.commits > 0]
+            if any(m.alive and not m.closed for m in trained):
+                return False
+            # If the most advanced worker has failed, its replacement first completes the fleet.
+            most = max((m.commits for m in trained), default=0)
+            return self.finished or all(m.closed for m in trained if m.commits == most)
+
+    def start_next_fleet(self) -> None:
+        """Forget the current fleet's progress, and replace the workers that its end dismissed."""
+        with self._changed:
+            self.fleet += 1
+            self.final_step = None
+            self.awaits_checkpoints = False
+            if self.finished:
+                self.finished = False
+                self.target_local = self._target_at_finish
+            for member in self._members.values():
+                member.row = {}
+                member.reported_at = None
+                member.at_barrier = False
+                member.join_requests = 0
+            self._barriers[0].reset(len(self.active()), self.clock())
+            self.notify()
+
+    def stop(self) -> None:
+        """Ask all workers to leave and admit no more."""
+        with self._changed:
+            self.stopping = True
+            for member in self.alive():
+                if member.leave_requested_at is None:
+                    member.leave_requested_at = self.clock()
+            self.notify()
+
+    def resize(self, workers: int) -> tuple[int, int]:
+        """Set the fleet size and return the old and new sizes.
+
+        Raises:
+            UsageError: The size is out of range or the run is ending.
+        """
+        with self._changed:
+            self._refuse_if_ending()
+            if not self.minimum <= workers <= self.maximum:
+                most = "any number" if self.maximum == NO_LIMIT else str(self.maximum)
+                raise UsageError(
+                    f"Cannot resize to {workers} workers: this run allows {self.minimum} to {most}. "
+                    "Choose a size in that range, or restart with another --workers MIN:MAX."
+                )
+            remote = self.remote_workers
+            before = self.target_local + remote
+            if workers >= before:
+                require_open_files(workers)
+                self.target_local += workers - before
+            else:
+                # Cancel pending starts before asking running workers to leave.
+                self.target_local -= min(before - workers, max(0, before - len(self.active())))
+                for _ in range(remote + self.target_local - workers):
+                    self.request_leave(self._pick_leaver().name)
+            self.notify()
+            return before, workers
+
+    def release(self, most: int) -> list[str]:
+        """Shrink the fleet to ``most`` workers, or to its minimum, and return those asked to leave."""
+        with self._changed:
+            active, keep = self.active(), max(most, self.minimum)
+            if len(active) > keep and not self.is_ending:
+                self.resize(keep)
+            return [m.name for m in active if not m.active]
+
+    def rebalance(self) -> tuple[WorkerRecord, int, int] | None:
+        """Ask a worker to leave if its group exceeds the smallest by two or more.
+
+        Does nothing while workers are starting or leaving, since new ones fill the smallest group.
+
+        Returns:
+            The worker, its group and the group of its replacement, or None.
+        """
+        with self._changed:
+            alive = self.alive()
+            local = sum(not m.host for m in alive)
+            is_stable = all(m.active for m in alive) and local >= self.expected_local
+            if self.groups is None or self.is_ending or not is_stable:
+                return None
+            sizes = self.sizes()
+            large, small = grouping.largest(sizes), grouping.smallest(sizes)
+            if sizes[large] - sizes[small] < 2:
+                return None
+            member = self._pick_leaver()
+            # The target is unchanged, so a replacement will start.
+            member.leave_requested_at, member.rebalancing = self.clock(), True
+            self.notify()
+            return member, large, small
+
+    def grow(self, workers: int) -> None:
+        """Add ``workers``, which may be negative, to the local target."""
+        with self._changed:
+            self.target_local = max(0, self.target_local + workers)
+            self.notify()
+
+    def remote_orders(self, names: list[str], host: str = "") -> tuple[list[str], list[str]]:
+        """Return which of these remote workers their agent must kill, and which terminate."""
+        with self._changed:
+            # A name that the previous supervisor issued at its very end may have been issued again.
+            members = [m for m in self.alive() if m.name in names and host in ("", m.host)]
+            for member in members:
+                member.agent_polled_at = self.clock()
+            # A worker that was presumed dead has lost its samples and cannot continue.
+            kill = sorted({*names} - {m.name for m in members if m.killed is None})
+            return kill, [
+                m.name for m in members if m.cancelled_before_connect and m.killed is None
+            ]
+
+    def set_report_triggers(self, step: float | None, samples: float | None) -> None:
+        """Set the step and sample count at which workers must report immediately."""
+        with self._changed:
+            if (step, samples) != self._report_triggers:
+                self._report_triggers = (step, samples)
+                self.notify()
+
+    def state_for(self, name: str) -> dict[str, object]:
+        """Return the state that a worker's ``SupervisorClient`` caches."""
+        with self._changed:
+            member = self._members.get(name)
+            all_others = [m for m in self._members.values() if m.name != name]
+            group = None if member is None else member.group
+            others = [m for m in all_others if m.group == group]
+            # A joiner on a machine without the checkpoints must not start the run by itself.
+            is_restarting = bool(member and member.host) and self.ever_committed
+            is_awaited = self.finished or self._holds_start
+            is_awaited = is_awaited or (is_restarting and not self._is_open(group or 0))
+            return {
+                "version": self._version,
+                "joins": sum(m.join_requests for m in others),
+                "trained": is_awaited or any(self.is_trained(m) for m in others),
+                "leave": member is None or member.leave_requested_at is not None,
+                "stopping": self.stopping,
+                "turned_back": self.is_unneeded(name),
+                "mark_step": self._report_triggers[0],
+                "mark_samples": self._report_triggers[1],
+                "group": group or 0,
+                "group_sizes": self.sizes(),
+                "trained_groups": sorted(
+                    {m.group or 0 for m in self.active() if m.commits > 0 and not m.closed}
+                ),
+                "fleet_trained": is_awaited or any(self.is_trained(m) for m in all_others),
+                # Groups have no minimum. The supervisor enforces the fleet's.
+                "min_workers": self._count_required() if self.groups is None else 1,
+                "patience_seconds": self.patience_seconds,
+                "timeouts": self.timeouts,
+                "timeout_scale": self.timeout_scale,
+                "report_seconds": min(
+                    max((self.timeout_scale**2 - 1) / 6, self.slow_poll_seconds),
+                    self.hang_seconds / 4,
+                    MAX_REPORT_SECONDS,
+                ),
+            }
+
+    def wait_state(self, name: str, seen: int, seconds: float) -> dict[str, object]:
+        """Wait up to ``seconds`` for a version other than ``seen``, then return the state."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._version != seen, seconds)
+            return self.state_for(name)
+
+    def _count_required(self) -> int:
+        """Return the minimum without the ranks whose scripts went past this fleet and get no replacement."""
+        ranks = (m for m in self._members.values() if m.start_rank is not None and m.commits > 0)
+        done = sum(
+            m.fleet > self.fleet or (m.code == 0 and m.leave_requested_at is None) for m in ranks
+        )
+        return max(1, self.minimum - done)
+
+    def _next_group(self, host: str) -> int | None:
+        if self.groups is None:
+            return None
+        sizes = self.sizes()
+        if self.by_machine:
+            # A machine is never in two groups. It returns to its last group if that is still empty.
+            same_host = [m for m in self._members.values() if m.host == host]
+            if active := [m for m in same_host if m.active]:
+                return active[-1].group
+            last = self.machine_groups.get(host)
+            if last in [group for group, size in enumerate(sizes) if size == 0]:
+                return last
+        return grouping.smallest(sizes)
+
+    def _pick_leaver(self) -> WorkerRecord:
+        """Pick the newest worker of the largest group. With groups, prefer a local one.
+
+        If the workers have start-up ranks, pick the last rank, so that the others keep theirs.
+        """
+        large = grouping.largest(self.sizes())
+        candidates = [m for m in self.active() if (m.group or 0) == large]
+        if self.groups is not None:
+            candidates = [m for m in candidates if not m.host] or candidates
+        return max(candidates, key=lambda m: (m.start_rank is None, m.start_rank or 0, m.index))
+
+    def _target_size(self, group: int) -> int:
+        expected = self.expected_local + self.remote_workers
+        if self.groups is None:
+            return expected
+        missing = max(0, expected - len(self.active()))
+        if self.by_machine:
+            return self.sizes()[group] + (missing if self._next_group("") == group else 0)
+        return grouping.spread(self.sizes(), missing)[group]
+
+    def _refuse_if_ending(self) -> None:
+        if self.is_handing_over:
+            raise UsageError("Cannot change the number of workers while the supervisor changes.")
+        if self.is_ending or self.is_closed:
+            raise UsageError("Cannot change the number of workers because the run is ending.")
+
+    def _all_left_cleanly(self) -> bool:
+        """Return whether the last workers to train ended their scripts successfully, unasked."""
+        trained = [m for m in self._members.values() if m.commits > 0]
+        last_steps = [
+            m.advanced_at for m in trained if m.code == 0 and m.leave_requested_at is None
+        ]
+        # A failed worker may have been the last to train, unless a step followed its failure.
+        failures = [m.exited_at or self.clock() for m in trained if m.code != 0]
+        failures.append(self._adopted_at)
+        return bool(last_steps) and all(failed_at < max(last_steps) for failed_at in failures)
+
+    def is_trained(self, member: WorkerRecord) -> bool:
+        """Return whether a worker can be expected to supply trained state."""
+        if not member.is_training:
+            return False
+        silent = self.clock() - (member.reported_at or 0.0)
+        # A disconnected worker may still be saving its model, so late workers must keep waiting.
+        return (
+            not member.host or member.closed or silent < REMOTE_SILENCE_SECONDS * self.timeout_scale
+        )
+
+    @property
+    def _holds_start(self) -> bool:
+        return self.is_handing_over or self.needs_checkpoints
+
+    def _is_open(self, group: int) -> bool:
+        is_start = not self.ever_committed and self.clock() < self._machines_deadline
+        if (is_start and 0 in self.sizes()) or self._holds_start:
+            return False
+        active = [m for m in self._members.values() if m.active and (m.group or 0) == group]
+        waiting, wanted = [m for m in active if m.at_barrier], self._target_size(group)
+        expects_local = wanted > sum(m.host != "" for m in active)
+        if expects_local and all(m.host for m in waiting):
+            waiting = []  # other machines may lack the checkpoints, and would start from step 0
+        return self._barriers[group].try_open(len(waiting), wanted, self.clock())
+
+
+def group_sizes(members: Iterable[WorkerRecord], groups: int) -> list[int]:
+    """Count the active workers in each group."""
+    sizes = [0] * groups
+    for member in members:
+        sizes[member.group or 0] += member.active
+    return sizes

@@ -1,0 +1,142 @@
+"""Serve the collectives that a script makes outside a fleet, such as a barrier after a download.
+
+Set-up code sees the number of workers that the run started with, and its rank among them. Results
+are kept, so that a replacement, which takes the rank of the worker it replaces, gets the same ones without
+its peers. It then trains with that rank. Payloads are opaque text.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+from collections.abc import Mapping, Sequence
+from itertools import islice
+from typing import Any
+
+from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+
+_POLL_SECONDS = 0.2
+_COPY_CHARACTERS = 1 << 22  # per reply to an agent
+
+
+class SetupExchange:
+    """The ranks and results of one run. Thread-safe."""
+
+    def __init__(self, registry: WorkerRegistry) -> None:
+        self._registry = registry
+        self._changed = threading.Condition()
+        self._holders: list[str] = []
+        self._placed: dict[str, int] = {}  # the rank that each worker has been told
+        self._parts: dict[str, dict[int, str]] = {}
+        self._results: dict[str, list[str | None]] = {}
+        self._generation = secrets.token_hex(8)  # changes when the results are cleared
+        self._is_inherited = False
+
+    def describe(self, generation: str, known: int) -> dict[str, Any]:
+        """Return the ranks, and the next results for an agent that has ``known`` of a ``generation``."""
+        with self._changed:
+            results = {}
+            characters = 0
+            first = known if generation == self._generation else 0
+            for key, result in islice(self._results.items(), first, None):
+                results[key] = result
+                characters += sum(len(part or "") for part in result)
+                if characters > _COPY_CHARACTERS:
+                    break
+            ranks = {"holders": list(self._holders), "placed": dict(self._placed)}
+            return {**ranks, "generation": self._generation, "results": results}
+
+    def inherit(self, described: Mapping[str, Any]) -> None:
+        """Continue from the previous supervisor's :meth:`describe`, with all its results."""
+        self._holders = described["holders"]
+        self._placed = described["placed"]
+        self._results = described["results"]
+        self._is_inherited = True
+
+    def position(self, name: str) -> tuple[int, int]:
+        """Return a worker's rank and the size. Workers beyond it share the last rank, but never 0."""
+        with self._changed:
+            if not any(map(self._registry.is_alive, [*self._holders, *self._placed])):
+                self._holders = [""] * max(self._wanted(), 1)
+                self._parts.clear()
+                self._results.clear()
+                self._generation = secrets.token_hex(8)
+            holders = self._fill_ranks()
+            member = self._registry.get(name)
+            if name in holders and member is not None and member.group is None:
+                member.start_rank = holders.index(name)
+            rank = holders.index(name) if name in holders else max(1, len(holders) - 1)
+            return self._placed.setdefault(name, rank), len(holders)
+
+    def gather(
+        self, key: str, rank: int, payload: str, names: Sequence[str], seconds: float
+    ) -> list[str | None] | None:
+        """Add a payload and return all of them, or None if some are still missing after ``seconds``.
+
+        A rank whose worker is gone has None. One whose worker went on without the call has ``""``.
+
+        Args:
+            names: The workers in rank order, if they are not those of :meth:`position`.
+        """
+        with self._changed:
+            parts = self._parts.setdefault(key, {})
+            parts.setdefault(rank, payload)
+            self._changed.notify_all()
+            for _ in range(max(1, round(seconds / _POLL_SECONDS))):
+                if key not in self._results:
+                    self._complete(key, parts, names)
+                if key in self._results:
+                    return self._results[key]
+                self._changed.wait(_POLL_SECONDS)
+            return None
+
+    def _complete(self, key: str, parts: dict[int, str], names: Sequence[str]) -> None:
+        result: list[str | None] = []
+        for rank, name in enumerate(names or self._fill_ranks()):
+            worker = self._registry.get(name)
+            if rank in parts:
+                result.append(parts[rank])
+            elif worker is not None and worker.alive:
+                if not self._has_moved_on(worker, parts, names):
+                    return
+                result.append("")
+            elif not names and self._expects_replacement():
+                return
+            else:
+                result.append(None)
+        self._results[key] = result
+        self._changed.notify_all()
+
+    def _fill_ranks(self) -> list[str]:
+        """Give the ranks of workers that are gone or leaving to those that have none, local ones first."""
+        registry = self._registry
+        active = {m.name: m for m in sorted(registry.active(), key=lambda m: bool(m.host))}
+        taken = {*self._placed, *self._holders}
+        waiting = [name for name in active if name not in taken]
+        for rank, holder in enumerate(self._holders):
+            if holder in active or not waiting:
+                continue
+            # Rank 0 writes the run directory, which other machines may not share before a takeover.
+            if (
+                rank
+                or self._is_inherited
+                or not (active[waiting[0]].host and registry.expected_local)
+            ):
+                self._holders[rank] = waiting.pop(0)
+        return self._holders
+
+    def _wanted(self) -> int:
+        registry = self._registry
+        return max(registry.expected_local + registry.remote_workers, registry.minimum)
+
+    def _expects_replacement(self) -> bool:
+        return not self._registry.is_ending and len(self._registry.active()) < self._wanted()
+
+    def _has_moved_on(
+        self, worker: WorkerRecord, parts: dict[int, str], names: Sequence[str]
+    ) -> bool:
+        """Return whether a worker waits for a fleet that the callers have yet to create."""
+        callers = (self._registry.get(names[rank]) for rank in parts if rank < len(names))
+        if not names:
+            return worker.at_barrier
+        return any(caller is not None and caller.fleet < worker.fleet for caller in callers)

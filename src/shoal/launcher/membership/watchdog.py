@@ -1,0 +1,107 @@
+"""Detect hung workers from their progress reports.
+
+A hung worker's process still runs, so its peers wait without an
+error. They report the phase ``exchange`` or ``quorum`` and are never killed for waiting. A worker
+that is suspended or holds the GIL sends no reports at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from shoal.launcher.membership.registry import WorkerRecord, get_number
+
+# Waiting for peers, or inside ``fleet.long_operation()``.
+UNLIMITED_PHASES = frozenset({"exchange", "quorum", "busy"})
+# Multiplies the limit for user code outside the batch loop and for a worker's first step or
+# evaluation, which may include compilation and cold caches.
+GRACE_FACTOR = 10.0
+# A phase may take this many times its longest earlier duration.
+SLOWDOWN_FACTOR = 5.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class HungWorker:
+    """A hung worker, its last reported phase and the time spent in it."""
+
+    name: str
+    phase: str
+    seconds: float
+
+
+class HangWatchdog:
+    """Finds hung workers, adapting its limits to how long each worker's phases have taken.
+
+    Args:
+        hang_seconds: Base limit on silence and on the duration of one phase.
+        start_seconds: Limit on the time from process start to connection.
+    """
+
+    def __init__(self, hang_seconds: float, start_seconds: float) -> None:
+        self.hang_seconds, self.start_seconds = hang_seconds, start_seconds
+        self._longest: dict[tuple[str, str], float] = {}
+        self._current: dict[str, tuple[tuple[str, float], float]] = {}
+        self._first_step: dict[str, float] = {}
+        self._stepped: set[str] = set()
+        self._last_check: float | None = None
+        self._paused_until = 0.0
+
+    def find_hung(
+        self, members: Iterable[WorkerRecord], now: float, *, is_over: bool = False, scale: int = 1
+    ) -> list[HungWorker]:
+        """Return the workers that are hung at monotonic time ``now``.
+
+        Once training ``is_over``, user code has no time limit. After the supervisor itself was
+        suspended, workers get ``hang_seconds`` to report again. A large fleet's reports can wait long to be
+        read, so the limit on silence grows with its timeouts' ``scale``.
+        """
+        if self._last_check is not None and now - self._last_check > self.hang_seconds / 2:
+            self._paused_until = now + self.hang_seconds
+        self._last_check = now
+        hangs = [self._check(member, now, is_over, scale) for member in members if member.alive]
+        return [hang for hang in hangs if hang is not None] if now >= self._paused_until else []
+
+    def _check(
+        self, member: WorkerRecord, now: float, is_over: bool, scale: int
+    ) -> HungWorker | None:
+        if member.killed is not None or member.closed:
+            return None
+        if member.reported_at is None:
+            # The worker is importing, loading data or waiting at the start barrier.
+            waited = now - member.started_at
+            if member.connected_at is None and not member.host and waited > self.start_seconds:
+                return HungWorker(name=member.name, phase="start", seconds=waited)
+            return None
+        silent = now - member.reported_at
+        if silent > scale * self.hang_seconds:
+            return HungWorker(name=member.name, phase="silent", seconds=silent)
+        phase = str(member.row.get("phase", ""))
+        seconds = member.reported_at - member.phase_started_at
+        self._track_phase(member, phase, seconds)
+        if is_over and phase == "user":
+            return None
+        if not phase or phase in UNLIMITED_PHASES or seconds <= self._limit(member.name, phase):
+            return None
+        return HungWorker(name=member.name, phase=phase, seconds=seconds)
+
+    def _track_phase(self, member: WorkerRecord, phase: str, seconds: float) -> None:
+        """Record the duration of a phase once it has completed."""
+        step = get_number(member.row, "step", 0)
+        # Resumed and joining workers start at the fleet's step, not at 0.
+        if phase == "compute" and self._first_step.setdefault(member.name, step) != step:
+            self._stepped.add(member.name)
+        moment = (phase, step)
+        before, took = self._current.get(member.name, (moment, 0.0))
+        if before != moment:
+            known = (member.name, before[0])
+            self._longest[known] = max(took, self._longest.get(known, 0.0))
+        self._current[member.name] = (moment, seconds)
+
+    def _limit(self, name: str, phase: str) -> float:
+        longest = self._longest.get((name, phase))
+        if phase == "compute":
+            longest = (longest or 0.0) if name in self._stepped else None
+        if phase == "user" or longest is None:
+            return GRACE_FACTOR * self.hang_seconds
+        return max(self.hang_seconds, SLOWDOWN_FACTOR * longest)

@@ -1,0 +1,123 @@
+"""Measure and format a run's progress, and choose the worker whose output is shown."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from shoal._support.format import format_duration
+from shoal.launcher.membership.registry import WorkerRecord, get_number, group_sizes
+
+RATE_SECONDS = 10.0
+Row = Mapping[str, object]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunStatus:
+    """A snapshot of the run. Values that have not been reported are None."""
+
+    row: Row  # the most advanced report
+    workers: int  # members of the last committed step
+    starting: int  # active workers that have not trained yet
+    step: float
+    samples: float
+    total_samples: float | None
+    rate: float | None  # samples per second
+    groups: tuple[int, ...] = ()  # trained workers per group
+
+    @property
+    def eta_seconds(self) -> float | None:
+        if not self.rate or self.total_samples is None:
+            return None
+        return max(0.0, self.total_samples - self.samples) / self.rate
+
+
+class RunStatusTracker:
+    """Builds snapshots from worker reports and measures recent throughput."""
+
+    def __init__(self, groups: int | None = None) -> None:
+        self._groups = groups or 0
+        self._history: deque[tuple[float, float]] = deque()
+
+    def update(self, members: Sequence[WorkerRecord], now: float) -> RunStatus:
+        """Return the status at ``now``, based on the most advanced report."""
+        row: Row = max(
+            (m.row for m in members), key=lambda r: get_number(r, "samples", -1), default={}
+        )
+        samples = get_number(row, "samples", 0)
+        # Under a sync rule, `samples` moves only at sync points, which can be an epoch apart.
+        estimates = (get_number(m.row, "estimated_samples", 0) for m in members)
+        samples = max([samples, *estimates])
+        if samples > 0 and (not self._history or samples != self._history[-1][1]):
+            self._history.append((now, samples))
+        while len(self._history) > 2 and now - self._history[1][0] > RATE_SECONDS:
+            self._history.popleft()
+        rate = None
+        if len(self._history) > 1:
+            (first, before), (_, after) = self._history[0], self._history[-1]
+            rate = (after - before) / (now - first) if after > before and now > first else None
+        workers = int(get_number(row, "workers", 0)) if get_number(row, "commits", 0) > 0 else 0
+        trained = [m for m in members if m.commits > 0]
+        groups = group_sizes(trained, self._groups) if self._groups else []
+        workers = sum(groups) if groups else workers
+        # Some members of that step may not have reported it yet.
+        new = sum(m.commits <= 0 and m.leave_requested_at is None for m in members)
+        return RunStatus(
+            row=row,
+            workers=workers,
+            groups=tuple(groups),
+            starting=min(new, max(0, len(members) - workers)),
+            step=get_number(row, "step", 0),
+            samples=samples,
+            total_samples=get_number(row, "total_samples", None),
+            rate=rate,
+        )
+
+
+def progress_line(status: RunStatus) -> str:
+    parts = [f"step {status.step:.0f}", f"samples {status.samples:,.0f}"]
+    if status.total_samples:
+        parts[-1] += f" of {status.total_samples:,.0f}"
+    if (epoch := get_number(status.row, "epoch", None)) is not None:
+        parts.append(f"epoch {epoch:.0f}")
+    parts.append(f"workers {status.workers}")
+    if status.groups:
+        parts[-1] += f" in groups of {', '.join(map(str, status.groups))}"
+    if status.starting:
+        parts[-1] += f" +{status.starting} starting"
+    if (batch := get_number(status.row, "global_batch", None)) is not None:
+        parts.append(f"global batch {batch:.0f}")
+    if (lr := get_number(status.row, "lr", None)) is not None:
+        target = get_number(status.row, "lr_target", lr)  # differs during a ramp
+        parts.append(f"lr {lr:.4g}" if target == lr else f"lr {lr:.4g} → {target:.4g}")
+    if (loss := get_number(status.row, "loss", None)) is not None:
+        parts.append(f"loss {loss:.4g}")
+    if status.rate is not None:
+        parts.append(f"{status.rate:,.0f} samples/s")
+    if status.eta_seconds:
+        parts.append(f"{format_duration(status.eta_seconds)} left")
+    return " · ".join(parts)
+
+
+def label_workers(members: Sequence[WorkerRecord]) -> dict[str, str]:
+    """Map names to ranks, starting with the worker that is or will be the primary among ``members``."""
+
+    is_training = any(member.commits > 0 for member in members)
+
+    def rank_order(member: WorkerRecord) -> tuple[float, int]:
+        # At the start, ranks follow the indices, but any worker may be the first to read its own.
+        if member.start_rank is None or not is_training:
+            return math.inf, member.index
+        return member.start_rank, member.index
+
+    # A worker that started with the trained ones is no joiner, even if it has not reported yet.
+    trained_at = min((m.connected_at or 0.0 for m in members if m.commits > 0), default=math.inf)
+    order = sorted(
+        members, key=lambda m: (m.commits <= 0 and m.started_at > trained_at, rank_order(m))
+    )
+    ranks = {m.name: index for index, m in enumerate(sorted(members, key=rank_order))}
+    return {
+        m.name: f"rank {ranks[m.name] if m.start_rank is None else m.start_rank}" for m in order
+    }

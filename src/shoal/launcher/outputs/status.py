@@ -1,0 +1,152 @@
+"""Describe a run for ``shoal status``, from its supervisor if it is active and from its files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import statistics
+import time
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+from shoal._support.console import echo
+from shoal._support.format import format_duration
+from shoal.distributed.control.client import ControlClient, RequestRejected
+from shoal.errors import UsageError
+from shoal.launcher import rundir
+from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
+from shoal.launcher.outputs.summary import build_summary
+
+STRAGGLER_FACTOR = 1.5
+"""A straggler computes for this many times as long as the median of the other workers."""
+_ASK_SECONDS = 3.0
+
+
+def read_status(run_dir: Path) -> dict[str, Any]:
+    """Return the run's status as JSON data. A value that is not known yet is None."""
+    if not rundir.contains_run(run_dir) and not rundir.read_control(run_dir):
+        raise UsageError(f"{run_dir} contains no run. Pass a path such as runs/train-1.")
+    live = _ask_supervisor(run_dir)
+    uploads = _read_uploads(run_dir)
+    checkpoint = uploads["checkpoint"]
+    summary = build_summary(run_dir, RESUMABLE)
+    status: dict[str, Any] = {
+        "state": _describe_state(run_dir, live, is_held=uploads.get("is_held", False)),
+        "step": summary["steps"],
+        "samples": summary["samples_used"],
+        "total_samples": summary["samples_expected"],
+        "samples_per_second": None,
+        "remaining_seconds": None,
+        "goodput": summary["goodput"],
+        "checkpoint_step": checkpoint and checkpoint["step"],
+        "checkpoint_age_seconds": checkpoint and max(0.0, time.time() - checkpoint["time"]),
+        "upload_error": uploads["error"] or None,
+        "read_error": None,
+        "workers": [],
+    }
+    if live is not None:
+        status |= {key: value for key, value in live.get("progress", {}).items() if value}
+        status["workers"] = _list_workers(live)
+    return status
+
+
+def _ask_supervisor(run_dir: Path) -> dict[str, Any] | None:
+    try:
+        client = ControlClient(*rundir.find_control(str(run_dir)), _ASK_SECONDS)
+        with contextlib.closing(client):
+            return client.call("status")
+    except RequestRejected as error:
+        echo(f"shoal: {error}", err=True)
+    except (UsageError, OSError):
+        pass
+    return None
+
+
+def _describe_state(run_dir: Path, live: dict[str, Any] | None, *, is_held: bool) -> str:
+    """``is_held`` is whether the lease in the run's bucket is being renewed."""
+    if live is not None:
+        return "stopping" if live["stopping"] else "running"
+    if is_held:
+        return "running"
+    events = rundir.read_events(run_dir)
+    kinds = ("start", "end", "finish")
+    last = next((event for event in reversed(events) if event.get("kind") in kinds), {})
+    if rundir.read_control(run_dir) or last.get("kind") not in ("end", "finish"):
+        return "unreachable"
+    launch = takewhile(lambda event: event.get("kind") != "start", reversed(events))
+    if last.get("exit_code") == RESUMABLE and any(e.get("kind") == "hand_over" for e in launch):
+        return "unreachable"
+    states: dict[object, str] = {SUCCESS: "finished", RESUMABLE: "stopped"}
+    return states.get(last.get("exit_code", SUCCESS), "failed")
+
+
+def _list_workers(live: dict[str, Any]) -> list[dict[str, Any]]:
+    workers = [
+        {
+            "name": member["name"],
+            "machine": member["host"] or live.get("node", ""),
+            "phase": member.get("phase", "starting"),
+            "step": member.get("step"),
+            "compute_seconds": member.get("compute_seconds"),
+            "micro_batches": member.get("micro_batches"),
+        }
+        for member in live["members"]
+        if member["code"] is None
+    ]
+    for worker in workers:
+        others = [w["compute_seconds"] for w in workers if w is not worker and w["compute_seconds"]]
+        limit = STRAGGLER_FACTOR * statistics.median(others) if others else float("inf")
+        worker["is_straggler"] = (worker["compute_seconds"] or 0.0) > limit
+    return sorted(workers, key=lambda worker: worker["machine"])
+
+
+def _read_uploads(run_dir: Path) -> dict[str, Any]:
+    """Return any upload error, and the newest checkpoint that would survive the loss of a machine."""
+    with contextlib.suppress(FileNotFoundError):
+        return json.loads((run_dir / rundir.UPLOADS_FILE).read_text())
+    paths = filter(rundir.is_complete, run_dir.glob("checkpoints/**/step-*"))
+    with contextlib.suppress(ValueError, FileNotFoundError):
+        path = max(paths, key=lambda path: path.name)
+        step = int(path.name.removeprefix("step-"))
+        return {"error": "", "checkpoint": {"step": step, "time": path.stat().st_mtime}}
+    return {"error": "", "checkpoint": None}
+
+
+def format_status(status: dict[str, Any]) -> str:
+    parts = [status["state"], f"step {status['step']:,.0f}"]
+    total = f" of {status['total_samples']:,.0f}" if status["total_samples"] else ""
+    parts.append(f"{status['samples']:,.0f}{total} samples")
+    if status["samples_per_second"]:
+        parts.append(f"{status['samples_per_second']:,.0f} samples/s")
+    if status["remaining_seconds"] is not None:
+        parts.append(f"{format_duration(status['remaining_seconds'])} left")
+    if status["goodput"] is not None:
+        parts.append(f"goodput {status['goodput']:.0%}")
+    lines = [" · ".join(parts)]
+    if status["read_error"]:
+        lines.append(f"{status['read_error']} These are the last values that were read.")
+    elif status["state"] == "unreachable":
+        lines.append("No supervisor answers. It is writing the report, handing over, or lost.")
+    elif status["state"] == "running" and not status["workers"]:
+        lines.append("No worker is listed. That needs a connection to the supervisor.")
+    if status["checkpoint_step"] is None:
+        lines.append("No durable checkpoint yet.")
+    else:
+        age = format_duration(status["checkpoint_age_seconds"])
+        lines.append(f"Last durable checkpoint: step {status['checkpoint_step']:,}, {age} ago.")
+    if status["upload_error"]:
+        lines.append(f"Uploads fail and are retried: {status['upload_error']}")
+    machine = None
+    has_shares = any((worker["micro_batches"] or 0) > 1 for worker in status["workers"])
+    for worker in status["workers"]:
+        if worker["machine"] != machine:
+            machine = worker["machine"]
+            lines.append(machine)
+        line = f"  {worker['name']:<6}{worker['phase']:<10}"
+        if seconds := worker["compute_seconds"]:
+            line += f"step {worker['step']:<8,.0f}{1000 * seconds:>9,.1f} ms of compute per step"
+            if has_shares:
+                line += f"  micro-batches: {worker['micro_batches'] or 0:.0f}"
+        lines.append(line.rstrip() + "  straggler" * worker["is_straggler"])
+    return "\n".join(lines)

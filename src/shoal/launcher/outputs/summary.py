@@ -1,0 +1,265 @@
+"""Build ``summary.json`` from a run's events and metrics."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Container, Iterable, Mapping, Sequence
+from itertools import dropwhile, pairwise, takewhile
+from pathlib import Path
+
+from shoal._support.journal import read
+from shoal.data.coverage import Coverage
+from shoal.launcher.membership.registry import get_number
+from shoal.launcher.membership.restart_policy import RESUMABLE
+from shoal.launcher.outputs.goal import check_goal
+from shoal.launcher.outputs.noise_scale import summarize_noise
+from shoal.launcher.rundir import read_events
+
+Row = Mapping[str, object]
+MEMBERSHIP_KINDS = ("join", "leave", "kill")
+# After these, all workers load a checkpoint or start another model. A start that has adopted workers is none.
+NEW_STARTS = ("start", "fleet_lost", "next_fleet")
+
+
+def build_summary(
+    run_dir: Path, exit_code: int, unwritten: Iterable[Row] = ()
+) -> dict[str, object]:
+    """Summarize a run across all its launches.
+
+    With groups, the top-level counts describe the most advanced state and ``groups`` has the rest.
+
+    Args:
+        unwritten: Events that could not be written to ``events.jsonl``.
+
+    Raises:
+        OSError: A file cannot be read.
+        UsageError: A file is corrupt.
+    """
+    events = [*read_events(run_dir), *map(dict, unwritten)]
+    starts = [event for event in _select(events, *NEW_STARTS) if not event.get("adopted")]
+    by_worker = {path.stem: read(path) for path in sorted(run_dir.glob("metrics/*.jsonl"))}
+    metrics = [row for rows in by_worker.values() for row in rows]
+    since = max((get_number(event, "time", 0) for event in starts), default=0.0)
+    chain = committed_rows(metrics, since=since)
+    expected = _expected_samples(events)
+    used, repeated, missed = sample_coverage(chain, expected)
+    account = _sample_totals(events, since)
+    groups = _summarize_groups(events, by_worker, since, expected)
+    if account and groups:  # the workers' totals are those of one group's part
+        expected = account["planned"] or account["used"] + account["discarded"]
+    if account and expected is not None:
+        used, repeated, missed = account["used"], 0, max(0, expected - account["used"])
+        for group in groups:
+            # The parts can differ in size, and another group may have trained the rest of this one's.
+            group["samples_missed"] = min(missed, int(get_number(group, "samples_missed", 0)))
+    unlogged_steps, unlogged_samples = _count_unlogged(chain)
+    last = chain[-1] if chain else {}
+    changes = _select(events, *MEMBERSHIP_KINDS)
+    goal = check_goal(run_dir, events, chain)
+    noise = summarize_noise(metrics, chain)
+    return {
+        "run": run_dir.name,
+        "seconds": round(_running_seconds(events), 3),
+        "steps": last.get("step", 0) if account else unlogged_steps + len(chain),
+        "samples_expected": expected,
+        "samples_used": used,
+        "samples_repeated": repeated,
+        "samples_missed": missed,
+        **({"samples_discarded": account["discarded"]} if account else {}),
+        **({"samples_unverified": unlogged_samples} if unlogged_samples and not account else {}),
+        # Both sides of a partition may have trained the same samples, which are then counted once.
+        **({"samples_approximate": True} if _select(events, "partition") else {}),
+        "loss": last.get("loss"),
+        **_summarize_pauses(events, chain),
+        "restarts_of_survivors": sum(event.get("survivor") is True for event in events),
+        "respawns": len(_select(events, "respawn")),
+        "events": [{key: value for key, value in e.items() if key != "worker"} for e in changes],
+        **({"groups": groups} if groups else {}),
+        "workers": {str(e["worker"]): e.get("code") for e in _select(events, "worker_exited")},
+        "evaluations": _select(events, "evaluate"),
+        **({"goal": goal} if goal else {}),
+        **({"noise_scale": noise} if noise else {}),
+        "resumable": exit_code == RESUMABLE,
+        "exit_code": exit_code,
+    }
+
+
+def _select(events: Iterable[Row], *kinds: str) -> list[Row]:
+    return [event for event in events if event.get("kind") in kinds]
+
+
+def _summarize_pauses(events: Sequence[Row], chain: Sequence[Row]) -> dict[str, object]:
+    """Return the run's ``takeovers`` with their pauses, and its ``goodput``.
+
+    A takeover's pause lasts from the last step that survived it to the next one, so it includes
+    steps that were lost. Goodput is the share of the time from the first step to the last that no
+    pause took. It leaves out the time for which the run was stopped.
+
+    Args:
+        chain: The metrics rows of the committed steps, oldest first.
+    """
+    times = [get_number(row, "time", 0) for row in chain]
+    takeovers = [get_number(e, "time", 0) for e in _select(events, "takeover")]
+    starts = [get_number(e, "time", 0) for e in _select(events, "start")]
+    changes = _select(events, *MEMBERSHIP_KINDS)
+    found = []
+    total = 0.0
+    paused = 0.0
+    for row, (before, after) in zip(chain, pairwise(times), strict=False):
+        if any(before < at <= after for at in takeovers):
+            found.append(
+                {"step": row["step"], "seconds_without_progress": round(after - before, 3)}
+            )
+            paused += after - before
+        elif any(before < at <= after for at in starts):
+            continue
+        total += after - before
+    # Several changes can be reported for one step, each with the same pause.
+    by_step = {e.get("step"): get_number(e, "seconds_without_progress", 0) for e in changes}
+    taken_over = {takeover["step"] for takeover in found}
+    paused += sum(seconds for step, seconds in by_step.items() if step not in taken_over)
+    goodput = round(max(0.0, 1 - paused / total), 4) if total > 0 else None
+    return {"takeovers": found, "goodput": goodput}
+
+
+def _summarize_groups(
+    events: Sequence[Row],
+    metrics: Mapping[str, list[dict[str, object]]],
+    since: float,
+    expected: int | None,
+) -> list[dict[str, object]]:
+    """Summarize each group that ever had a worker.
+
+    Counts follow the group's newest state since it was last empty. They include the history of any
+    state that it took from another group.
+    """
+    workers: dict[int, list[str]] = {}
+    for event in _select(events, "worker_started", "worker_joined"):
+        if isinstance(group := event.get("group"), int):
+            workers.setdefault(group, []).append(str(event["worker"]))
+    emptied = _select(events, "group_empty")
+    rows = [row for own in metrics.values() for row in own]
+    summaries: list[dict[str, object]] = []
+    for group, names in sorted(workers.items()):
+        ends = {row["row"] for name in names for row in metrics.get(name, [])}
+        lost = [get_number(event, "time", 0) for event in emptied if event.get("group") == group]
+        chain = committed_rows(rows, since=max([since, *lost]), ends=ends)
+        used, repeated, missed = sample_coverage(chain, expected)
+        summaries.append(
+            {
+                "group": group,
+                "workers": names,
+                "steps": _count_unlogged(chain)[0] + len(chain),
+                "samples_used": used,
+                "samples_repeated": repeated,
+                "samples_missed": missed,
+                "loss": chain[-1].get("loss") if chain else None,
+                "times_empty": len(lost),
+            }
+        )
+    return summaries
+
+
+def to_json(document: Mapping[str, object]) -> str:
+    """Serialize a document as standard JSON, with non-finite numbers as strings."""
+    text = json.dumps(document, default=dict)
+    return json.dumps(json.loads(text, parse_constant=lambda name: str(float(name))), indent=2)
+
+
+def _running_seconds(events: list[dict[str, object]]) -> float:
+    """Sum the durations of all launches, and the gaps that ended in a takeover."""
+    total = 0.0
+    gap = 0.0
+    for earlier, event in pairwise(dropwhile(lambda e: e.get("kind") != "start", events)):
+        seconds = get_number(event, "time", 0) - get_number(earlier, "time", 0)
+        if event.get("kind") == "start":
+            gap = seconds
+        else:
+            total += seconds + gap * (event.get("kind") == "takeover")
+    return total
+
+
+def _expected_samples(events: list[dict[str, object]]) -> int | None:
+    for event in reversed(events):
+        for key in ("samples_expected", "total_samples"):
+            value = event.get(key)
+            if isinstance(value, int):
+                return value
+        config = event.get("config")
+        if isinstance(config, Mapping) and isinstance(config.get("total_samples"), int):
+            return config["total_samples"]
+    return None
+
+
+def _sample_totals(events: list[dict[str, object]], since: float) -> dict[str, int]:
+    """Return the last reported sample totals. Under sync rules no metrics row covers all samples."""
+    rows = [e for e in _select(events, "account") if get_number(e, "time", 0) >= since]
+    if not rows:
+        return {}
+    # Groups that are preempted do not sync again, so each adds a row with its own coverage. One that has
+    # missed a sync will take the others' state when the run is resumed.
+    preempted = list(takewhile(lambda row: "coverage" in row, reversed(rows)))
+    syncs = max((get_number(row, "syncs", 0) for row in preempted), default=0)
+    current = [row for row in preempted if get_number(row, "syncs", 0) == syncs]
+    last = current[0] if current else rows[-1]
+    totals = {key: int(get_number(last, key, 0)) for key in ("used", "discarded", "planned")}
+    if current:
+        totals["used"] = Coverage.union(Coverage.decode(str(r["coverage"])) for r in current).size
+    return totals
+
+
+def committed_rows(
+    rows: Iterable[Row], since: float = 0.0, ends: Container[object] | None = None
+) -> list[Row]:
+    """Return the lineage of the newest state: one metrics row per step, oldest first.
+
+    Every participant writes a row for a step, with the same id. Workers that were lost or healed
+    also leave rows that did not lead to the final state. Following ``parent_row`` back from the row
+    with the most commits (then the latest time) excludes those.
+
+    Args:
+        since: Unix time of the last restart. Later rows take precedence as the starting point,
+            because a restart discards steps after the checkpoint.
+        ends: If given, only rows with these ids can be the starting point.
+    """
+    rows = list(rows)
+    by_id = {row["row"]: row for row in reversed(rows)}
+    candidates = (row for row in rows if ends is None or row["row"] in ends)
+    newest = max(candidates, key=lambda row: _rank(row, since), default=None)
+    chain: list[Row] = []
+    while newest is not None:
+        chain.append(newest)
+        del by_id[newest["row"]]  # so that a cycle ends
+        newest = by_id.get(newest.get("parent_row"))
+    chain.reverse()
+    return chain
+
+
+def sample_coverage(chain: Sequence[Row], n_total: int | None) -> tuple[int, int, int]:
+    """Count the sample positions that a lineage used, repeated and missed.
+
+    A row covers positions ``[from, to)``, counted across epochs. If the planned total ``n_total``
+    is None, only gaps before the last position count as missed.
+    """
+    used = trained = end = _count_unlogged(chain)[1]
+    for first, last in sorted((_position(row, "from"), _position(row, "to")) for row in chain):
+        trained += last - first
+        used += max(0, last - max(first, end))
+        end = max(end, last)
+    return used, trained - used, max(0, (end if n_total is None else n_total) - used)
+
+
+def _count_unlogged(chain: Sequence[Row]) -> tuple[int, int]:
+    """Count the steps and samples up to a row that was lost with a machine or to a full disk."""
+    if not chain or not chain[0].get("parent_row"):
+        return 0, 0
+    return int(get_number(chain[0], "step", 1)) - 1, _position(chain[0], "from")
+
+
+def _rank(row: Row, since: float) -> tuple[bool, float, float]:
+    time = get_number(row, "time", 0)
+    return time >= since, get_number(row, "commits", 0), time
+
+
+def _position(row: Row, key: str) -> int:
+    return int(get_number(row, key, 0))

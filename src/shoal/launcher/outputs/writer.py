@@ -1,0 +1,224 @@
+"""Write a run's events, forwarded metrics, configuration and summary, and display its progress."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from shoal._support.fs import atomic_write
+from shoal._support.journal import Journal
+from shoal.errors import UsageError
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.restart_policy import RESUMABLE
+from shoal.launcher.outputs import summary
+from shoal.launcher.outputs.console import RunConsole
+from shoal.launcher.outputs.display import RunStatus, label_workers, progress_line
+from shoal.launcher.outputs.goal import format_goal
+from shoal.launcher.outputs.messages import count_workers, describe_event, describe_finish
+from shoal.launcher.outputs.noise_scale import format_options
+from shoal.launcher.rundir import explain_os_error, log_file, remove_created
+
+MAX_BUFFERED_ROWS = 10_000
+
+
+@dataclass
+class RunOutputs:
+    """The only writer of ``events.jsonl``, ``run.json`` and ``summary.json``.
+
+    Disk errors during the run are reported once per file and do not stop training.
+
+    Args:
+        created: The directories that this launch created, innermost first.
+        check_lease: Called before writing. It raises if another supervisor has taken over.
+
+    Raises:
+        UsageError: ``events.jsonl`` cannot be opened.
+    """
+
+    config: LaunchConfig
+    console: RunConsole
+    created: Sequence[Path]
+    check_lease: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self._run_dir = self.config.run_dir
+        self._warned: set[str] = set()
+        self.print = self.console.print
+        path = self._run_dir / "events.jsonl"
+        self._journal = BufferedJournal(path, self.print)
+        with explain_os_error(f"{path} cannot be written", "Choose another --run-dir."):
+            self._journal.open()
+            self._journal_start = path.stat().st_size
+        self.summary: dict[str, object] | None = None
+        self.summary_path: Path | None = None
+        self._logs: dict[str, Path] = {}
+        self._metrics: dict[str, BufferedJournal] = {}
+
+    def log_path(self, name: str) -> Path:
+        return self._logs.setdefault(name, log_file(self._run_dir, name))
+
+    def _warn_once(self, what: str, error: OSError) -> None:
+        if what not in self._warned:
+            self._warned.add(what)
+            self.print(f"{what}: {error.strerror or error}")
+
+    def record(self, kind: str, **fields: object) -> None:
+        """Append an event to the journal, and print it if the user needs to see it."""
+        self.check_lease()
+        row = {"kind": kind, "time": time.time(), **fields}
+        self._journal.append(row)
+        if kind == "start" and not self.config.takeover:
+            self._announce()
+        elif text := describe_event(row, self.config.minimum):
+            self.print(text)
+
+    def note(self, text: str) -> None:
+        """Record and print a message."""
+        self.record("note", text=text)
+
+    def _announce(self) -> None:
+        config = self.config
+        where = config.location
+        self.print(f"Starting {count_workers(config.start)}. The run directory is {where}.")
+        if config.minimum > config.start:
+            self.print(
+                f"Training starts once other machines bring the run to {config.minimum} workers."
+            )
+        if config.resume and not any(self._run_dir.glob("checkpoints/**/step-*")):
+            self.print(f"{where} has no checkpoint, so training starts at step 0.")
+
+    def write_metrics(self, rows: Iterable[tuple[str, Mapping[str, object]]]) -> None:
+        for name, row in rows:
+            if name not in self._metrics:
+                path = self._run_dir / "metrics" / f"{name}.jsonl"
+                self._metrics[name] = BufferedJournal(path, self.print)
+            self._metrics[name].append(row)
+
+    def show(self, status: RunStatus, local: Sequence[WorkerRecord]) -> None:
+        """Show the ``local`` workers' new output, and the status."""
+        for member in local:
+            if member.advanced_at > self.console.debugged.get(member.name, math.inf):
+                del self.console.debugged[member.name]
+        self.console.follow(label_workers(local))
+        if status.step > 0:
+            self.console.show_status(progress_line(status))
+
+    def write_run_config(self, row: dict[str, object]) -> None:
+        config = self.config
+        described = {key: value for key, value in row.items() if key not in ("kind", "time")}
+        command = [config.python, *config.command]
+        document = {**described, "command": command, "workers": config.workers_text}
+        if config.groups is not None:
+            document["groups"] = config.groups
+        try:
+            atomic_write(self._run_dir / "run.json", summary.to_json(document) + "\n")
+        except OSError as error:
+            self._warn_once("run.json cannot be written", error)
+
+    def finish(self, exit_code: int, total_samples: int | None, *, is_handing_over: bool) -> None:
+        """Close the journals and write the summary. ``total_samples`` is the planned total."""
+        self.record("end", exit_code=exit_code, total_samples=total_samples)
+        where = self.config.location
+        if is_handing_over:
+            self.print("Another machine takes over and continues the run.")
+        elif exit_code == RESUMABLE:
+            self.print(
+                f"The run stopped early. To continue, put --resume --run-dir {where} before the script."
+            )
+        for journal in (self._journal, *self._metrics.values()):
+            journal.close()
+        self._write_summary(exit_code)
+        results = self.summary if exit_code == 0 and self.summary else {}
+        if results.get("steps"):
+            self.print(describe_finish(results))
+        if isinstance(goal := results.get("goal"), dict):
+            self.print(format_goal(goal))
+        elif isinstance(noise := results.get("noise_scale"), dict) and noise["is_conclusive"]:
+            self.print(f"{format_options(noise)} See `shoal advise {where}`.")
+
+    def _write_summary(self, exit_code: int) -> None:
+        path = self._run_dir / "summary.json"
+        try:
+            self.summary = summary.build_summary(self._run_dir, exit_code, self._journal.unwritten)
+            self.check_lease()
+            atomic_write(path, summary.to_json(self.summary) + "\n")
+            self.summary_path = path
+        except (OSError, UsageError) as error:
+            self.print(f"Could not write summary.json: {error}")
+            with contextlib.suppress(OSError):
+                path.unlink(missing_ok=True)  # a summary from an earlier launch would be stale
+
+    def discard(self) -> None:
+        """Restore the run directory to its state before this launch."""
+        self.check_lease()
+        self._journal.close()
+        try:
+            if self.created:
+                return remove_created(self.created)
+            if self._journal_start == 0:
+                self._journal.path.unlink()
+            else:
+                os.truncate(self._journal.path, self._journal_start)
+            for log in self._logs.values():
+                log.unlink(missing_ok=True)
+        except OSError as error:
+            self._warn_once(f"Could not clean up {self._run_dir}", error)
+
+
+class BufferedJournal:
+    """A journal that buffers rows in memory while the disk is full or unavailable.
+
+    Each append retries the buffered rows in order. Rows beyond ``max_rows`` are dropped.
+    """
+
+    def __init__(
+        self, path: Path, print_line: Callable[[str], None], max_rows: int = MAX_BUFFERED_ROWS
+    ) -> None:
+        self.path = path
+        self.unwritten: list[Mapping[str, object]] = []
+        self._print, self._max_rows = print_line, max_rows
+        self._journal: Journal | None = None
+        self._lost = 0
+        self._has_failed = False
+
+    def open(self) -> Journal:
+        """Open the file now instead of on the first append. May raise ``OSError``."""
+        self._journal = self._journal or Journal(self.path)
+        return self._journal
+
+    def append(self, row: Mapping[str, object]) -> None:
+        if len(self.unwritten) < self._max_rows:
+            self.unwritten.append(row)
+        else:
+            self._lost += 1
+        try:
+            self._write()
+        except OSError as error:
+            if not self._has_failed:
+                self._has_failed = True
+                self._print(
+                    f"Cannot write {self.path.name} ({error.strerror or error}). Training continues, "
+                    "and buffered rows will be written when possible."
+                )
+
+    def close(self) -> None:
+        """Retry the buffered rows, close the file and report how many were lost."""
+        with contextlib.suppress(OSError):
+            self._write()
+        if self._journal is not None:
+            with contextlib.suppress(OSError):
+                self._journal.close()
+        missing = len(self.unwritten) + self._lost
+        if missing:
+            self._print(f"{missing} rows of {self.path.name} could not be written")
+
+    def _write(self) -> None:
+        while self.unwritten:
+            self.open().append(self.unwritten[0])
+            del self.unwritten[0]

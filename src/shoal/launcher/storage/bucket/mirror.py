@@ -1,0 +1,503 @@
+"""Copy a run directory to a bucket and back.
+
+Invariant: a checkpoint's manifest is in the bucket only if its files are, and the journals up to it.
+Those files are stored by content, as ``checkpoints/files/SHA256``, and the manifest is written last.
+An upload that dies at any point therefore changes no earlier checkpoint, even one of the same step,
+and frozen weights are uploaded once.
+
+shoal's journals and logs are stored in parts of ``PART_BYTES`` (``NAME``, ``NAME.1``, ...), so an
+append rewrites only the last part. Other files, which a script may rewrite, are stored whole.
+
+The script's files never delay or stop a checkpoint: they have their own thread, which pauses for
+the last one. A file is deleted only after all that existed by then were uploaded, since they may replace it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import json
+import os
+import re
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import InitVar, dataclass
+from functools import partial
+from pathlib import Path, PurePosixPath
+from urllib.parse import quote
+
+from shoal._support.bucket import EXTERNAL_FILES, OBSOLETE_KEYS, Bucket, BucketOutage, StoredObject
+from shoal._support.fs import atomic_path, write_json
+from shoal.errors import UsageError
+from shoal.launcher.rundir import CONTROL_FILE, MANIFEST, UPLOADS_FILE, is_complete
+from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
+from shoal.launcher.storage.lease import LeaseLost, Repeater
+
+PART_BYTES = 1 << 20
+KEPT_CHECKPOINTS = 3
+POLL_SECONDS = 0.5
+FILES_SECONDS = 10.0
+"""How often files other than checkpoints are uploaded."""
+_SUMMARY = "summary.json"
+_RESULTS = ("model.safetensors", "report.html")
+_METRICS = r"metrics/[^/]+\.jsonl"
+_JOURNAL = rf"events\.jsonl|{_METRICS}|logged/[^/]+\.jsonl"
+_LOG = r"logs/[^/]+\.log"
+_APPENDED = re.compile(f"{_JOURNAL}|{_LOG}")
+_CHECKPOINTS = r"([\w-]+/)*checkpoints/((group|fleet)-\d+/)*"
+_STEP = r"step-\d{12}"
+# shoal's checkpoints, a journal's later parts, hidden files, and what only the launchers use.
+_NOT_A_FILE = re.compile(
+    rf"{_CHECKPOINTS}({_STEP}/.*|files/[0-9a-f]{{64}})|({_APPENDED.pattern})\.\d+|(.*/)?(\..*|/.*)?"
+    rf"|{LEASE_KEY}|{CONTROL_FILE}|{UPLOADS_FILE}|{HEARTBEAT_KEY.pattern}|probes/[0-9a-f]{{16}}",
+    re.DOTALL,
+)
+_NOT_IN_KEYS = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
+
+
+def is_record(name: str) -> bool:
+    """Return whether a file is one of shoal's journals or settings, which a resume or a report reads."""
+    return bool(re.fullmatch(rf"{_JOURNAL}|(run|advice)\.json", name))
+
+
+def is_script_file(name: str) -> bool:
+    is_own = _NOT_A_FILE.fullmatch(name) or _APPENDED.fullmatch(name) or is_record(name)
+    return not is_own and name not in (*_RESULTS, _SUMMARY)
+
+
+def is_input(name: str) -> bool:
+    """Exclude logs, the final model, the report, and what was saved outside the run directory."""
+    is_inside = is_script_file(name) and not name.startswith(f"{EXTERNAL_FILES}/")
+    return is_inside or is_record(name) or name == _SUMMARY
+
+
+def list_manifests(objects: Iterable[str]) -> dict[PurePosixPath, list[str]]:
+    """Return the manifests' keys, oldest first, for each directory of checkpoints."""
+    found: dict[PurePosixPath, list[str]] = {}
+    for key in sorted(objects):
+        if re.fullmatch(rf"{_CHECKPOINTS}{_STEP}/{MANIFEST}", key):
+            found.setdefault(PurePosixPath(key).parents[1], []).append(key)
+    return found
+
+
+def parse_step(manifest_key: str) -> int:
+    return int(PurePosixPath(manifest_key).parent.name.removeprefix("step-"))
+
+
+def download_files(
+    bucket: Bucket,
+    objects: Mapping[str, StoredObject],
+    directory: Path,
+    select: Callable[[str], bool] = is_input,
+) -> None:
+    """Download the run's files. One that is newer here is kept, because its upload may have failed."""
+
+    def download(name: str) -> None:
+        path = directory / name
+        keys = _list_parts(name, objects)
+        if stamp := _read_stamp(path):
+            is_whole = stamp[0] >= sum(objects[key].size_bytes for key in keys)
+            if is_whole if _APPENDED.fullmatch(name) else stamp[1] / 1e9 > objects[name].time:
+                return
+        # Metrics are large, and have one history. So the whole parts that are here are kept.
+        kept = stamp[0] // PART_BYTES if stamp and re.fullmatch(_METRICS, name) else 0
+        earlier = objects[name].time - 1  # so that the copy does not count as newer
+        # The script may have deleted the object by now. It sees the file only when that is complete.
+        with contextlib.suppress(FileNotFoundError):
+            with atomic_path(path, fsync=False, staging=directory) as part:
+                if kept:
+                    os.truncate(shutil.copyfile(path, part), kept * PART_BYTES)
+                with part.open("ab") as file:
+                    file.writelines(chunk for key in keys[kept:] for chunk in bucket.download(key))
+                os.utime(part, (earlier, earlier))
+                if _read_stamp(path) != stamp:
+                    raise FileNotFoundError  # The script has written a newer one meanwhile.
+            os.utime(path.parent, (earlier, earlier))  # A Trainer deletes checkpoints by this time.
+
+    with ThreadPoolExecutor(8) as pool:
+        # A Trainer's state, for one, shows that the other files of its directory are complete.
+        for is_json in (False, True):
+            names = (name for name in filter(select, objects) if name.endswith(".json") == is_json)
+            list(pool.map(download, names))
+
+
+def _name_part(name: str, number: int) -> str:
+    return f"{name}.{number}" if number else name
+
+
+def _list_parts(name: str, objects: Mapping[str, StoredObject]) -> list[str]:
+    keys = [name]
+    while _APPENDED.fullmatch(name) and objects[keys[-1]].size_bytes == PART_BYTES:
+        if (key := _name_part(name, len(keys))) not in objects:
+            break
+        keys.append(key)
+    return keys
+
+
+def _read_stamp(path: Path) -> tuple[int, int] | None:
+    """Return a file's size and modification time, or None if there is no such file."""
+    with contextlib.suppress(FileNotFoundError):
+        if path.is_file():
+            status = path.stat()
+            return status.st_size, status.st_mtime_ns
+    return None
+
+
+def download_checkpoints(
+    bucket: Bucket, objects: Iterable[str], directory: Path, print_line: Callable[[str], None]
+) -> set[str]:
+    """Download the newest intact checkpoint of the run, or of each group. Return the damaged files' keys."""
+    damaged: set[str] = set()
+    for parent, keys in list_manifests(objects).items():
+        for key in reversed(keys):
+            target = (directory / key).parent
+            try:
+                _download_checkpoint(bucket, key, target, damaged)
+                break
+            except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError) as error:
+                print_line(
+                    f"Checkpoint {target.name} is damaged ({error}). Trying the previous one."
+                )
+        else:
+            raise UsageError(
+                f"Cannot resume: no checkpoint in {bucket.url}/{parent} is readable. Restore one from "
+                "a copy, or choose a new --run-dir."
+            )
+    return damaged
+
+
+def _download_checkpoint(bucket: Bucket, key: str, target: Path, damaged: set[str]) -> None:
+    manifest = b"".join(bucket.download(key))
+    with contextlib.suppress(FileNotFoundError):
+        if (target / MANIFEST).read_bytes() == manifest and is_complete(target):
+            return
+    part = target.with_name(".download.part")
+    shutil.rmtree(part, ignore_errors=True)
+    part.mkdir(parents=True)
+    for name, entry in json.loads(manifest)["files"].items():
+        digest = hashlib.sha256()
+        file_key = _file_key(PurePosixPath(key).parents[1], entry["sha256"])
+        with (part / PurePosixPath(name).name).open("wb") as file:
+            for chunk in bucket.download(file_key):
+                digest.update(chunk)
+                file.write(chunk)
+        if digest.hexdigest() != entry["sha256"]:
+            damaged.add(file_key)
+            raise ValueError(f"{name} has the wrong checksum")
+    (part / MANIFEST).write_bytes(manifest)
+    shutil.rmtree(target, ignore_errors=True)
+    part.rename(target)
+
+
+def _file_key(parent: PurePosixPath, sha256: str) -> str:
+    return f"{parent}/files/{sha256}"
+
+
+def find_durable_checkpoint(
+    bucket: Bucket, objects: Mapping[str, StoredObject]
+) -> dict[str, float] | None:
+    """Return the step and time of the newest checkpoint whose files are all stored, with their sizes."""
+    keys = [key for keys in list_manifests(objects).values() for key in keys]
+    for key in sorted(keys, key=lambda key: (objects[key].time, key), reverse=True):
+        sizes = _list_referenced(PurePosixPath(key).parents[1], (bucket.read(key) or [b""])[:1])
+        if sizes and sizes == {name: objects[name].size_bytes for name in sizes.keys() & objects}:
+            return {"step": parse_step(key), "time": objects[key].time}
+    return None
+
+
+@dataclass
+class RunUploader:
+    """Uploads what is new in ``directory``, from threads. ``objects`` is what the bucket has.
+
+    A file of the script that was uploaded or downloaded here and is then deleted is deleted there too.
+
+    Args:
+        check_lease: Raises ``LeaseLost`` if this launch may no longer publish anything.
+        is_wanted: Whether to upload a file now, given its path in the run.
+        on_error: Receives the reason when uploads begin to fail, and "" when they work again.
+
+    Attributes:
+        damaged: The keys of checkpoint files that must be uploaded although they exist.
+    """
+
+    bucket: Bucket
+    directory: Path
+    objects: InitVar[Mapping[str, StoredObject]]
+    check_lease: Callable[[], None]
+    is_wanted: Callable[[str], bool]
+    on_error: Callable[[str], None]
+
+    def __post_init__(self, objects: Mapping[str, StoredObject]) -> None:
+        self.damaged = set[str]()
+        # The size and modification time of each file when it equaled its object, and when that was.
+        self._sent: dict[str, tuple[int, int]] = {}
+        self._sent_at: dict[str, float] = {}
+        self._note_uploaded(objects)
+        self._sent_manifests: dict[str, bytes] = {}
+        self._sent_frozen: set[str] = set()
+        self._checkpoint: dict[str, object] | None = None
+        # In the order of their importance, with the seconds between two passes.
+        self._tasks = {
+            self._upload_checkpoints: 0.0,
+            self.upload_records: FILES_SECONDS,
+            self._upload_other_files: FILES_SECONDS,
+        }
+        self._locks = {task: threading.RLock() for task in self._tasks}
+        self._errors = dict.fromkeys(self._tasks, "")
+        self._error = ""
+        self._reported: object = None
+        self._report_lock = threading.Lock()
+        self._report()
+        self._urgent = threading.Lock()  # while it is held, the other files' upload pauses
+        self._deleted: set[str] = set()
+        self._due = dict.fromkeys(self._tasks, 0.0)
+        self._threads = [Repeater(partial(self._run, t), lambda: POLL_SECONDS) for t in self._tasks]
+
+    def close(self, *, wait: bool = True) -> None:
+        for thread in self._threads:
+            thread.close(wait=wait)
+
+    def flush(self, seconds: float) -> str:
+        """Upload all that is new, trying for ``seconds``. Return the error, if any."""
+        deadline = time.monotonic() + seconds
+        while True:
+            with self._urgent:
+                self._attempt(self._upload_checkpoints)
+                self._attempt(self.upload_records)
+            self._attempt(self._upload_other_files)
+            if not self._error or time.monotonic() >= deadline:
+                return self._error
+            time.sleep(POLL_SECONDS)
+
+    def restore(self, select: Callable[[str], bool] = is_input) -> None:
+        """Download the journals and the script's files that others have uploaded. Workers may be running."""
+        objects = self.bucket.list()
+        names = set(filter(select, objects))
+
+        def is_changed(name: str) -> bool:
+            return is_script_file(name) and objects[name].time > self._sent_at.get(name, 0.0)
+
+        for task, kind in (
+            (self.upload_records, is_record),
+            (self._upload_other_files, is_changed),
+        ):
+            if not any(map(kind, names)):
+                continue
+            with self._locks[task]:  # or the copies would be uploaded again
+                wanted = set(filter(kind, names))
+                try:
+                    download_files(self.bucket, objects, self.directory, wanted.__contains__)
+                finally:
+                    self._note_uploaded(objects, wanted.__contains__)
+
+    def upload_records(self) -> None:
+        """Upload the journals now. This waits for no checkpoint and no other file."""
+        with self._locks[self.upload_records]:
+            self._upload_files(filter(is_record, self._list_names()))
+
+    def _run(self, task: Callable[[], None]) -> None:
+        if time.monotonic() >= self._due[task]:
+            self._due[task] = time.monotonic() + self._tasks[task] * bool(self._sent)
+            with contextlib.suppress(LeaseLost):
+                self._attempt(task)
+
+    def _attempt(self, task: Callable[[], None]) -> None:
+        with self._locks[task]:
+            try:
+                task()
+                self._errors[task] = ""
+            except OSError as error:
+                self._errors[task] = str(error)
+        self._report()
+
+    def _report(self) -> None:
+        """Write the state for ``shoal status``, and announce a change of it."""
+        path = self.directory / UPLOADS_FILE
+        with self._report_lock:
+            if any(self._errors.values()) != bool(self._error):
+                self._error = next(filter(None, self._errors.values()), "")
+                self.on_error(self._error)
+            if self._reported and not os.path.exists(path):
+                self._sent = {}  # The directory was emptied, which must not empty the bucket.
+                self._sent_at = {}
+                self._reported = None
+            state = {"error": self._error, "checkpoint": self._checkpoint}
+            with contextlib.suppress(OSError):
+                if state != self._reported:
+                    write_json(path, state, fsync=False)
+                    self._reported = state
+
+    def _list_names(self) -> list[str]:
+        found = (Path(top, name) for top, _, names in os.walk(self.directory) for name in names)
+        names = (path.relative_to(self.directory).as_posix() for path in found)
+        return sorted(name for name in names if not _NOT_A_FILE.fullmatch(name))
+
+    def _note_uploaded(
+        self, objects: Mapping[str, StoredObject], select: Callable[[str], bool] = bool
+    ) -> None:
+        for name in filter(select, objects.keys() & self._list_names()):
+            size_bytes, modified_ns = stamp = _read_stamp(self.directory / name) or (-1, -1)
+            stored_bytes = sum(objects[key].size_bytes for key in _list_parts(name, objects))
+            is_older = _APPENDED.fullmatch(name) or modified_ns / 1e9 <= objects[name].time
+            if size_bytes == stored_bytes and is_older:
+                self._sent[name] = stamp
+                self._sent_at[name] = objects[name].time
+
+    def _upload_other_files(self) -> None:
+        summary = [_SUMMARY] * (self.directory / _SUMMARY).exists()
+        deleted = self._list_deleted()
+        names = [name for name in self._list_names() if not is_record(name) and name != _SUMMARY]
+        self._upload_files(sorted(names, key=lambda n: (n not in _RESULTS, n.endswith(".json"))))
+        for name in filter(self.is_wanted, deleted):
+            self.check_lease()
+            self.bucket.delete(_name_key(name))
+            self._sent.pop(name, None)
+            self._deleted.add(name)
+        self._upload_files(summary)  # last, so it never announces results that are not there
+
+    def _list_deleted(self) -> set[str]:
+        """Return the script's files that are gone here, unless their whole disk may be."""
+        self._report()
+        paths = {name: self.directory / name for name in filter(is_script_file, list(self._sent))}
+        names = {n for n, p in paths.items() if not p.is_symlink() or p.resolve().parent.exists()}
+        with contextlib.suppress(FileNotFoundError):
+            names |= {
+                *(self.directory / OBSOLETE_KEYS).read_text().split("\n")[:-1]
+            } - self._deleted
+        return {name for name in names if _read_stamp(self.directory / name) is None}
+
+    def _upload_files(self, names: Iterable[str]) -> None:
+        """Upload those that have changed. Only an outage keeps a file from being tried."""
+        errors = []
+        for name in filter(self.is_wanted, names):
+            try:
+                self._upload_file(name)
+            except BucketOutage:
+                raise
+            except OSError as error:
+                if os.path.exists(self.directory / name):  # or it was deleted just now
+                    errors.append(f"{_name_key(name)}: {error}")
+        if errors:
+            raise OSError(errors[0])
+
+    def _upload_file(self, name: str) -> None:
+        path = self.directory / name
+        stamp = _read_stamp(path)
+        if stamp is None or stamp == self._sent.get(name):
+            return
+        self.check_lease()
+        if _APPENDED.fullmatch(name):
+            first = self._sent.get(name, (0, 0))[0] // PART_BYTES
+            with path.open("rb") as file:
+                for part in range(first, stamp[0] // PART_BYTES + 1):
+                    file.seek(part * PART_BYTES)
+                    self.bucket.upload(_name_part(name, part), file.read(PART_BYTES))
+        else:
+            with _PausingFile(path, threading.Lock() if is_record(name) else self._urgent) as file:
+                self.bucket.upload(_name_key(name), file)
+        self._sent[name] = stamp
+        self._sent_at[name] = time.time() + 1  # The store's times can be rounded to seconds.
+
+    def _upload_checkpoints(self) -> None:
+        for key, manifest in self._find_new_checkpoints().items():
+            self._upload_checkpoint(key, manifest)
+
+    def _find_new_checkpoints(self) -> dict[str, bytes]:
+        """Return each directory's newest manifest if it is new. A slow link skips older ones."""
+        paths = self.directory.glob(f"**/step-*/{MANIFEST}")
+        found = {}
+        with contextlib.suppress(FileNotFoundError):  # it was pruned or replaced just now
+            local = list_manifests(path.relative_to(self.directory).as_posix() for path in paths)
+            for keys in local.values():
+                for key in reversed(keys):
+                    manifest = (self.directory / key).read_bytes()
+                    if manifest == self._sent_manifests.get(key) or not self.is_wanted(key):
+                        break
+                    if is_complete((self.directory / key).parent):
+                        found[key] = manifest
+                        break
+        return found
+
+    def _upload_checkpoint(self, key: str, manifest: bytes) -> None:
+        parent = PurePosixPath(key).parents[1]
+        local = (self.directory / key).parent
+        objects = self.bucket.list(str(parent))
+        keys = list_manifests(objects).get(parent, [])
+        stored = {other: found[0] for other in keys if (found := self.bucket.read(other))}
+        # A file that no manifest names can be pruned at any time.
+        kept = (_list_referenced(parent, stored.values()).keys() | self._sent_frozen) - self.damaged
+        sizes = {other: item.size_bytes for other, item in objects.items() if other in kept}
+        files = json.loads(manifest)["files"]
+        # The local checkpoint may be pruned meanwhile, but an open file stays readable. So the
+        # largest file comes last, and frozen weights count for the next checkpoint too.
+        for name in sorted(files, key=lambda n: (not n.startswith("frozen-"), files[n]["bytes"])):
+            file_key = _file_key(parent, files[name]["sha256"])
+            if sizes.get(file_key) == files[name]["bytes"]:
+                continue
+            try:
+                file = (local / name).open("rb")
+            except FileNotFoundError:
+                return
+            with file:
+                self.bucket.upload(file_key, file)
+            self.damaged.discard(file_key)
+            if name.startswith("frozen-"):
+                self._sent_frozen.add(file_key)
+        if stored.get(key) != manifest:
+            self.upload_records()
+            with contextlib.suppress(FileNotFoundError):
+                if (local / MANIFEST).read_bytes() != manifest:
+                    return  # it was replaced, so the files may be those of its successor
+            self.check_lease()
+            self.bucket.write(key, manifest)
+            self._sent_frozen.clear()
+            self._prune(parent, stored | {key: manifest})
+        self._sent_manifests[key] = manifest
+        self._checkpoint = {"step": parse_step(key), "time": time.time()}
+
+    def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes]) -> None:
+        """Delete old checkpoints, manifest first, and the files of uploads that died long ago."""
+        keys = sorted(manifests)
+        if len(keys) <= KEPT_CHECKPOINTS:
+            return  # no manifest is old enough to tell a dead upload from another survivor's
+        kept = keys[-KEPT_CHECKPOINTS:]
+        for key in keys[:-KEPT_CHECKPOINTS]:
+            self.bucket.delete(key)
+        objects = self.bucket.list(str(parent))
+        # A newer file may belong to another machine's upload in progress.
+        cutoff = min((objects[key].time for key in kept if key in objects), default=0.0)
+        referenced = _list_referenced(parent, (manifests[key] for key in kept))
+        for key, item in objects.items():
+            if key.startswith(f"{parent}/files/") and key not in referenced and item.time < cutoff:
+                self.bucket.delete(key)
+
+
+def _list_referenced(parent: PurePosixPath, manifests: Iterable[bytes]) -> dict[str, int]:
+    """Return the keys of the checkpoints' files, and their sizes."""
+    sizes: dict[str, int] = {}
+    for manifest in manifests:
+        with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):  # damaged
+            entries = json.loads(manifest)["files"].values()
+            sizes |= {_file_key(parent, entry["sha256"]): entry["bytes"] for entry in entries}
+    return sizes
+
+
+def _name_key(name: str) -> str:
+    """Percent-encode what a key cannot contain: control characters, and bytes that are not UTF-8."""
+    return _NOT_IN_KEYS.sub(lambda match: quote(os.fsencode(match[0])), name)
+
+
+class _PausingFile(io.BufferedReader):
+    """A file whose reads wait while ``pause`` is held."""
+
+    def __init__(self, path: Path, pause: threading.Lock) -> None:
+        super().__init__(io.FileIO(path))
+        self._pause = pause
+
+    def read(self, size: int | None = -1) -> bytes:
+        with self._pause:
+            return super().read(size)

@@ -1,0 +1,199 @@
+"""A run in a bucket. Each launcher works in a directory of its own, and uploads what is new there.
+
+Any machine's worker may write a checkpoint or the final model, so every launcher uploads. An agent
+keeps its heartbeat until it has done so, and a launcher without workers waits for that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import itertools
+import secrets
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from shoal._support.bucket import Bucket, BucketError
+from shoal.errors import UsageError
+from shoal.launcher import rundir
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.storage.base import RunStorage
+from shoal.launcher.storage.bucket import mirror
+from shoal.launcher.storage.bucket.copy import name_directory
+from shoal.launcher.storage.bucket.lease import AGENTS, HEARTBEAT_KEY, BucketLease, check_holder
+from shoal.launcher.storage.directory import publish_address
+from shoal.launcher.storage.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord
+
+_MODEL = "model.safetensors"
+_LAUNCH_FILE = ".launch"  # the launch whose files the local directory holds
+_UNSENT_FILE = ".unsent"  # exists if the last of them could not be uploaded
+
+
+@contextlib.contextmanager
+def claim_directory(url: str) -> Iterator[Path]:
+    """Lock a local directory for this launcher. A second launcher on the machine gets another."""
+    first = rundir.RUNS / name_directory(url)
+    rundir.check_writable(rundir.RUNS, "working directory")
+    rundir.RUNS.mkdir(exist_ok=True)
+    for number in itertools.count(1):
+        directory = first.with_name(f"{first.name}~{number}") if number > 1 else first
+        with directory.with_name(f".{directory.name}.lock").open("w") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            yield directory
+            return
+
+
+@dataclass
+class BucketStorage(RunStorage):
+    """The ``RunStorage`` of a bucket. A flush keeps trying for ``patience_seconds``."""
+
+    is_mirrored = True
+
+    bucket: Bucket
+    directory: Path
+    patience_seconds: float
+    print_line: Callable[[str], None]
+
+    def __post_init__(self) -> None:
+        self.lease = BucketLease(self.bucket)
+        self._launch = ""
+        self._held: HeldLease | None = None
+        self._uploader: mirror.RunUploader | None = None
+        self._is_wanted: Callable[[str], bool] = lambda _name: False
+        self._earlier_model: object = None
+
+    def check_start(self, config: LaunchConfig) -> None:
+        if config.auto_resume:
+            return
+        try:
+            is_active = self.lease.read().record.exit_code is None
+            exists = is_active or self.bucket.read("events.jsonl") is not None
+        except BucketError as error:
+            raise UsageError(f"Cannot read {self.bucket.url}: {error}.") from None
+        rundir.check_resume(self.bucket.url, exists, config.resume, "continue or join")
+
+    def prepare_agent(self, record: LeaseRecord, *, has_survivors: bool) -> None:
+        self._held = None
+        if not (has_survivors or self._holds(record.launch)):
+            objects = self.bucket.list()
+            self._empty_directory()
+            # Each group loads its own checkpoint, and each worker those of finished fleets.
+            parents = mirror.list_manifests(objects)
+            if record.fleet or any(p.name.startswith(("group-", "fleet-")) for p in parents):
+                mirror.download_checkpoints(self.bucket, objects, self.directory, self.print_line)
+        self._is_wanted = lambda name: not name.startswith("metrics/")  # The supervisor has those.
+        self._upload_for(record.launch)
+
+    def prepare_supervisor(
+        self, lease: HeldLease, previous: str, *, has_survivors: bool, is_wanted: Callable[[], bool]
+    ) -> None:
+        self._held = lease
+        self._is_wanted = lambda _name: False
+        # Files of the last launch may not have been uploaded. Older ones were superseded.
+        if not (has_survivors or self._holds(previous) or self._holds(lease.record.launch)):
+            self._empty_directory()
+        objects = self.bucket.list()
+        self._earlier_model = objects.get(_MODEL)
+        uploader = self._upload_for(lease.record.launch)
+        uploader.restore(mirror.is_record if has_survivors else mirror.is_input)
+        self._is_wanted = lambda _name: is_wanted()
+        publish_address(self.directory, lease.record)
+        self.print_line(
+            f"This machine supervises {self.bucket.url}, and works in {self.directory}."
+        )
+
+        def catch_up() -> None:
+            try:
+                uploader.restore(lambda name: mirror.is_input(name) and mirror.is_script_file(name))
+                for key in filter(HEARTBEAT_KEY.fullmatch, objects):
+                    if not key.startswith(f"{AGENTS}/{lease.record.launch}"):
+                        self.bucket.delete(key)
+            except OSError as error:
+                self.print_line(f"Some of the script's earlier files were not downloaded: {error}")
+
+        threading.Thread(target=catch_up, name="shoal-download", daemon=True).start()
+
+    def fetch_checkpoints(self) -> None:
+        assert self._uploader is not None
+        self._uploader.damaged |= mirror.download_checkpoints(
+            self.bucket, self.bucket.list(), self.directory, self.print_line
+        )
+
+    def flush(self, *, is_orphaned: bool = False) -> bool:
+        if self._uploader is None:
+            return True
+        if is_orphaned:
+            self._is_wanted = lambda _name: True
+        try:
+            error = self._uploader.flush(self.patience_seconds)
+        except LeaseLost:
+            if self._held is not None or is_orphaned:
+                raise
+            # This machine's workers were members until they left, so their files are still the run's.
+            self._launch = self.lease.read().record.launch
+            error = self._uploader.flush(self.patience_seconds)
+        unsent = self.directory / _UNSENT_FILE
+        with contextlib.suppress(OSError):
+            unsent.touch() if error else unsent.unlink()
+        if error:
+            self.print_line(
+                f"The newest files are only in {self.directory}, because uploads failed "
+                f"({error}). Repeat the command here with --resume to upload them."
+            )
+        return not error
+
+    def has_new_model(self, wait: Callable[[], None]) -> bool:
+        observer = LeaseObserver(self.lease)
+        while True:
+            view = observer.poll()  # first, since an agent uploads before it leaves
+            with contextlib.suppress(BucketError):
+                if not (view.error or view.agents):
+                    return self.bucket.list().get(_MODEL) not in (None, self._earlier_model)
+            wait()
+
+    def close(self) -> None:
+        if self._uploader is not None:
+            self._uploader.close(wait=False)
+        rundir.remove_control(self.directory)
+
+    def _holds(self, launch: str) -> bool:
+        marker = self.directory / _LAUNCH_FILE
+        return marker.exists() and marker.read_text() == launch
+
+    def _empty_directory(self) -> None:
+        directory = self.directory
+        if self._uploader is not None:
+            self._uploader.close()
+            self._uploader = None
+        if (directory / _UNSENT_FILE).exists():
+            kept = directory.with_name(f"{directory.name}~{secrets.token_hex(4)}")
+            directory.rename(kept)
+            self.print_line(f"The run has continued without the files that are now in {kept}.")
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir()
+
+    def _upload_for(self, launch: str) -> mirror.RunUploader:
+        """Mark the directory as a launch's, after its downloads, and upload while that has the lease."""
+        (self.directory / _LAUNCH_FILE).write_text(launch)
+        self._launch = launch
+        self._uploader = self._uploader or mirror.RunUploader(
+            self.bucket,
+            self.directory,
+            self.bucket.list(),
+            check_lease=lambda: check_holder(self.bucket, self._launch),
+            is_wanted=lambda name: self._is_wanted(name),
+            on_error=self._report_upload_error,
+        )
+        return self._uploader
+
+    def _report_upload_error(self, error: str) -> None:
+        state = f"fail and are retried: {error}" if error else "work again."
+        self.print_line(f"Uploads to {self.bucket.url} {state}")
+        if self._held is not None:
+            self._held.update(upload_error=error)

@@ -1,0 +1,1 @@
+"""The process that supervises a run, and its HTTP endpoint."""

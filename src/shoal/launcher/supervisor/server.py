@@ -1,0 +1,291 @@
+"""The supervisor's HTTP/JSON endpoint for workers, node agents and ``shoal resize``."""
+
+from __future__ import annotations
+
+import math
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+from shoal.data.coverage import Coverage
+from shoal.distributed.control import client, security
+from shoal.distributed.control.coordination_client import WAIT_SECONDS
+from shoal.distributed.control.http import HttpError, HttpServer, Route, Text, json_routes
+from shoal.distributed.control.supervisor_client import WATCH_SECONDS
+from shoal.errors import UsageError
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.setup_exchange import SetupExchange
+from shoal.launcher.worker.worker_main import DIVERGED
+
+Reply = dict[str, Any]
+
+IDLE_SECONDS = 60.0
+ORDERS_SECONDS = 0.2  # between an agent's polls, in a small fleet
+_RESULT_SECONDS = 10.0
+_NO_COPY: Reply = {}
+
+
+class ControlHandlers:
+    """Each method ``on_NAME`` is a route. See :func:`shoal.distributed.control.http.json_routes`.
+
+    The registry must not be called with the store's lock. It holds its own lock when it calls the
+    store, so the opposite order would deadlock.
+
+    Args:
+        status: Builds the reply to ``status``.
+        join_config: Builds the settings that a joining machine inherits.
+        count_valid_seconds: Returns for how long no other launcher can be the supervisor.
+
+    Attributes:
+        launch: The id of this supervisor's lease.
+        standby_polled_at: When an agent that could take over has last polled.
+    """
+
+    def __init__(
+        self,
+        registry: WorkerRegistry,
+        status: Callable[[], Reply],
+        join_config: Callable[[], Reply],
+        count_valid_seconds: Callable[[], float] = lambda: math.inf,
+    ) -> None:
+        self._registry = registry
+        self._store = registry.store
+        self.setup = SetupExchange(registry)
+        self.update_quorums = registry.quorums.update
+        self._status = status
+        self._join_config = join_config
+        self._count_valid_seconds = count_valid_seconds
+        self.launch = ""
+        self.standby_polled_at = -math.inf
+        self._exit_code: int | None = None
+        self._uninformed: set[str] = set()  # agents that wait for the exit code, and have no lease
+        self._informed = threading.Condition()
+
+    def announce_result(self, exit_code: int) -> None:
+        """Wait until the agents that cannot read the lease confirm that they know how the run has ended.
+
+        Only their confirmation counts: closing the server would cut off a reply that is on its way.
+        """
+        with self._informed:
+            self._exit_code = exit_code
+            self._informed.wait_for(lambda: not self._uninformed, _RESULT_SECONDS)
+
+    def routes(self) -> dict[str, Route]:
+        return json_routes(self) | json_routes(self._registry.quorums)
+
+    # For users.
+
+    def on_status(self) -> Reply:
+        return self._status()
+
+    def on_resize(self, workers: int) -> Reply:
+        before, after = self._registry.resize(workers)
+        return {"workers_before": before, "workers_after": after}
+
+    def on_leave(self, name: str) -> Reply:
+        if not self._registry.request_leave(name):
+            raise UsageError(f"No worker named {name!r} is in the fleet.")
+        return {"name": name}
+
+    # For workers.
+
+    def on_setup_position(self, name: str) -> Reply:
+        rank, size = self.setup.position(name)
+        return {"rank": rank, "size": size}
+
+    def on_setup_gather(self, key: str, rank: int, payload: Text, names: list[str]) -> Reply:
+        return {"parts": self.setup.gather(key, rank, payload, names, WATCH_SECONDS)}
+
+    def on_fleet(self, name: str, number: int) -> Reply:
+        current = self._registry.wait_for_fleet(self._live(name), number, WATCH_SECONDS)
+        return {"current": current, "stopping": self._registry.stopping}
+
+    def on_hello(self, name: str, pid: int, host: str, versions: Reply) -> Reply:
+        _check_versions(versions)
+        if not self._registry.record_connect(name, pid, host):
+            raise HttpError(409, f"No worker named {name!r} was started in this run.")
+        return self._registry.state_for(name)
+
+    def on_ready(self, name: str) -> Reply:
+        is_open = self._registry.wait_ready(name, WATCH_SECONDS)
+        stopping = self._registry.stopping or self._registry.is_unneeded(name)
+        member = self._registry.get(name)
+        return {"open": is_open, "stopping": stopping, "start_rank": member and member.start_rank}
+
+    def on_announce(self, name: str, knocks: int) -> None:
+        self._registry.record_join_requests(name, knocks)
+
+    def on_watch(self, name: str, seen: int) -> Reply:
+        return self._registry.wait_state(name, seen, WATCH_SECONDS)
+
+    def on_progress(self, name: str, row: Reply, age_seconds: float) -> None:
+        self._registry.record_progress(name, row, age_seconds)
+
+    def on_event(self, name: str, first: int, rows: list[Reply]) -> None:
+        self._registry.add_events(name, first, rows)
+
+    def on_claim_results(self, name: str, step: int) -> None:
+        self._live(name)
+        if self._registry.is_closed or self._count_valid_seconds() <= 0:
+            raise HttpError(503, "This supervisor may have been replaced.")
+        self._registry.final_step = step
+        self._registry.notify()
+
+    def on_bye(self, name: str) -> None:
+        self._registry.record_disconnect(name)
+
+    # For workers between sync points.
+
+    def on_count(self, name: str, round: str, steps: int, target: int, members: list[str]) -> Reply:
+        return self._store.count(self._live(name), round, steps, target=target, members=members)
+
+    def on_wait_round(self, name: str, round: str, seen: int) -> Reply:
+        return self._store.wait_round(self._live(name), round, seen, WAIT_SECONDS)
+
+    def on_post(self, name: str, row: Reply, period: str = "", trained: Text = "") -> Reply:
+        self._live(name)
+        with self._store.lock:  # no worker may see the row before its coverage
+            self._store.merge_trained(period, _decode(trained, "trained"))
+            self._store.post(name, row, period)
+            return self.on_rows(period)
+
+    def on_rows(self, period: str = "", trained: Text = "") -> Reply:
+        with self._store.lock:
+            merged = self._store.merge_trained(period, _decode(trained, "trained"))
+            return {"rows": self._store.rows(), "trained": merged.encode()}
+
+    def on_reserve(self, name: str, count: int, request: int, period: str = "") -> Reply:
+        # Another supervisor's counter is lost. Without a number, the worker asks for a sync point.
+        period = period if self._registry.is_in_current_period(self._live(name)) else ""
+        return {"first": self._store.reserve(name, period, count, request)}
+
+    def on_drew(self, name: str, drawn: int, period: str = "", pending: Text = "") -> Reply:
+        positions = _decode(pending, "pending")
+        return {"drawn": self._store.record_drawn(self._live(name), period, drawn, positions)}
+
+    def on_pending(self, period: str = "") -> Reply:
+        return {"pending": self._store.pending(period).encode()}
+
+    # For node agents.
+
+    def on_join(self, workers: int, host: str, versions: Reply, group: int = -1) -> Reply:
+        _check_versions(versions)
+        if workers > self._registry.maximum:  # unlike a full fleet, this does not pass
+            raise HttpError(
+                409,
+                f"Cannot add {workers} workers: the fleet allows at most {self._registry.maximum}. "
+                "Join with fewer, or restart the fleet with a larger --workers.",
+            )
+        host = host or "unnamed"
+        self._registry.machine_groups.setdefault(host, group)
+        members = self._registry.admit(workers, host)
+        return {
+            "names": [member.name for member in members],
+            "groups": [member.group for member in members],
+            **self._join_config(),
+        }
+
+    def on_heartbeat(self, running: dict[str, bool]) -> Reply:
+        self._registry.record_heartbeat(running)
+        return {"seconds": self._registry.timing.heartbeat_seconds}
+
+    def on_metrics(self, name: str, first: int, rows: list[Reply]) -> Reply:
+        return {"next": self._registry.add_metrics(name, first, rows)}
+
+    def on_exited(
+        self, name: str, code: int, error: Text = "", host: str = "", agent: str = ""
+    ) -> Reply:
+        member = self._registry.get(name)
+        if member is None or not member.host or host not in ("", member.host):
+            raise UsageError("Only exits of remote workers can be reported.")
+        if error:
+            self._registry.events.put(name, {"kind": "repeated_error", "error": error})
+        with (
+            self._informed
+        ):  # This exit may end the run, whose result must then wait for the agent.
+            self._registry.record_exit(name, code)
+            is_unasked = code == 0 and member.leave_requested_at is None
+            has_completed = self._registry.finished or is_unasked
+            if has_completed and agent:
+                self._uninformed.add(agent)
+        rejoin = member.rebalancing or (
+            code == DIVERGED and self._registry.another_group_trains(member)
+        )
+        return {"rejoin": rejoin and not self._registry.stopping, "has_completed": has_completed}
+
+    def on_confirm_result(self, agent: str) -> None:
+        with self._informed:
+            self._uninformed.discard(agent)
+            self._informed.notify_all()
+
+    def on_orders(
+        self, names: list[str], host: str = "", agent: str = "", copy: Reply = _NO_COPY
+    ) -> Reply:
+        """Tell an agent what to do. One that could take over says what it has a ``copy`` of."""
+        registry = self._registry
+        kill, end = registry.remote_orders(names, host)
+        reply: Reply = {"kill": kill, "end": end, "stopping": registry.stopping}
+        reply |= {"launch": self.launch, "hand_over": registry.is_handing_over}
+        # An agent that could take over must hear from the supervisor several times per lease.
+        seconds = max(
+            ORDERS_SECONDS * registry.timeout_scale, 0 if copy else registry.slow_poll_seconds
+        )
+        reply |= {"fleet": registry.fleet, "seconds": seconds}
+        if registry.final_step is not None:
+            reply["valid_seconds"] = self._count_valid_seconds()
+        if copy:
+            self.standby_polled_at = time.monotonic()
+            reply["table"] = registry.describe(copy["version"])
+            reply["setup"] = self.setup.describe(copy["generation"], copy["results"])
+        return reply | {"exit_code": self._exit_code}
+
+    def _live(self, name: str) -> str:
+        if not self._registry.is_alive(name):
+            raise HttpError(409, f"No worker named {name!r} is alive in this run.")
+        return name
+
+
+class ControlServer(HttpServer):
+    """Serves the handlers on ``bind:port``. Raises ``UsageError`` if it cannot listen there."""
+
+    identity = security.SUPERVISOR
+
+    def __init__(self, bind: str, port: int, token: str, handlers: ControlHandlers) -> None:
+        ipv6 = ":" in bind
+        try:
+            # create_server sets SO_REUSEADDR, so a restarted run can reuse its port immediately.
+            listening = socket.create_server(
+                (bind, port),
+                family=socket.AF_INET6 if ipv6 else socket.AF_INET,
+                backlog=socket.SOMAXCONN,
+                dualstack_ipv6=ipv6 and socket.has_dualstack_ipv6(),
+            )
+        except OSError as error:
+            raise UsageError(
+                f"Cannot listen on --bind {bind} --port {port} ({error.strerror or error}). "
+                "Choose another port, or omit --port to use any free one."
+            ) from None
+        super().__init__(
+            listening,
+            token,
+            handlers.routes(),
+            name="shoal-control",
+            idle_seconds=IDLE_SECONDS,
+            denied_status=401,
+        )
+        # Notice silent machines also while the supervisor's loop transfers files.
+        self.service_actions = handlers.update_quorums
+
+
+def _check_versions(versions: Reply) -> None:
+    if conflict := client.version_conflict(client.versions(), versions):
+        raise HttpError(409, conflict)
+
+
+def _decode(text: str, key: str) -> Coverage:
+    try:
+        return Coverage.decode(text)
+    except ValueError as error:
+        raise UsageError(f"Invalid {key}: {error}.") from None

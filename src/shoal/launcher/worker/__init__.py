@@ -1,0 +1,1 @@
+"""The programs that a launcher starts, and how it starts them."""

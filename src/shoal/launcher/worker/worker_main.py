@@ -1,0 +1,334 @@
+"""Entry point of a worker: ``python worker_main.py train.py [arguments]``.
+
+Runs the script as ``python train.py`` would, except that the global generators start from the
+run's seed, the process dies with its parent, and shoal's expected errors become one line and an exit
+code. It is run by path and imports no other library, so that the script can set their variables first.
+The same command is the workers' fork server.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import gc
+import io
+import logging
+import os
+import random
+import sys
+import traceback
+from collections.abc import Callable, Iterator
+from importlib.machinery import ModuleSpec
+from types import ModuleType, TracebackType
+from typing import TYPE_CHECKING, Any
+
+from shoal._support.patches import Patch
+from shoal._support.processes import die_with_parent
+from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
+from shoal.integrations.transformers_device import use_own_gpu
+from shoal.launcher.forking.imports import LeadingImports
+from shoal.launcher.forking.server import serve
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer as Buffer
+
+PARENT_VARIABLE = "SHOAL_PARENT_PID"
+START_SEED_VARIABLE = "SHOAL_START_SEED"
+NO_PROCESS_GROUP = (
+    "The script expects torch.distributed's process group, which `shoal run` does not create. Call "
+    "shoal.init_process_group() before it uses RANK, WORLD_SIZE, torch.distributed or "
+    "DistributedDataParallel."
+)
+USAGE = 2
+RESUMABLE = 75
+# Lets the supervisor tell divergence from a crash. The run itself exits with 1.
+DIVERGED = 65
+# The launcher shows lines that start with this from every worker.
+WARNING_PREFIX = "shoal warning: "
+# A worker imports these when it builds its optimizer and its fleet, and for its first checkpoint.
+TRAINING_MODULES = (
+    "torch._dynamo",
+    "shoal.fleet.init",
+    "shoal.distributed.elastic.world",
+    "torch.distributed.checkpoint",
+)
+_PACKAGE = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
+
+_IMPORT_WATCH = Patch(
+    "`sys.meta_path`",
+    active="Under `shoal run`",
+    purpose="Seeds NumPy and torch when the script imports them, and pauses garbage collection meanwhile.",
+)
+_ACCELERATE_STATE = Patch(
+    "`accelerate.PartialState.__init__`",
+    active="Under `shoal run`",
+    purpose="Accelerate would take `LOCAL_RANK` for a sign of torchrun, and open its own process group.",
+)
+_OUTPUT = Patch(
+    "`sys.stdout` and `sys.stderr`",
+    active="Under `shoal run`",
+    purpose="A full disk drops output instead of stopping training.",
+)
+_WARNINGS = Patch(
+    "The formatter of `logging.lastResort`",
+    active="Under `shoal run`",
+    purpose="Marks shoal's warnings, unless the script configures logging.",
+)
+_FINAL_COLLECTION = Patch(
+    "`gc.freeze()`, after flushing all open files",
+    active="Under `shoal run`, once the script has ended",
+    purpose="Skips the interpreter's last garbage collections, which take about a second.",
+)
+
+
+@contextlib.contextmanager
+def pause_collection() -> Iterator[None]:
+    """Suspend the garbage collector, unless that is already the case."""
+    if not gc.isenabled():
+        yield
+        return
+    gc.disable()
+    try:
+        yield
+    finally:
+        if not gc.get_freeze_count():
+            # This moves the new objects to the oldest generation, without two passes over them.
+            gc.freeze()
+            gc.unfreeze()
+        gc.enable()
+
+
+class ImportWatcher:
+    """An import finder that calls ``callback(module)`` once the module ``name`` has been executed.
+
+    The garbage collector is paused meanwhile, because it would only slow the import down.
+    """
+
+    def __init__(self, name: str, callback: Callable[[Any], object]) -> None:
+        self._name = name
+        self._callback: Callable[[Any], object] | None = callback
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if name != self._name or self._callback is None:
+            return None
+        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        specs = (f.find_spec(name, path, target) for f in finders if hasattr(f, "find_spec"))
+        spec = next(filter(None, specs), None)
+        if spec is None or spec.loader is None:
+            return spec
+        execute = spec.loader.exec_module
+
+        # Libraries also look for a module without importing it, so the watch ends only here.
+        def execute_and_call(module: ModuleType) -> None:
+            with pause_collection():
+                execute(module)
+            if module.__name__ == name and (callback := self._callback) is not None:
+                self._callback = None
+                callback(module)
+
+        spec.loader.exec_module = execute_and_call
+        return spec
+
+
+def after_import(name: str, callback: Callable[[Any], object]) -> None:
+    """Call ``callback(module)`` as soon as the module is imported, without importing it."""
+    if name in sys.modules:
+        callback(sys.modules[name])
+    else:
+        watcher = ImportWatcher(name, callback)
+        sys.meta_path.insert(0, watcher)
+        _IMPORT_WATCH.track(lambda: sys.meta_path.remove(watcher))
+
+
+def seed_generators(seed: int) -> None:
+    """Seed the global generators of ``random``, NumPy and torch before the script can draw from them.
+
+    The libraries are not imported here, because a script may first set variables that they read.
+    """
+    # All three use one algorithm, so equal seeds would correlate their draws.
+    source = random.Random(seed)
+    numpy_seed = source.getrandbits(32)
+    torch_seed = source.getrandbits(32)
+    random.seed(source.getrandbits(64))
+    after_import("numpy.random", lambda module: module.seed(numpy_seed))
+    after_import("torch", lambda module: module.manual_seed(torch_seed))
+
+
+def hide_ranks_from_accelerate(module: Any) -> None:
+    """Keep Accelerate from taking ``LOCAL_RANK`` for a sign of torchrun and opening a process group.
+
+    The variable itself has to stay, because scripts choose their GPU by it.
+    """
+    initialize = module.PartialState.__init__
+
+    def initialize_alone(state: Any, *args: Any, **kwargs: Any) -> None:
+        # shoal.init_process_group() exports WORLD_SIZE, which Accelerate reads in the same way.
+        hidden = {n: os.environ.pop(n) for n in ("LOCAL_RANK", "WORLD_SIZE") if n in os.environ}
+        try:
+            initialize(state, *args, **kwargs)
+        finally:
+            os.environ.update(hidden)
+        if state.device.type == "cuda" and state.device.index is None:
+            torch = sys.modules["torch"]
+            state.device = torch.device("cuda", int(hidden.get("LOCAL_RANK", 0)))
+            torch.cuda.set_device(state.device)
+
+    _ACCELERATE_STATE.set(module.PartialState, "__init__", initialize_alone)
+
+
+def expected_exit_code(error: BaseException) -> int | None:
+    """Return the exit code of an expected error, or None if the error needs a traceback."""
+    if isinstance(error, DivergedError):
+        return DIVERGED
+    # Any other error, including shoal's own, indicates a bug and keeps its traceback.
+    return error.exit_code if isinstance(error, UsageError | ResumableStop) else None
+
+
+def lacks_process_group(error: BaseException) -> bool:
+    """Recognize the errors of a script that expects torchrun's variables or process group."""
+    if isinstance(error, KeyError):
+        return error.args in (("RANK",), ("WORLD_SIZE",))
+    signs = ("using env:// rendezvous", "Default process group has not been initialized")
+    return isinstance(error, ValueError) and any(sign in str(error) for sign in signs)
+
+
+def was_unneeded() -> bool:
+    """Ask the supervisor whether this worker became unnecessary before it trained."""
+    from shoal.distributed.control.client import ControlClient
+
+    name = os.environ["SHOAL_WORKER"]
+    try:
+        client = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+        state = client.call("watch", {"name": name, "seen": -1})
+        client.close()
+    except (OSError, ShoalError):
+        return False
+    return state.get("turned_back") is True
+
+
+def strip_launcher_frames(trace: TracebackType | None) -> TracebackType | None:
+    while trace is not None and trace.tb_frame.f_code.co_filename == __file__:
+        trace = trace.tb_next
+    return trace
+
+
+class BestEffortOutput(io.FileIO):
+    """An output stream that drops text when the disk is full instead of stopping training."""
+
+    def write(self, data: Buffer) -> int:
+        rest = memoryview(data).cast("B")
+        with contextlib.suppress(OSError):
+            while rest:
+                rest = rest[super().write(rest) or 0 :]
+        return memoryview(data).nbytes
+
+
+def ignore_output_errors() -> None:
+    for name in ("stdout", "stderr"):
+        old = getattr(sys, name)
+        raw = BestEffortOutput(old.fileno(), "w", closefd=False)
+        _OUTPUT.set(sys, name, io.TextIOWrapper(raw, old.encoding, old.errors, write_through=True))
+
+
+class WarningFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return WARNING_PREFIX * record.name.startswith("shoal.") + super().format(record)
+
+
+def run_as_main(script: str) -> None:
+    """Run a script as ``__main__``, so the interpreter finalizes its globals at exit."""
+    module = ModuleType("__main__")
+    path = os.path.abspath(script)
+    # The self-reference keeps the module alive until the interpreter finalizes it.
+    vars(module).update(__file__=path, __builtins__=builtins, _shoal_main=module)
+    sys.modules["__main__"] = module
+    with io.open_code(path) as file:
+        code = compile(file.read(), script, "exec", dont_inherit=True)
+    exec(code, vars(module))
+
+
+def skip_final_collections() -> None:
+    """Flush the files that the collections would have closed, and exempt all objects from them."""
+    objects = gc.get_objects()
+    for candidate in objects:
+        if type(candidate) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+            # The disk may be full, or the file closed or read-only.
+            with contextlib.suppress(OSError, ValueError):
+                candidate.flush()
+    # nanobind, which torch 2.16 uses, would print every uncollected object as a leak.
+    if not any(kind.__name__ == "nb_func" for kind in set(map(type, objects))):
+        gc.freeze()
+        _FINAL_COLLECTION.track(gc.unfreeze)
+
+
+def find_import_root(script: str) -> str:
+    """Return the first entry of ``sys.path``. The neighbors of shoal's runners must shadow no module."""
+    directory = os.path.dirname(os.path.abspath(script))
+    return os.getcwd() if os.path.dirname(directory) == _PACKAGE else directory
+
+
+def preload_and_fork(command: list[str]) -> None:
+    """In a fork server, import what the script will, and return once in each worker."""
+    # The runner of `shoal check` takes a command, and that of `-m` a module.
+    command = command[command[0] == os.path.join(_PACKAGE, "check", "worker_script.py") :]
+    imports = LeadingImports()
+    sys.path[0] = find_import_root(command[0])
+    if command[0] == os.path.join(_PACKAGE, "launcher", "module_main.py"):
+        sys.argv = ["-m", *command[2:]]
+        statements = imports.read_module(f"{command[1]}.__main__")
+    else:
+        sys.argv = command
+        statements = imports.read_script(command[0])
+    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports)
+
+
+def prepare() -> None:
+    """Do what must precede the script's imports."""
+    ignore_output_errors()
+    _WARNINGS.set(logging.lastResort, "formatter", WarningFormatter())
+    after_import("accelerate.state", hide_ranks_from_accelerate)
+    after_import("transformers.training_args", use_own_gpu)
+    # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
+    for name in ("torch", *TRAINING_MODULES):
+        after_import(name, lambda _module: None)
+    if seed := os.environ.get(START_SEED_VARIABLE):
+        seed_generators(int(seed))
+
+
+def main(script: str, arguments: list[str]) -> int:
+    """Run the script and return the exit code. ``SystemExit`` propagates."""
+    prepare()
+    preload_and_fork([script, *arguments])
+    die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
+    sys.argv = [script, *arguments]
+    sys.path[0] = find_import_root(script)
+    try:
+        run_as_main(script)
+    except BaseException as error:
+        if not isinstance(error, SystemExit) or error.code not in (None, 0):
+            # The fleet's exit handler reads this to tell a failure from a ``break``.
+            sys.last_value = error
+        if not isinstance(error, Exception):
+            raise
+        status = expected_exit_code(error)
+        sys.stdout.flush()
+        # DDP scripts often replace print to silence all ranks but 0, and traceback calls print too.
+        if status is None:
+            trace = strip_launcher_frames(error.__traceback__)
+            sys.stderr.writelines(traceback.format_exception(type(error), error, trace))
+            if not lacks_process_group(error):
+                return 1
+            sys.stderr.write(f"shoal: {NO_PROCESS_GROUP}\n")
+            return USAGE
+        if status == RESUMABLE and was_unneeded():
+            sys.stderr.write("shoal: This worker is no longer needed and exits without training.\n")
+            return 0
+        sys.stderr.write(f"shoal: {error}\n")
+        return status
+    finally:
+        skip_final_collections()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1], sys.argv[2:]))

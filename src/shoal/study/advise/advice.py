@@ -1,0 +1,273 @@
+"""Choose a worker count from predicted steps and step times."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+
+from shoal.errors import UsageError
+from shoal.study.advise.step_time import StepTime
+from shoal.study.advise.steps import StepsPredictor
+
+SECONDS_PER_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+_EVERY_COUNT = 4096
+_WIDE_MARGIN = 2.0
+_NEGLIGIBLE_GAIN = 0.05
+
+
+class Forecast(NamedTuple):
+    """A predicted value and its 95 % interval."""
+
+    value: float
+    low: float
+    high: float
+
+    def scale(self, factor: float) -> Forecast:
+        return Forecast(*(factor * value for value in self))
+
+
+@dataclass(frozen=True, kw_only=True)
+class WorkerOption:
+    """The predictions for one worker count. ``cost`` needs a price."""
+
+    workers: int
+    global_batch: int
+    settings: dict[str, float]
+    steps: Forecast
+    samples: Forecast
+    seconds: Forecast
+    worker_hours: Forecast
+    cost: Forecast | None
+    is_extrapolated: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Advice:
+    """The advised number of ``workers`` and its alternatives.
+
+    The advised batch policy keeps at most ``max_workers``, for ``max_workers_reason``.
+    ``warnings`` are reasons to doubt the advice, and ``notes`` its assumptions.
+    """
+
+    headline: str
+    curve: str
+    local_batch: int
+    workers: int
+    fastest_workers: int
+    max_workers: int
+    max_workers_reason: str
+    options: list[WorkerOption]
+    notes: list[str]
+    warnings: list[str] = field(default_factory=list[str])
+
+    @property
+    def chosen(self) -> WorkerOption:
+        return next(option for option in self.options if option.workers == self.workers)
+
+
+def advise_workers(
+    predictor: StepsPredictor,
+    step_time: StepTime,
+    local_batch: int,
+    *,
+    deadline_seconds: float | None = None,
+    budget: float | None = None,
+    price: float | None = None,
+) -> Advice:
+    """Choose the cheapest count within the deadline, or else the fastest within the budget.
+
+    Without either, minimize time times worker-hours, which is at B_crit if communication is free.
+    ``budget`` is in worker-hours, or in money given a ``price`` per worker-hour. Counts whose global
+    batch is below the measured ones are left out, because the curve often underestimates their steps.
+    """
+    largest = predictor.max_batch
+    if (most := int(largest // local_batch)) < 1:
+        raise UsageError(
+            f"The study covers a --local-batch of at most {largest}, got {local_batch}."
+        )
+    least = min(-(-predictor.smallest // local_batch), most)
+    seconds = {
+        w: predictor.predict_steps(w * local_batch) * step_time.seconds(w)
+        for w in _list_counts(least, most)
+    }
+    fastest = min(seconds, key=seconds.__getitem__)
+    workers = _choose(seconds, deadline_seconds, budget, price or 1.0)
+    if deadline_seconds:
+        max_workers, reason = workers, "that meets the deadline at the lowest cost"
+    elif budget:
+        max_workers, reason = workers, "that is the fastest within the budget"
+    else:
+        enough = min(w for w in seconds if seconds[w] <= (1 + _NEGLIGIBLE_GAIN) * seconds[fastest])
+        max_workers = max(workers, enough)
+        reason = f"no larger one that the study covers saves {_NEGLIGIBLE_GAIN:.0%} of the time"
+    # A run keeps one momentum through resizes. Its largest batch is the most sensitive to it.
+    momentum = predictor.predict_settings(max_workers * local_batch).get("momentum")
+
+    def predict(count: int) -> WorkerOption:
+        batch = count * local_batch
+        margin = predictor.predict_margin(batch)
+        unit = Forecast(1, 1 / margin, margin)
+        hours = unit.scale(seconds[count] * count / 3600)
+        return WorkerOption(
+            workers=count,
+            global_batch=batch,
+            settings=predictor.predict_settings(batch, momentum),
+            steps=unit.scale(predictor.predict_steps(batch)),
+            samples=unit.scale(predictor.predict_steps(batch) * batch),
+            seconds=unit.scale(seconds[count]),
+            worker_hours=hours,
+            cost=hours.scale(price) if price else None,
+            is_extrapolated=not predictor.smallest <= batch <= predictor.largest,
+        )
+
+    notes = list(predictor.notes)
+    powers = (2**i for i in range(least.bit_length(), min(most, 2 * fastest).bit_length()))
+    shown = sorted({least, workers, fastest, *powers})
+    if least > 1:
+        notes.append(
+            f"Fewer than {least} workers are not predicted, because the smallest measured batch is "
+            f"{predictor.smallest:,}. To include one worker, pass --local-batch {predictor.smallest}."
+        )
+    for count in shown:
+        if step_time.communication_seconds(count) > step_time.compute_seconds:
+            notes.append(
+                f"Communication dominates the step at {count} workers. Try a larger --local-batch, "
+                "or a sync rule such as DiLoCo, for which these steps do not hold."
+            )
+            break
+    if deadline_seconds and predict(workers).seconds.high > deadline_seconds:
+        notes.append("The interval of the time extends past the deadline.")
+    speedup = seconds[least] / seconds[workers]
+    if workers > least:
+        samples = predict(workers).samples.value / predict(least).samples.value
+        gain = (
+            f"{workers} workers reach the goal {speedup:.1f}x sooner than {least}, for "
+            f"{workers / least / speedup:.1f}x the worker-hours and {samples:.1f}x the samples"
+        )
+    else:
+        subject = "1 worker reaches" if workers == 1 else f"{workers} workers reach"
+        gain = f"{subject} the goal in {format_duration(seconds[workers])}"
+    limit = "gain nothing" if fastest < most else "are beyond this study"
+    warnings = list(predictor.warnings)
+    if (margin := predictor.predict_margin(workers * local_batch)) > _WIDE_MARGIN:
+        warnings.append(
+            f"The interval is too wide to plan with: the steps may be off by a factor of "
+            f"{format_number(margin)}. {predictor.remedy}"
+        )
+        gain = f"Uncertain: {gain}"
+    return Advice(
+        headline=f"{gain}; more than {fastest} {limit}. The times are modeled from "
+        f"one-worker steps of {format_number(step_time.compute_seconds)} s.",
+        curve=predictor.curve,
+        local_batch=local_batch,
+        workers=workers,
+        fastest_workers=fastest,
+        max_workers=max_workers,
+        max_workers_reason=reason,
+        options=[predict(count) for count in shown],
+        notes=notes,
+        warnings=warnings,
+    )
+
+
+def _list_counts(least: int, most: int) -> list[int]:
+    """List the worker counts to compare. Large ones are 0.1 % apart, which bounds the memory."""
+    counts = {
+        *range(1, min(most, _EVERY_COUNT) + 1),
+        *(2**i for i in range(most.bit_length())),
+        least,
+        most,
+    }
+    count = _EVERY_COUNT
+    while (count := count + count // 1000) < most:
+        counts.add(count)
+    return sorted(count for count in counts if count >= least)
+
+
+def _choose(
+    seconds: dict[int, float], deadline: float | None, budget: float | None, price: float
+) -> int:
+    cost = {w: w * time / 3600 * price for w, time in seconds.items()}
+    affordable = [w for w in seconds if budget is None or cost[w] <= budget]
+    if not affordable:
+        least = _round_up(min(cost.values()))
+        raise UsageError(
+            f"The budget is too small. The nearest possible is --budget {format_number(least)}."
+        )
+    fastest = min(affordable, key=seconds.__getitem__)
+    if deadline is None:
+        return fastest if budget else min(seconds, key=lambda w: seconds[w] * cost[w])
+    if seconds[fastest] > deadline:
+        raise UsageError(
+            f"No worker count meets the deadline{' within the budget' if budget else ''}. The "
+            f"nearest possible is --deadline {format_duration(seconds[fastest])} (workers: {fastest})."
+        )
+    return min((w for w in affordable if seconds[w] <= deadline), key=cost.__getitem__)
+
+
+def _round_up(value: float) -> float:
+    unit = 10 ** (math.floor(math.log10(value)) - 2)
+    return math.ceil(value / unit) * unit
+
+
+def format_number(value: float) -> str:
+    """Format three significant digits without an exponent."""
+    return np.format_float_positional(value, precision=3, fractional=False, trim="-")
+
+
+def parse_duration(text: str, option: str) -> float:
+    """Parse the time of a command-line ``option`` into seconds."""
+    try:
+        seconds = float(text[:-1]) * SECONDS_PER_UNIT[text[-1]]
+    except (ValueError, LookupError):
+        seconds = math.nan
+    if not 0 < seconds < math.inf:
+        raise UsageError(f"{option} expects a time such as 90s, 30m, 2h or 1d, got {text!r}.")
+    return seconds
+
+
+def format_duration(seconds: float) -> str:
+    """Format a time as ``--deadline`` takes it, rounded up to three digits."""
+    unit = next((unit for unit, size in SECONDS_PER_UNIT.items() if seconds >= 2 * size), "s")
+    return f"{format_number(_round_up(seconds / SECONDS_PER_UNIT[unit]))}{unit}"
+
+
+def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
+    """Format the options as a table with its legend."""
+    rows: list[dict[str, str]] = []
+    for option in advice.options:
+        row = {
+            "workers": f"{'> ' if option is advice.chosen else ''}{option.workers}",
+            "global batch": f"{'*' if option.is_extrapolated else ''}{option.global_batch}",
+            **{
+                lr_name if n == "lr" else n: format(
+                    option.settings[n], ",.0f" if n.endswith("_steps") else ".3g"
+                )
+                for n in ("lr", "momentum", "beta1", "warmup_steps", "decay_steps")
+                if n in option.settings
+            },
+            "steps": "{:,.0f} ({:,.0f} to {:,.0f})".format(*option.steps),
+            "samples": f"{option.samples.value:,.0f}",
+            "modeled time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
+        }
+        if advice.chosen.worker_hours.value >= 0.1:
+            row["worker-hours"] = "{} ({} to {})".format(*map(format_number, option.worker_hours))
+        else:
+            total = option.worker_hours.scale(3600)
+            row["worker time"] = "{} ({} to {})".format(*map(format_duration, total))
+        if option.cost:
+            costs = (f"{cost:,.2f}" if cost >= 1 else format_number(cost) for cost in option.cost)
+            row["cost"] = "{} ({} to {})".format(*costs)
+        rows.append(row)
+    legend = "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."
+    return [*format_table(rows), legend]
+
+
+def format_table(rows: list[dict[str, str]]) -> list[str]:
+    """Align cells under their names, in the order of the fullest row."""
+    rows = [{name: name for row in (max(rows, key=len), *rows) for name in row}, *rows]
+    widths = {name: max(len(row.get(name, "")) for row in rows) for name in rows[0]}
+    return ["  ".join(row.get(n, "").rjust(width) for n, width in widths.items()) for row in rows]

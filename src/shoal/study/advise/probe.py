@@ -1,0 +1,306 @@
+"""Estimate the critical batch size from short branches of a run, without a study."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from shoal._support.journal import read
+from shoal.distributed.single import SingleWorld
+from shoal.errors import DivergedError, UsageError
+from shoal.fleet.init import init
+from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.weights import load_model_state
+from shoal.fleet.step.optimizer import ManagedOptimizer
+from shoal.scaling.schedules import linear_decay
+from shoal.study.advise.script import open_branches
+from shoal.study.advise.steps import InconclusiveStudyError
+from shoal.study.rate_search import search_rate
+from shoal.study.recipes.config import WORKER_SCRIPT, Recipe, parse_command
+from shoal.study.recipes.training import create_optimizer, open_workload, select_data, train_batches
+from shoal.study.workloads.workload import Workload
+
+_MIN_STEPS = 4
+_MIN_BATCH = 2  # BatchNorm needs two samples.
+_LOSS_SAMPLES = 2048
+_MOST_RATES = 12
+
+
+@dataclass(frozen=True)
+class Branch:
+    """A short run from the checkpoint, with its peak learning rate and final training loss."""
+
+    global_batch: int
+    steps: int
+    lr: float
+    loss: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchSearch:
+    """The largest ``global_batch`` that keeps up with ``reference``, and each size's best branch."""
+
+    global_batch: int
+    is_lower_bound: bool
+    reference: Branch
+    branches: list[Branch]
+    trained_samples: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class ProbeResult(BatchSearch):
+    """A search from the checkpoint at ``step``, whose loss is ``initial_loss``."""
+
+    step: int
+    initial_loss: float
+    local_batch: int
+    workers: int
+
+
+def search_batches(
+    train: Callable[[int, int, float], float],
+    *,
+    global_batch: int,
+    lr: float,
+    samples: int,
+    max_batch: int,
+    initial_loss: float,
+) -> BatchSearch:
+    """Double the batch until it no longer keeps up. ``train`` maps (batch, steps, lr) to a loss.
+
+    A batch keeps up if ``samples`` bring it to the loss that a reference batch B0 reaches with half
+    as many. With E(B) = E_min (1 + B / B_crit) that holds up to B_crit + 2 B0, so B0 is halved
+    until the answer is at least 4 B0 or the reference stops improving.
+
+    Source: Merrill et al. 2025 (arXiv 2505.23971) measure the critical batch size by branching.
+
+    Deviates: The tolerance is in samples, and the learning rate is tuned for each batch size.
+
+    Raises:
+        InconclusiveStudyError: The reference does not lower the loss.
+    """
+    costs: list[int] = []
+
+    @cache
+    def run(batch: int, steps: int, rate: float) -> Branch:
+        costs.append(batch * steps)
+        loss = train(batch, steps, rate)
+        return Branch(batch, steps, rate, loss if math.isfinite(loss) else math.inf)
+
+    def tune(batch: int, length: float, rate: float) -> Branch:
+        def score(trial_rate: float) -> float:
+            # Diverged branches have arbitrary losses, so only a smaller rate can help them.
+            loss = run(batch, steps, trial_rate).loss
+            return loss if loss < initial_loss else math.inf
+
+        steps = round(length / batch)
+        return run(batch, steps, next(iter(search_rate(score, rate, most=_MOST_RATES))))
+
+    reference = tune(global_batch, samples / 2, lr)
+    if reference.loss >= initial_loss - 0.01 * abs(initial_loss):
+        raise InconclusiveStudyError(
+            f"No branch lowered the training loss of {initial_loss:.4g} by 1%. Probe a run that has not "
+            f"converged, or pass --probe-samples {4 * samples}."
+        )
+    branches: dict[int, Branch] = {}
+    while True:
+        last, is_lower_bound = reference, True
+        while is_lower_bound and 2 * last.global_batch <= min(max_batch, samples / _MIN_STEPS):
+            batch = 2 * last.global_batch
+            if batch not in branches:
+                branches[batch] = tune(batch, samples, last.lr)
+            if is_lower_bound := branches[batch].loss <= reference.loss:
+                last = branches[batch]
+        smaller = reference.global_batch // 2
+        if last.global_batch >= 4 * reference.global_batch or smaller < _MIN_BATCH:
+            break
+        candidate = tune(smaller, samples / 2, reference.lr)
+        if candidate.loss >= reference.loss:
+            break
+        reference = candidate
+    return BatchSearch(
+        global_batch=last.global_batch,
+        is_lower_bound=is_lower_bound,
+        reference=reference,
+        branches=[branches[batch] for batch in sorted(branches)],
+        trained_samples=sum(costs),
+    )
+
+
+class BranchTrainer:
+    """Trains copies of a checkpoint's model and optimizer in this process, and writes nothing."""
+
+    def __init__(self, recipe: Recipe, workload: Workload, state: Mapping[str, Any]) -> None:
+        self._settings = recipe.settings
+        self._base = recipe.base
+        self._workload = workload
+        self._state = state
+
+    def train(self, global_batch: int, steps: int, lr: float) -> float:
+        """Return the loss on fixed training samples after ``steps`` steps, which may be 0."""
+        settings, workload, state = self._settings, self._workload, self._state
+        seed, samples = state["progress"]["seed"], global_batch * steps
+        model = workload.build(seed).train()
+        optimizer = create_optimizer(model, self._base, **settings["optimizer"])
+        try:
+            load_model_state(model, state["model"], state.get("model_metadata"))
+            if optimizer.defaults.keys() - state["optimizer"]["param_groups"][0].keys():
+                raise ValueError(f"it has the optimizer {state['optimizer_kind'].split()[0]}")
+            with closing(ManagedOptimizer(optimizer, list(model.parameters()))) as managed:
+                managed.load_state_dict(copy.deepcopy(state["optimizer"]), [])
+        except (RuntimeError, ValueError) as error:
+            raise UsageError(
+                f"The checkpoint does not fit the recipe ({' '.join(str(error).split())}). Pass the "
+                "run's original recipe with --recipe."
+            ) from error
+        for group in optimizer.param_groups:
+            group["lr"] = lr * group.get("lr_factor", 1.0)
+        data, collate = select_data(workload, "train")
+        micro_batch = settings.get("micro_batch", workload.micro_batch) or global_batch
+        with init(
+            model,
+            optimizer,
+            # Without the decay, a larger batch would gain from its lower noise alone.
+            schedule=linear_decay(samples // 8, samples) if steps else None,
+            seed=seed + 1,
+            world=SingleWorld(),
+            **{key: settings[key] for key in ("batch_norm", "precision") if key in settings},
+        ) as fleet:
+            if steps:
+                batches = fleet.steps(
+                    data,
+                    max_steps=steps,
+                    collate=collate,
+                    local_batch=global_batch,
+                    micro_batch=min(micro_batch, settings["local_batch"], global_batch),
+                    drop_last=True,
+                    num_workers=settings.get("num_workers", 0),
+                )
+                train_batches(fleet, workload, model, settings["optimizer"].get("clip"), batches)
+            rows = workload.spread_rows("train", _LOSS_SAMPLES)
+            return workload.mean_loss(model.eval(), "train", rows)
+
+
+def _find_recipe(run: Path, command: Sequence[str], reference: str | None) -> Recipe | None:
+    """Return the recipe to branch with, or None for the run's own script."""
+    if len(command) > 2 and Path(command[1]).parts[-2:] == WORKER_SCRIPT.parts[-2:]:
+        try:
+            return parse_command(reference or command[2], command[3:])
+        except UsageError as error:
+            raise UsageError(
+                f"{error} Probe from the directory where the run started, or pass --recipe FILE."
+            ) from error
+    if reference is None and len(command) < 2:
+        raise UsageError(
+            f"{run} was not started by `shoal run`, so its script is unknown. Start it that way, or "
+            "describe its workload and optimizer in a recipe and pass --recipe FILE."
+        )
+    return None if reference is None else parse_command(reference)
+
+
+def probe_run(
+    run: Path,
+    config: Mapping[str, Any],
+    *,
+    recipe_file: str | None = None,
+    samples: int | None = None,
+    log: Callable[[str], object] = lambda line: None,
+) -> ProbeResult:
+    """Search from the newest checkpoint of ``run``, whose configuration is ``config``.
+
+    A branch trains ``samples``: by default about as many as the run has, within 128 to 1,024 steps.
+    """
+    command = config.get("command", [])
+    recipe = _find_recipe(run, command, recipe_file)
+    if recipe and (rule := recipe.settings.get("rule", {}).get("name", "allreduce")) != "allreduce":
+        raise UsageError(f"--probe needs an all-reduce run, but {run} uses the sync rule {rule}.")
+    checkpoints = Checkpointer(run / "checkpoints", every_seconds=math.inf)
+    if checkpoints.newest_step() < 0 or "global_batch" not in config:
+        raise UsageError(f"{run} has no checkpoint yet. Let it train until it has written one.")
+    state = checkpoints.load_newest()
+    batch, progress = config["global_batch"], state["progress"]
+    samples = samples or int(batch * 2 ** round(math.log2(min(max(progress["step"], 128), 1024))))
+    if samples < (least := 2 * _MIN_STEPS * batch):
+        raise UsageError(f"--probe-samples must be at least {least} for this run, got {samples}.")
+    is_script = len(command) > 1 and Path(command[1]).parts[-2:] != WORKER_SCRIPT.parts[-2:]
+    if (
+        is_script
+        and recipe
+        and len(state["optimizer"]["param_groups"]) > 1
+        and "groups" not in recipe.settings["optimizer"]
+    ):
+        log(f"{recipe_file} lacks the run's parameter groups, so the probe uses {command[1]}.")
+        recipe = None
+    with ExitStack() as stack:
+        if recipe is None:
+            start = next((e for e in reversed(read(run / "events.jsonl")) if "start_seed" in e), {})
+            loss_steps = -(-min(_LOSS_SAMPLES, samples // 4) // config["local_batch"])
+            train_branch = stack.enter_context(
+                open_branches(command[1:], start, state, loss_steps, config["local_batch"])
+            )
+            max_batch = config["samples"]
+        else:
+            workload = stack.enter_context(open_workload(recipe))
+            train_branch = BranchTrainer(recipe, workload, state).train
+            max_batch = workload.samples("train")
+
+        def train(global_batch: int, steps: int, lr: float) -> float:
+            try:
+                loss = train_branch(global_batch, steps, lr)
+            except DivergedError:
+                loss = math.inf
+            log(f"batch {global_batch}, lr {lr:.3g}: loss {loss:.4g} after {steps:,} steps")
+            return loss
+
+        lr = state["base_lrs"][0] * config["multiplier"]
+        initial_loss = train_branch(batch, 0, lr)
+        found = search_batches(
+            train,
+            global_batch=min(batch, max_batch),
+            lr=lr,
+            samples=samples,
+            max_batch=max_batch,
+            initial_loss=initial_loss,
+        )
+    local_batch = min((recipe.settings if recipe else config)["local_batch"], found.global_batch)
+    return ProbeResult(
+        **vars(found),
+        step=progress["step"],
+        initial_loss=initial_loss,
+        local_batch=local_batch,
+        workers=found.global_batch // local_batch,
+    )
+
+
+def format_probe(result: ProbeResult) -> list[str]:
+    """Format the answer, the branches and the limits of the estimate."""
+    reference = result.reference
+    lines = [
+        f"The largest global batch that keeps up is {'at least ' * result.is_lower_bound}"
+        f"{result.global_batch}: --workers {result.workers} at local batch {result.local_batch}.",
+        "",
+        "global batch   steps      samples   peak lr       loss  keeps up",
+    ]
+    for branch in (reference, *result.branches):
+        verdict = "yes" if branch.loss <= reference.loss else "no"
+        lines.append(
+            f"{branch.global_batch:12} {branch.steps:7,} {branch.global_batch * branch.steps:12,} "
+            f"{branch.lr:9.3g} {branch.loss:10.4g}  {'reference' if branch is reference else verdict}"
+        )
+    lines += [
+        "",
+        "A batch keeps up if it reaches the reference's training loss with twice the samples.",
+        f"The branches start at step {result.step:,} (loss {result.initial_loss:.4g}) and trained "
+        f"{result.trained_samples:,} samples in total.",
+        "This is one seed at one point of training, and it ignores communication.",
+        "The answer is for training on from here. For a run from the start it can be many times too large.",
+    ]
+    if result.is_lower_bound:
+        lines.append("A larger batch needs more --probe-samples, and must fit the training set.")
+    return lines

@@ -1,0 +1,204 @@
+"""Write advice as a recipe for ``shoal run``, and check a recipe against a study."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+from shoal._support.user_code import relocate_reference
+from shoal.errors import UsageError
+from shoal.fleet.step.batch_policy import Advised
+from shoal.scaling.measured import TrainingAdvice
+from shoal.scaling.schedules import convert_lengths
+from shoal.study.advise.advice import Advice
+from shoal.study.advise.script import SEED_MARGIN
+from shoal.study.advise.steps import StepsPredictor
+from shoal.study.recipes.config import Recipe, parse_command
+from shoal.study.recipes.training import open_workload
+from shoal.study.spec import StudySpec
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.records import TABLE_GOAL
+from shoal.study.workloads.load import REGISTRY
+
+_EVALUATIONS = 10
+
+
+def has_loadable_workload(spec: StudySpec) -> bool:
+    """Return False for the study of a ``Workload`` object, which is stored only by name."""
+    return ":" in str(spec.workload) or spec.workload in REGISTRY
+
+
+_log = logging.getLogger(__name__)
+
+
+def check_recipe(spec: StudySpec, reference: str, arguments: Sequence[str] = ()) -> int:
+    """Return a recipe's local batch, or raise ``UsageError`` if the study is of another workload."""
+    if spec.script is not None:
+        raise UsageError(
+            f"The study is of the script {spec.script.path}. Run a study of {reference}."
+        )
+    recipe = parse_command(reference, arguments)
+    with open_workload(recipe) as workload:
+        if spec.matches_workload(workload):
+            return recipe.settings["local_batch"]
+        if not has_loadable_workload(spec):
+            raise UsageError(
+                f"The study is of another workload: {spec.workload!r}, whose model, data or source "
+                f"code differs from those of {reference}. Run a study of this one."
+            )
+        facts = [
+            [*repr(w.build(0)).splitlines(), f"{w.samples('train')} training samples", w.name]
+            for w in (spec.resolved, workload)
+        ]
+    differences = (
+        f"it has {ours.strip()!r} where {reference} has {theirs.strip()!r}"
+        for ours, theirs in zip_longest(*facts, fillvalue="")
+        if ours != theirs
+    )
+    difference = next(differences, "the data or the source code differs")
+    raise UsageError(f"The study is of another workload: {difference}. Run a study of this one.")
+
+
+def build_training_advice(
+    spec: StudySpec | None, predictor: StepsPredictor, advice: Advice
+) -> TrainingAdvice | None:
+    """Collect what a run needs, or return None if the results have no learning rates."""
+    if predictor.effective_lr is None:
+        return None
+    settings, parameters = advice.chosen.settings, 0
+    if spec is None:
+        optimizer = {key: settings[key] for key in ("lr", "momentum") if key in settings}
+    else:
+        optimizer = _build_optimizer_table(spec.curves[advice.curve], settings)
+        if not spec.curves[advice.curve].workload_parameters:
+            parameters = sum(p.numel() for p in spec.resolved.build(0).parameters())
+    goal = predictor.goal
+    min_samples = predictor.s_min * predictor.b_crit
+    return TrainingAdvice(
+        optimizer=optimizer,
+        parameters=parameters,
+        local_batch=advice.local_batch,
+        workers=advice.workers,
+        max_workers=advice.max_workers,
+        reason=advice.max_workers_reason,
+        global_batches=list(predictor.effective_lr.global_batches),
+        effective_lrs=list(predictor.effective_lr.values),
+        min_steps=predictor.predict_steps(1) - min_samples,
+        min_samples=min_samples,
+        goal=""
+        if goal == TABLE_GOAL
+        else f"{goal.metric}{'<>'[goal.larger_is_better]}{goal.value!r}",
+    )
+
+
+def format_overrides(directory: Path, recipe: Recipe) -> list[str]:
+    """Return the ``--set`` options with which a recipe follows the advice in ``directory``."""
+    advice = TrainingAdvice.read(directory)
+    Advised(advice).check_local_batch(recipe.settings["local_batch"])
+    values = {"optimizer": advice.optimizer, **_follow_advice(directory)}
+    if "reference_batch" in recipe.settings.get("scaling", {}):
+        values["scaling"]["reference_batch"] = 0  # It belonged to the recipe's own lr.
+    if "name" in advice.optimizer and not advice.parameters:
+        _log.warning(
+            "The study also set parameters of the model or loss, which --advice does not apply. "
+            "Make the values that `shoal advise` prints your workload's defaults."
+        )
+    options = [f"--set={key}={_format_value(value)}" for key, value in values.items()]
+    if "name" not in advice.optimizer:  # Imported results do not describe the whole optimizer.
+        return options
+    if unused := sorted(recipe.settings["optimizer"].keys() - advice.optimizer.keys()):
+        _log.warning(
+            "The study's optimizer replaces the recipe's, and has no %s. "
+            "Only values given with --set optimizer.KEY=VALUE are kept.",
+            ", ".join(unused),
+        )
+    return ["--set=optimizer={}", *options]
+
+
+def _follow_advice(directory: Path) -> dict[str, Any]:
+    scaling = {"name": "measured", "study": str(directory.resolve())}
+    return {"scaling": scaling, "batch_policy": "advised"}
+
+
+def _build_optimizer_table(curve: CurveSpec, values: Mapping[str, float]) -> dict[str, Any]:
+    spec = curve.optimizer_at(values)
+    table = {"name": relocate_reference(spec.name, spec.base), **spec.arguments}
+    if spec.name == "nesterov":
+        del table["nesterov"]  # The name says it.
+    if "clip" in values:
+        table["clip"] = values["clip"]
+    if spec.groups:
+        table["groups"] = [group.to_table() for group in spec.groups]
+    # TOML cannot hold None, such as the first member of Adafactor's eps.
+    for key in [k for k, v in table.items() if isinstance(v, tuple) and None in v]:
+        del table[key]
+        table |= {k: v for k, v in values.items() if k[:-1] == key}
+    return {key: list(v) if isinstance(v, tuple) else v for key, v in table.items()}
+
+
+def describe_training(
+    spec: StudySpec, curve: str, settings: Mapping[str, float], local_batch: int
+) -> dict[str, Any]:
+    """Return the recipe keys for a curve's workload and optimizer."""
+    return {
+        "workload": relocate_reference(str(spec.workload), spec.base),
+        "workload_parameters": spec.workload_parameters,
+        "local_batch": local_batch,
+        "drop_last": True,
+        "optimizer": _build_optimizer_table(spec.curves[curve], settings),
+    }
+
+
+def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) -> str | None:
+    """Return a recipe as TOML, or None if a recipe cannot express the study's workload.
+
+    Given the ``study`` directory, the recipe follows its ``advice.json`` when the workers change.
+    """
+    curve, option = spec.curves[advice.curve], advice.chosen
+    if not isinstance(spec.workload, str) or curve.workload_parameters:
+        return None
+    settings = option.settings
+    schedule = convert_lengths(
+        curve.schedule_at(settings),
+        epoch_samples=spec.resolved.samples("train"),
+        step_samples=option.global_batch,
+    )
+    margin = round(max(SEED_MARGIN, option.steps.high / option.steps.value), 2)
+    # A decay was tuned for one batch size, so its length does not carry over to others.
+    is_elastic = study is not None and curve.schedule == "constant"
+    # An elastic run may shrink to one worker, which then trains the samples of the fewest.
+    fewest = advice.options[0]
+    needed = fewest.workers * fewest.steps.value if is_elastic else option.steps.value
+    steps = math.ceil(margin * needed)
+    if "total_samples" in schedule and not schedule.get("floor"):
+        steps = min(
+            steps, -(-schedule["total_samples"] // option.global_batch)
+        )  # lr is 0 from here.
+    recipe = {
+        **describe_training(spec, advice.curve, settings, advice.local_batch),
+        "max_steps": steps,
+        "evaluate_every": math.ceil(option.steps.value / _EVALUATIONS),
+        **({"stop_at_predicted": margin} if is_elastic else {}),
+        "schedule": schedule,
+        **(_follow_advice(study) if study else {}),
+    }
+    scope = "" if is_elastic else f"For --workers {advice.workers}. "
+    return f"# {scope}`shoal advise` overwrites this file.\n{format_toml(recipe)}"
+
+
+def format_toml(values: Mapping[str, Any]) -> str:
+    return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
+
+
+def _format_value(value: Any) -> str:
+    if isinstance(value, Mapping):
+        pairs = (f"{_format_value(k)} = {_format_value(v)}" for k, v in value.items())
+        return f"{{{', '.join(pairs)}}}"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(_format_value, value))}]"
+    return json.dumps(value, ensure_ascii=False)

@@ -1,0 +1,226 @@
+"""Compare one worker, all-reduce and the sync rules that scale, over a given link.
+
+A rule's steps depend on its period H, but not on the link. With steps of t seconds and rounds of c
+seconds, it takes steps(H) (t + c / H). Without runs of the rule, all-reduce's steps give a lower
+bound. Runs at two periods fit steps(H) = S + a H, whose best period is sqrt(S c / (a t)).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+
+from shoal.errors import UsageError
+from shoal.study.advise.advice import format_duration, format_number, format_table
+from shoal.study.advise.step_time import parse_link
+from shoal.study.simulation.network import LinkClass
+from shoal.sync.base import Signals
+from shoal.sync.registry import RULES, by_name
+from shoal.sync.stacked import Stacked
+from shoal.sync.traffic import hops
+
+SCALING_RULES = ("sparse_loco", "diloco", "local_sgd")
+"""The rules to compare. Each takes ``sync_every``."""
+ROUND_SHARE = 0.1
+"""The time of the rounds, relative to that of the steps, at the period that is proposed first."""
+DEFAULT_WORKERS = 4
+MAX_WORKERS = 1024
+_FEWEST_ROUNDS = 4
+_PROBE_ELEMENTS = 4096
+
+
+@dataclass(frozen=True, kw_only=True)
+class RuleOption:
+    """One way to train. ``round_bytes`` are those that the busiest worker sends in one exchange.
+
+    If ``is_lower_bound``, ``steps`` and ``seconds`` assume that the rule needs no more steps than
+    all-reduce.
+    """
+
+    rule: str
+    workers: int
+    period: int | None = None
+    round_bytes: float = 0.0
+    round_seconds: float = 0.0
+    steps: float
+    seconds: float
+    is_lower_bound: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class LinkAdvice:
+    """The options for a link, one worker first and all-reduce second, with the verdict."""
+
+    headline: str
+    options: list[RuleOption]
+    notes: list[str]
+
+
+def model_round(
+    rule: str, workers: int, model_bytes: float, link: LinkClass
+) -> tuple[float, float]:
+    """Return the bytes that a rule's busiest worker sends in one exchange, and their seconds.
+
+    The rule itself runs on two small models, whose traffic is extended linearly.
+    """
+    created = by_name(rule) if rule == "allreduce" else by_name(rule, sync_every=1)
+    sent: list[int] = []
+    transfers = []
+    for elements in (_PROBE_ELEMENTS, 2 * _PROBE_ELEMENTS):
+        exchange, x = Stacked(workers), torch.zeros(workers, elements)
+        signals = Signals(losses=torch.zeros(workers))
+        state = created.init(x, exchange)
+        exchange.traffic.take()
+        _, state = created.reduce_gradients(state, x, exchange, signals)
+        created.after_step(state, x, exchange, signals)
+        transfers = exchange.traffic.take()
+        by_sender: Counter[int] = Counter()
+        for transfer in transfers:
+            for sender, _, size in hops(transfer, exchange.traffic.nodes):
+                by_sender[sender] += size
+        sent.append(max(by_sender.values(), default=0))
+    size = sent[0] + (sent[1] - sent[0]) * (model_bytes / (4 * _PROBE_ELEMENTS) - 1)
+    latencies = sum(2 * (workers - 1) if t.kind in ("mean", "largest") else 1 for t in transfers)
+    return size, latencies * link.latency_seconds + size / link.bytes_per_second
+
+
+def fit_period(
+    runs: Sequence[tuple[int, float]], step_seconds: float, round_seconds: float
+) -> tuple[int, float]:
+    """Return the best period and its steps, given the (period, steps) of runs of one rule.
+
+    The period stays within a factor of 2 of the measured ones. A single period is kept.
+    """
+    periods, steps = np.array(runs, dtype=float).T
+    if periods.min() == periods.max():
+        return int(periods[0]), float(steps.mean())
+    slope = max(float(np.polyfit(periods, steps, 1)[0]), 0.0)
+    base = max(float(np.mean(steps - slope * periods)), 1.0)
+    best = math.sqrt(base * round_seconds / (slope * step_seconds)) if slope else math.inf
+    period = max(round(min(max(best, periods.min() / 2), 2 * periods.max())), 1)
+    return period, base + slope * period
+
+
+def compare_rules(
+    *,
+    link: str,
+    workers: int,
+    model_bytes: float,
+    step_seconds: float,
+    steps: float,
+    alone_steps: float,
+    alone_seconds: float,
+    runs: Mapping[str, Sequence[tuple[int, float]]] | None = None,
+) -> LinkAdvice:
+    """Model the time to one loss for each way to train.
+
+    Args:
+        link: As :func:`~shoal.study.advise.step_time.parse_link` takes it.
+        step_seconds: One worker's time for its local batch.
+        steps: Those that all-reduce needs on ``workers``.
+        alone_steps, alone_seconds: What one worker needs.
+        runs: The (period, steps) of runs on ``workers``, by rule. Their rules are listed too.
+    """
+    if not 2 <= workers <= MAX_WORKERS:
+        raise UsageError(f"Rules are compared on 2 to {MAX_WORKERS} workers, got {workers}.")
+    speed, runs = parse_link(link), runs or {}
+    options = [RuleOption(rule="one worker", workers=1, steps=alone_steps, seconds=alone_seconds)]
+    notes = [
+        f"Times are modeled from steps of {format_number(step_seconds)} s and "
+        f"{format_number(model_bytes / 1e6)} MB of weights, with a latency of "
+        f"{format_number(speed.latency_seconds * 1e3)} ms. No exchange overlaps with computing."
+    ]
+    for rule in dict.fromkeys(("allreduce", *SCALING_RULES, *runs)):
+        size, seconds = model_round(rule, workers, model_bytes, speed)
+        period, needed = 1, steps
+        if rule in runs:
+            period, needed = fit_period(runs[rule], step_seconds, seconds)
+            measured = [period for period, _ in runs[rule]]
+            if not min(measured) < period < max(measured):
+                notes.append(f"The best period of {rule} is not between those run. Add another.")
+        elif rule != "allreduce":
+            period = max(
+                round(min(seconds / step_seconds / ROUND_SHARE, steps / _FEWEST_ROUNDS)), 1
+            )
+        options.append(
+            RuleOption(
+                rule=rule,
+                workers=workers,
+                period=period,
+                round_bytes=size,
+                round_seconds=seconds,
+                steps=needed,
+                seconds=needed * (step_seconds + seconds / period),
+                is_lower_bound=rule != "allreduce" and rule not in runs,
+            )
+        )
+    if any(option.is_lower_bound for option in options):
+        notes.append(
+            f'"At least" assumes all-reduce\'s steps, which a rule rarely achieves. Its rounds then '
+            f"add {ROUND_SHARE:.0%} to the time, unless that leaves fewer than {_FEWEST_ROUNDS} of them."
+        )
+    return LinkAdvice(headline=f"Over {link}, {_judge(options)}", options=options, notes=notes)
+
+
+def _judge(options: Sequence[RuleOption]) -> str:
+    best = min((o for o in options if not o.is_lower_bound), key=lambda o: o.seconds)
+    rival = min(options, key=lambda o: o.seconds)
+    name = best.rule if best.workers == 1 else f"{_format_rule(best)} on {best.workers} workers"
+    if rival.seconds * (1 + ROUND_SHARE) >= best.seconds:
+        return f"{name} wins."
+    return (
+        f"{name} wins, unless {_format_rule(rival)} on {rival.workers} workers needs fewer than "
+        f"{rival.steps * best.seconds / rival.seconds:,.0f} steps."
+    )
+
+
+def _format_rule(option: RuleOption) -> str:
+    if option.rule == "allreduce":
+        return "all-reduce"
+    return f"{RULES[option.rule].__name__}(sync_every={option.period})"
+
+
+def format_rules(advice: LinkAdvice) -> list[str]:
+    """Format the verdict, the table and its conditions."""
+    rows: list[dict[str, str]] = []
+    for option in advice.options:
+        bound = "at least " * option.is_lower_bound
+        row = {"rule": option.rule, "workers": str(option.workers)}
+        if option.period:
+            row["period"] = f"{option.period:,}"
+            row["MB per round"] = format_number(option.round_bytes / 1e6)
+            row["round"] = format_duration(option.round_seconds)
+        row["steps"] = f"{bound}{option.steps:,.0f}"
+        rows.append(row | {"modeled time": bound + format_duration(option.seconds)})
+    return [advice.headline, "", *format_table(rows), "", *advice.notes]
+
+
+def count_steps_to_common_loss(
+    losses: Sequence[np.ndarray], period: int
+) -> tuple[float, list[int]]:
+    """Return the lowest smoothed loss that all runs reach, and each one's steps to it.
+
+    The moving average spans a tenth of the shortest run, and at least the longest ``period``.
+    """
+    shortest = min(map(len, losses))
+    if shortest < (least := _FEWEST_ROUNDS * period):
+        raise UsageError(
+            f"A run has only {shortest:,} steps. Train each for at least {least:,}, which is "
+            f"{_FEWEST_ROUNDS} rounds at the longest period."
+        )
+    width = max(shortest // 10, period)
+    sums = [np.cumsum([0.0, *loss]) for loss in losses]
+    curves = [np.nan_to_num((s[width:] - s[:-width]) / width, nan=math.inf) for s in sums]
+    target = max(float(curve.min()) for curve in curves)
+    starts = [int(np.argmax(curve <= target)) for curve in curves]
+    if not min(starts):
+        raise UsageError(
+            "One run never gets below the loss with which another starts. Leave it out, or train it "
+            "for more steps or at a smaller learning rate."
+        )
+    return target, [start + (width + 1) // 2 for start in starts]

@@ -1,0 +1,303 @@
+"""Pick the fastest engine that passes verification for a task.
+
+Tuning takes up to 2 seconds, or 2 % of the search if that is longer. Only a clear gain replaces the
+eager engine, because timings vary by about 10 % and stacks lose efficiency as trials end. The
+choice is stored with the study and verified again if the machine or the versions change.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import platform
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from shoal import __version__
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.eager import estimate_state_bytes, get_resident_bytes
+from shoal.study.engines.registry import EngineConfig, EngineName, build_engine
+from shoal.study.engines.task import Task
+from shoal.study.engines.verification import (
+    COMPARED,
+    STEPS,
+    ProbeTrials,
+    summarize_error,
+    trial_steps,
+    verify_engine,
+)
+
+MIN_BUDGET_SECONDS = 2.0
+BUDGET_FRACTION = 0.02
+MIN_SPEEDUP = 1.15
+"""Speedup over the eager engine that a stacked engine must reach."""
+
+RETIME_FACTOR = 1.3
+"""Stacks within this factor of the fastest are timed again."""
+
+_ROUNDS = 3
+_ROUND_SECONDS = 0.02
+_CALL_STEPS = 8
+_POOL = EngineConfig(engine="pool")
+_ENGINES: tuple[EngineName, ...] = ("layers", "vmap")
+
+
+@dataclass(frozen=True, kw_only=True)
+class EngineChoice:
+    """The result of autotuning.
+
+    Attributes:
+        speedup: Speed relative to the eager engine, with all slots filled.
+        step_seconds: Time per trial step of each timed engine.
+        refusals: Why other engines were rejected.
+        seconds: Tuning time (CPU time when training on the CPU).
+        made_with: See :func:`describe_platform`.
+    """
+
+    candidate: EngineConfig
+    speedup: float
+    step_seconds: Mapping[str, float]
+    refusals: Mapping[str, str] = field(default_factory=dict[str, str])
+    seconds: float
+    made_with: str = ""
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "candidate": {**asdict(self.candidate), "sizes": list(self.candidate.sizes)},
+            "speedup": self.speedup,
+            "step_seconds": dict(self.step_seconds),
+            "refusals": dict(self.refusals),
+            "seconds": self.seconds,
+            "made_with": self.made_with,
+        }
+
+    @classmethod
+    def from_json(cls, values: Mapping[str, Any]) -> EngineChoice:
+        return cls(
+            candidate=EngineConfig(**values["candidate"]),
+            speedup=values["speedup"],
+            step_seconds=values["step_seconds"],
+            refusals=values["refusals"],
+            seconds=values["seconds"],
+            made_with=values.get("made_with", ""),
+        )
+
+    def __str__(self) -> str:
+        return f"{self.candidate}, {self.speedup:.1f} times the plain loop's speed"
+
+
+def autotune(task: Task, *, search_steps: float = 0.0, trials: int = 64) -> EngineChoice:
+    """Time the stacked engines and return the fastest that passes verification, or else ``pool``.
+
+    ``search_steps`` is the expected number of trial steps in a search and sets the time budget.
+    ``trials`` is how many trials a search runs at once and limits the stack size.
+    """
+    refusal = None
+    if not task.is_stackable:
+        refusal = "its workload or curve needs the eager loop"
+    elif trials * estimate_state_bytes(task.initial(0), task.kind) > get_resident_bytes(
+        task.device
+    ):
+        refusal = "it would keep too many paused trials in memory"
+    if refusal:
+        return EngineChoice(
+            candidate=_POOL,
+            speedup=1.0,
+            step_seconds={},
+            refusals=dict.fromkeys(_ENGINES, refusal),
+            seconds=0.0,
+            made_with=describe_platform(task.device),
+        )
+    # The budget starts after the first eager step, which pays for torch's lazy initialization.
+    tuner = _Autotuner(task, trials=trials)
+    tuner.limit += max(MIN_BUDGET_SECONDS, BUDGET_FRACTION * search_steps * tuner.plain.seconds)
+    winner = tuner.plain
+    for engine in _ENGINES:
+        entries = tuner.time_stacks(engine)
+        winner = tuner.pick_verified(entries)
+        if entries and engine not in tuner.refusals:
+            break  # vmap runs the same kernels as layers with more overhead
+    return tuner.choice(winner)
+
+
+def revalidate(task: Task, choice: EngineChoice) -> EngineChoice | None:
+    """Verify a stored choice on this machine. Return the updated choice, or None if it fails."""
+    result = verify_engine(task, choice.candidate) if choice.candidate != _POOL else _POOL
+    if not isinstance(result, EngineConfig):
+        return None
+    return replace(choice, candidate=result, made_with=describe_platform(task.device))
+
+
+def describe_platform(device: torch.device) -> str:
+    """Describe the versions and processor, which determine an engine's exact results."""
+    if device.type == "cuda":
+        processor = torch.cuda.get_device_name(device)
+    else:
+        processor = f"{_processor()} {torch.backends.cpu.get_cpu_capability()}"
+    return f"shoal {__version__}, torch {torch.__version__}, {processor}"
+
+
+@cache
+def _processor() -> str:
+    with contextlib.suppress(OSError):
+        for line in Path("/proc/cpuinfo").read_text().splitlines():
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return platform.processor() or platform.machine()
+
+
+class _Autotuner:
+    """Times and verifies engines within a time limit."""
+
+    def __init__(self, task: Task, *, trials: int) -> None:
+        self._task, self._trials = task, trials
+        self._probes = ProbeTrials(task)
+        self.plain = _TimedEngine(task, _POOL, self._probes)
+        self._began = self.limit = self._now()
+        self._timed = [self.plain]
+        self.refusals: dict[str, str] = {}
+
+    def _now(self) -> float:
+        return _clock(self._task.device)
+
+    def time_stacks(self, engine: EngineName) -> list[_TimedEngine]:
+        """Time growing stacks while they get faster. Try small ones if no large one fits the limit."""
+        result: list[_TimedEngine] = []
+        for slots in _list_stack_sizes(self._task, self._trials):
+            candidate = EngineConfig(engine=engine, slots=slots)
+            if result and slots < result[-1].candidate.slots:
+                break
+            guess = result[-1].seconds if result else self.plain.seconds
+            if (
+                self._now()
+                + _estimate_timing(candidate, guess)
+                + self._estimate_verification(candidate, guess)
+                > self.limit
+            ):
+                self.refusals[str(candidate)] = (
+                    f"not tried: at {guess:.2g} s per step it would exceed the time limit"
+                )
+                continue
+            try:
+                result.append(_TimedEngine(self._task, candidate, self._probes))
+            except torch.OutOfMemoryError:  # a smaller stack may still fit
+                self.refusals[str(candidate)] = "it does not fit into the device's memory"
+                continue
+            except Exception as error:  # user models can raise anything under a stacked engine
+                self.refusals[engine] = summarize_error(error)
+                return []
+            if len(result) > 1 and result[-2].seconds < 0.95 * result[-1].seconds:
+                break
+        self._timed += result
+        self._time([self.plain, *result])
+        return result
+
+    def _time(self, entries: Sequence[_TimedEngine]) -> None:
+        """Time each entry once, and repeat for those close to the fastest."""
+        for number in range(_ROUNDS):
+            best = min(entry.seconds for entry in entries)
+            for entry in entries:
+                near = MIN_SPEEDUP**2 if entry is self.plain else RETIME_FACTOR
+                is_open = number == 0 or entry.seconds < near * best
+                if is_open and (number == 0 or self._now() < self.limit):
+                    entry.round()
+
+    def pick_verified(self, entries: Sequence[_TimedEngine]) -> _TimedEngine:
+        """Return the fastest stack if it is a clear gain and passes verification, else the eager
+        engine.
+        """
+        for entry in sorted(entries, key=lambda entry: entry.seconds):
+            if self.plain.seconds < MIN_SPEEDUP * entry.seconds:
+                break
+            if (
+                self._now() + self._estimate_verification(entry.candidate, entry.seconds)
+                > self.limit
+            ):
+                self.refusals[str(entry.candidate)] = (
+                    f"not checked: at {entry.seconds:.2g} s per step it would exceed the time limit"
+                )
+                continue
+            verdict = verify_engine(self._task, entry.candidate, self._probes)
+            if isinstance(verdict, EngineConfig):
+                entry.candidate = verdict
+                return entry
+            # Other stack sizes would fail for the same reason.
+            self.refusals[entry.candidate.engine] = verdict.reason
+            break
+        return self.plain
+
+    def _estimate_verification(self, candidate: EngineConfig, seconds: float) -> float:
+        """Estimate verification time, assuming smaller stacks are 1.5 times slower per trial."""
+        plain = self.plain.seconds
+        return trial_steps(candidate) * min(plain, 1.5 * seconds) + COMPARED * STEPS * plain
+
+    def choice(self, winner: _TimedEngine) -> EngineChoice:
+        return EngineChoice(
+            candidate=winner.candidate,
+            speedup=self.plain.seconds / winner.seconds,
+            step_seconds={entry.name: entry.seconds for entry in self._timed},
+            refusals=self.refusals,
+            seconds=self._now() - self._began,
+            made_with=describe_platform(self._task.device),
+        )
+
+
+def _list_stack_sizes(task: Task, trials: int) -> list[int]:
+    """List the stack sizes to try, in order."""
+    sizes = (8, 16, 32, 4, 2) if task.device.type == "cpu" else (64, 256, 8)
+    return [slots for slots in sizes if slots <= max(trials, sizes[0])]
+
+
+def _estimate_timing(candidate: EngineConfig, seconds: float) -> float:
+    """Estimate how long timing takes at ``seconds`` per trial step."""
+    one = candidate.slots * seconds
+    return 2 * one + max(one, _ROUND_SECONDS / 4) + _ROUNDS * max(one, _ROUND_SECONDS)
+
+
+class _TimedEngine:
+    """Times a full engine in short rounds and keeps the fastest."""
+
+    def __init__(self, task: Task, candidate: EngineConfig, probes: ProbeTrials) -> None:
+        self.candidate = candidate
+        self.name = str(candidate)
+        self._device = task.device
+        self._engine: Engine = build_engine(task, candidate)
+        self._trials = probes.trials(candidate.slots)
+        probes.admit(self._engine, self._trials)
+        self._step = 0
+        self.seconds = float("inf")
+        # Warm up. On a GPU the second step captures the graph.
+        self._advance(1 if task.device.type == "cpu" else 2)
+        taken = self._time(1, steps=1)
+        if taken < _ROUND_SECONDS / 4:
+            taken = self._time(1, steps=_CALL_STEPS)
+        self._calls = max(1, int(_ROUND_SECONDS / max(_CALL_STEPS * taken, 1e-6)))
+
+    def round(self) -> None:
+        self._time(self._calls, steps=_CALL_STEPS if self._calls > 1 else 1)
+
+    def _time(self, calls: int, *, steps: int) -> float:
+        """Return the seconds per step of the whole stack."""
+        began = _clock(self._device)
+        for _ in range(calls):
+            self._advance(steps)
+        taken = (_clock(self._device) - began) / (calls * steps)
+        self.seconds = min(self.seconds, taken / len(self._trials))
+        return taken
+
+    def _advance(self, steps: int) -> None:
+        self._step += steps
+        self._engine.advance({trial.id: self._step for trial in self._trials})
+
+
+def _clock(device: torch.device) -> float:
+    """Use process time on the CPU, which other processes do not inflate, and wall time elsewhere."""
+    if device.type == "cpu":
+        return time.process_time()
+    torch.accelerator.synchronize(device)
+    return time.perf_counter()

@@ -1,0 +1,73 @@
+"""Create engines by name."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, get_args
+
+from shoal.errors import UsageError
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.cuda_graphs import CudaGraphRecorder, GraphRecorder, RecordedProgram
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.layers import LayersProgram
+from shoal.study.engines.parameter_stack import NotStackable, RowLayout
+from shoal.study.engines.stacked import StackedEngine, StackedProgram
+from shoal.study.engines.task import Task
+from shoal.study.engines.vmap import VmapProgram
+
+EngineName = Literal["pool", "vmap", "layers"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class EngineConfig:
+    """An engine and its stack size.
+
+    Attributes:
+        slots: Trials per stack; 1 for ``pool``.
+        sizes: Allowed rows per call, ascending and ending with ``slots``. Default: only ``slots``.
+    """
+
+    engine: EngineName
+    slots: int = 1
+    sizes: tuple[int, ...] = ()
+
+    def __post_init__(self) -> None:
+        if self.engine not in get_args(EngineName):
+            raise UsageError(
+                f"Unknown engine {self.engine!r}. Expected one of: "
+                f"{', '.join(get_args(EngineName))}."
+            )
+        object.__setattr__(self, "sizes", tuple(self.sizes))
+
+    def __str__(self) -> str:
+        return self.engine if self.engine == "pool" else f"{self.engine}-{self.slots}"
+
+
+def build_engine(
+    task: Task, candidate: EngineConfig, *, recorder: GraphRecorder | None = None
+) -> Engine:
+    """Create an empty engine. On a GPU, ``recorder`` defaults to CUDA graphs.
+
+    Raises:
+        NotStackable: The engine cannot train this model.
+        UsageError: The slots or sizes are invalid.
+    """
+    if candidate.engine == "pool":
+        return EagerEngine(task)
+    if not task.is_stackable:
+        raise NotStackable("its workload or curve needs the eager loop")
+    layout = RowLayout(task.initial(0))
+    program: StackedProgram
+    if candidate.engine == "layers":
+        program = LayersProgram(task, layout, candidate.slots)
+    else:
+        program = VmapProgram(task, layout)
+    if recorder is None and task.device.type == "cuda":
+        recorder = CudaGraphRecorder(task.device)
+    if recorder is not None:
+        program = RecordedProgram(program, recorder)
+    sizes: Sequence[int] | None = candidate.sizes or None
+    return StackedEngine(
+        candidate.engine, task, layout, program, slots=candidate.slots, sizes=sizes
+    )

@@ -1,0 +1,18 @@
+"""The worker script of ``shoal run RECIPE``."""
+
+import os
+import sys
+from pathlib import Path
+
+from shoal.study.recipes.config import parse_command
+from shoal.study.recipes.training import open_workload, train
+from shoal.study.recipes.upgrade import match_checkpoint
+
+if __name__ == "__main__":
+    sys.path[0] = os.getcwd()  # This package's modules must not shadow the user's.
+
+    recipe = parse_command(sys.argv[1], sys.argv[2:])
+    if run_dir := os.environ.get("SHOAL_RUN_DIR"):
+        recipe = match_checkpoint(recipe, Path(run_dir))
+    with open_workload(recipe) as workload:
+        train(recipe, workload, workload.build(recipe.settings.get("seed", 0)))

@@ -1,0 +1,279 @@
+"""Train several simulated workers per tensor operation.
+
+Adjacent rows are trained in place. Rows with steps left over are copied into a scratch stack while
+that is faster, and the remainder is trained one row at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from shoal.study.engines.layers import LayersProgram
+from shoal.study.engines.optimizers import LONG_ROW, Floats, StackedOptimizer
+from shoal.study.engines.parameter_stack import NotStackable, ParameterStack, initial_tensors
+from shoal.study.engines.stacked import StackedProgram, StackedStep
+from shoal.study.engines.task import BatchTask
+from shoal.study.engines.verification import summarize_error
+from shoal.study.engines.vmap import VmapProgram
+from shoal.study.simulation.training import (
+    OptimizerConfig,
+    ReplicaStack,
+    WorkerSteps,
+    to_hyperparameters,
+)
+from shoal.study.workloads.workload import Workload
+
+_COSTLY_ROW = 65536
+"""Row size from which copying costs more than one batched step saves."""
+_MIN_COPY_STEPS = 4
+"""Steps from which copying such rows is still worthwhile."""
+_MEMORY_BOUND_NUMEL = 131072
+"""Row size from which a small-batch step is limited by memory bandwidth."""
+_FEW_SAMPLES = 16
+_MAX_SAMPLES = 2048
+"""Samples per call, summed over rows."""
+_VMAP_SAMPLES = 32
+"""Local batch from which ``torch.func`` is no faster than the eager loop."""
+
+
+class _FaultyUpdate:
+    """Applies gradient faults before each update. ``work`` has one entry per row."""
+
+    def __init__(
+        self, update: StackedOptimizer, chunk: ParameterStack, work: Sequence[WorkerSteps]
+    ) -> None:
+        self._update, self._chunk = update, chunk
+        self._bad = {row: w for row, w in enumerate(work) if w.faults.touch_gradients}
+
+    def apply(self, step: int, rows: int) -> None:
+        for row in self._bad:
+            if row < rows:
+                self._corrupt(step, row, row)
+        self._update.apply(step, rows)
+
+    def apply_row(self, step: int, row: int) -> None:
+        if row in self._bad:
+            self._corrupt(step, row, 0 if len(self._chunk.gradients) == 1 else row)
+        self._update.apply_row(step, row)
+
+    def _corrupt(self, step: int, row: int, at: int) -> None:
+        work = self._bad[row]
+        views = [view[at] for view in self._chunk.gradient_views.values()]
+        work.faults.corrupt(views, work.first + step)
+
+
+class _GradientCollector:
+    """Copies gradients into ``kept`` and applies faults, instead of updating."""
+
+    def __init__(self, chunk: ParameterStack, work: Sequence[WorkerSteps], kept: Tensor) -> None:
+        self._chunk, self._work, self._kept = chunk, work, kept
+
+    def apply(self, step: int, rows: int) -> None:
+        for row in range(rows):
+            self.apply_row(step, row)
+
+    def apply_row(self, step: int, row: int) -> None:
+        at = 0 if len(self._chunk.gradients) == 1 else row
+        self._kept[row].copy_(self._chunk.gradients[at])
+        work = self._work[row]
+        if work.faults.touch_gradients:
+            views = list(self._chunk.layout.views(self._kept[row]).values())
+            work.faults.corrupt(views, work.first)
+
+
+class VectorizedTrainer:
+    """Trains up to ``together`` rows per call. Raises ``NotStackable`` for unsupported models."""
+
+    def __init__(
+        self,
+        stack: ReplicaStack,
+        workload: Workload,
+        optimizer: OptimizerConfig,
+        *,
+        local_batch: int,
+        together: int | None = None,
+    ) -> None:
+        self._stack, self._optimizer, self._local_batch = stack, optimizer, local_batch
+        if not workload.is_stackable or stack.frozen:
+            raise NotStackable("its data, model or loss needs the eager loop")
+        if optimizer.stacked_kind is None or optimizer.clip is not None:
+            raise NotStackable("its optimizer or clipping needs the eager loop")
+        task = BatchTask(workload=workload, global_batch=local_batch, device=stack.layout.device)
+        self._program, self.name, self._together = _choose_program(task, stack, together)
+        turns = 1 if self._program.shares_gradients else self._together
+        self._gradients = torch.zeros((turns, stack.layout.numel), dtype=stack.layout.dtype)
+        self._chunks: dict[tuple[bool, int, int], tuple[ParameterStack, StackedOptimizer]] = {}
+        self._scratch: ParameterStack | None = None
+        self._kept: Tensor | None = None
+        self._whole: StackedOptimizer | None = None
+
+    @property
+    def is_faster(self) -> bool:
+        """Whether this is expected to be faster than the eager trainer."""
+        return self.name == "layers" or self._local_batch < _VMAP_SAMPLES
+
+    @torch.no_grad()
+    def advance(self, work: Sequence[WorkerSteps]) -> Mapping[int, Floats]:
+        losses = {one.row: np.zeros(one.steps) for one in work}
+        left = {one.row: one for one in work if one.steps}
+        for first in range(0, self._stack.capacity, self._together):
+            rows = [row for row in range(first, first + self._together) if row in left]
+            if len(rows) > 1 and rows == list(range(rows[0], rows[-1] + 1)):
+                self._run(rows, left, losses, self._chunk(rows))
+        while (rows := self._worth_copying(left)) and len(rows) > 1:
+            self._run_copied(rows, left, losses)
+        for row in sorted(left):
+            self._run([row], left, losses, self._chunk([row]))
+        return losses
+
+    def _worth_copying(self, left: Mapping[int, WorkerSteps]) -> list[int]:
+        """Pick the rows with the most steps left, down to half of the maximum."""
+        least = _MIN_COPY_STEPS if self._stack.layout.numel >= _COSTLY_ROW else 1
+        rows = sorted((r for r in left if left[r].steps >= least), key=lambda r: -left[r].steps)
+        half = left[rows[0]].steps / 2 if rows else 0
+        return [row for row in rows[: self._together] if left[row].steps >= half]
+
+    def _run_copied(
+        self, rows: Sequence[int], left: dict[int, WorkerSteps], losses: Mapping[int, Floats]
+    ) -> None:
+        if self._scratch is None:
+            self._scratch = ParameterStack(
+                self._stack.layout, self._together, self._optimizer.slots
+            )
+        for index, row in enumerate(rows):
+            self._scratch.copy_from(index, self._stack, row)
+        self._run(rows, left, losses, self._chunk(range(len(rows)), self._scratch))
+        for index, row in enumerate(rows):
+            self._stack.copy_from(row, self._scratch, index)
+
+    def _run(
+        self,
+        rows: Sequence[int],
+        left: dict[int, WorkerSteps],
+        losses: Mapping[int, Floats],
+        chunk: tuple[ParameterStack, StackedOptimizer],
+    ) -> None:
+        """Train rows together until one finishes, leaving the remaining steps in ``left``."""
+        parts, (memory, update) = [left[row] for row in rows], chunk
+        steps = min(one.steps for one in parts)
+        chosen = np.stack([one.samples[:steps] for one in parts], axis=1)
+        samples = torch.from_numpy(np.ascontiguousarray(chosen)).view(steps, -1)
+        update.plan(
+            [to_hyperparameters(self._optimizer, one.lr[:steps]) for one in parts],
+            [self._stack.steps[row] for row in rows],
+            steps,
+        )
+        applied = update
+        if any(one.faults.touch_gradients for one in parts):
+            applied = _FaultyUpdate(update, memory, parts)
+        result = torch.empty((steps, len(rows)), dtype=self._stack.layout.dtype)
+        step, block = self._program.step, memory
+        for number, (part, out) in enumerate(zip(samples.unbind(0), result.unbind(0), strict=True)):
+            step(StackedStep(block, len(rows), part, out, applied, number))
+        for one, column in zip(parts, result.double().numpy().T, strict=True):
+            kept = losses[one.row]
+            at = len(kept) - one.steps
+            kept[at : at + steps] = column
+            self._stack.steps[one.row] += steps
+            del left[one.row]
+            if one.steps > steps:
+                left[one.row] = one.part(steps, one.steps)
+
+    @torch.no_grad()
+    def gradients(self, work: Sequence[WorkerSteps]) -> tuple[Tensor, Mapping[int, Floats]]:
+        kept = self._all_gradients()[: len(work)]
+        losses: dict[int, Floats] = {}
+        for first in range(0, len(work), self._together):
+            rows = range(first, min(first + self._together, len(work)))
+            parts = [work[row] for row in rows]
+            chunk, _ = self._chunk(rows)
+            samples = torch.from_numpy(np.concatenate([one.samples[0] for one in parts]))
+            out = torch.empty(len(rows), dtype=self._stack.layout.dtype)
+            keep = _GradientCollector(chunk, parts, kept[first:])
+            self._program.step(StackedStep(chunk, len(rows), samples, out, keep, 0))
+            losses |= {row: out[row - first : row - first + 1].double().numpy() for row in rows}
+        return kept, losses
+
+    @torch.no_grad()
+    def update(self, work: Sequence[WorkerSteps], gradients: Tensor) -> None:
+        own_row = self._all_gradients()
+        if gradients.data_ptr() != own_row.data_ptr() or not gradients.is_contiguous():
+            own_row[: len(work)].copy_(gradients)
+        assert self._whole is not None
+        self._whole.plan(
+            [to_hyperparameters(self._optimizer, one.lr) for one in work],
+            [self._stack.steps[one.row] for one in work],
+            1,
+        )
+        self._whole.apply(0, len(work))
+        for one in work:
+            self._stack.steps[one.row] += 1
+
+    def _all_gradients(self) -> Tensor:
+        if self._kept is None:
+            stack = self._stack
+            self._kept = torch.zeros_like(stack.parameters)
+            self._whole = self._create_optimizer(stack.view(0, stack.capacity, self._kept))
+        return self._kept
+
+    def _chunk(
+        self, rows: Sequence[int], stack: ParameterStack | None = None
+    ) -> tuple[ParameterStack, StackedOptimizer]:
+        stack = stack or self._stack
+        key = (stack is self._stack, rows[0], rows[-1] + 1)
+        if key not in self._chunks:
+            chunk = stack.view(rows[0], rows[-1] + 1, self._gradients)
+            self._chunks[key] = chunk, self._create_optimizer(chunk)
+        return self._chunks[key]
+
+    def _create_optimizer(self, stack: ParameterStack) -> StackedOptimizer:
+        config = self._optimizer
+        assert config.stacked_kind is not None
+        return stack.create_optimizer(config.stacked_kind, decays=config.resolved_weight_decay > 0)
+
+
+def _choose_program(
+    task: BatchTask, stack: ReplicaStack, together: int | None
+) -> tuple[StackedProgram, str, int]:
+    """Return the program, its name and the rows per call. Prefer explicit layers to ``torch.func``."""
+    numel = stack.layout.numel
+    rows = min(together or _choose_rows(numel, task.global_batch), stack.capacity)
+    try:
+        return LayersProgram(task, stack.layout, rows), "layers", rows
+    except NotStackable:
+        rows = min(together or _amortizing_rows(numel), stack.capacity)
+        return _create_vmap_program(task, stack), "vmap", rows
+
+
+@torch.no_grad()
+def _create_vmap_program(task: BatchTask, stack: ReplicaStack) -> VmapProgram:
+    """Take a step on a scratch row, since vmap rejects dropout and branches only when it runs."""
+    program = VmapProgram(task, stack.layout)
+    scratch = ParameterStack(stack.layout, 1, (), gradient_rows=1)
+    scratch.load(0, initial_tensors(task.initial(0)))
+    samples = torch.arange(task.global_batch) % len(task.inputs)
+    work = [WorkerSteps(row=0, samples=samples.numpy(), lr=np.zeros(1))]
+    collector = _GradientCollector(scratch, work, scratch.gradients.clone())
+    try:
+        program.step(StackedStep(scratch, 1, samples, torch.empty(1), collector, 0))
+    except Exception as error:  # User models can raise anything under vmap.
+        raise NotStackable(summarize_error(error)) from error
+    return program
+
+
+def _choose_rows(numel: int, local_batch: int) -> int:
+    """Choose rows per call from measured thresholds. More amortize call overhead but overflow the
+    cache.
+    """
+    if numel >= _MEMORY_BOUND_NUMEL and local_batch <= _FEW_SAMPLES:
+        return 2
+    return min(_amortizing_rows(numel), max(4, _MAX_SAMPLES // local_batch))
+
+
+def _amortizing_rows(numel: int) -> int:
+    """Return enough rows to amortize the call overhead."""
+    return 8 if numel >= LONG_ROW else 16

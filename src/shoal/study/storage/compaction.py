@@ -1,0 +1,218 @@
+"""Compact a study's journals into Parquet parts.
+
+Readers see only the parts listed in the newest manifest. A manifest is published with a hard link,
+which fails if another compaction took its number first. A killed compaction leaves unlisted files,
+and the next one removes them.
+
+To query the result: ``cd STUDY/tables && duckdb -init views.sql``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from shoal._support.journal import without_writer
+from shoal.study.storage import statements, store
+from shoal.study.storage.store import CompactionManifest, JournalRange, write_parquet
+
+if TYPE_CHECKING:
+    import duckdb
+
+MAX_PARTS = 8
+"""Parts of one kind are merged when there would be more than this."""
+
+_ORDER = {
+    "trial": "search, trial, segment",
+    "eval": "search, trial, attempt, step, segment",
+    "outcome": "search, trial, segment",
+    "search": "search, segment",
+    "samples": "search, trial, attempt, step, metric, segment",
+}
+_PART = re.compile(r"(?:trial|eval|outcome|search|samples)-(\d+)-[0-9a-f]+\.parquet")
+
+_UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]+")
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompactionResult:
+    """The result of :func:`compact`.
+
+    Attributes:
+        number: The current manifest number.
+        rows: Rows compacted.
+        archived: Journals compressed.
+        overtaken: Another process compacted first, so this call changed nothing.
+    """
+
+    number: int
+    rows: int
+    archived: int = 0
+    overtaken: bool = False
+
+
+def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> CompactionResult:
+    """Copy new journal rows into ``tables/*.parquet``. Safe to repeat and to run concurrently.
+
+    ``archive`` also compresses journals that are fully compacted and have no writer.
+
+    Raises:
+        UsageError: A journal is corrupt, or duckdb is not installed.
+        OSError: Writing failed. The tables are unchanged.
+    """
+    directory = Path(directory)
+    before = store.read_manifest(directory)
+    with store.load_uncompacted(directory, before) as (connection, fresh):
+        if not fresh:
+            archived = _clean_up(directory, before, archive)
+            return CompactionResult(number=before.number, rows=0, archived=archived)
+        after, rows = _write_parts(connection, directory, before, fresh)
+    if not _commit(directory, after):
+        _remove_parts(directory, set(_names(after)) - set(_names(before)))
+        newest = store.read_manifest(directory)
+        return CompactionResult(number=newest.number, rows=0, overtaken=True)
+    archived = _clean_up(directory, after, archive)
+    return CompactionResult(number=after.number, rows=rows, archived=archived)
+
+
+def _clean_up(directory: Path, manifest: CompactionManifest, archive: bool) -> int:
+    if manifest.number == 0:
+        return 0
+    _write_views(directory)
+    _remove_superseded(directory)
+    return _compress_journals(directory, manifest) if archive else 0
+
+
+def _write_parts(
+    connection: duckdb.DuckDBPyConnection,
+    directory: Path,
+    before: CompactionManifest,
+    fresh: list[JournalRange],
+) -> tuple[CompactionManifest, int]:
+    tables = directory / "tables"
+    tables.mkdir(exist_ok=True)
+    parts = {kind: list(before.parts.get(kind, [])) for kind in statements.KINDS}
+    total = 0
+    written: set[str] = set()
+    try:
+        for kind in statements.KINDS:
+            rows = store.fetch_count(connection, f"SELECT count(*) FROM fresh_{kind}")
+            if rows == 0:
+                continue
+            total += rows
+            source = f"SELECT * FROM fresh_{kind}"
+            if len(parts[kind]) >= MAX_PARTS:
+                old = statements.read_parts([str(tables / name) for name in parts[kind]])
+                source = f"{old} UNION ALL BY NAME {source}"
+                parts[kind] = []
+            name = f"{kind}-{before.number + 1}-{os.urandom(6).hex()}.parquet"
+            written.add(name)
+            write_parquet(connection, f"{source} ORDER BY {_ORDER[kind]}", tables / name)
+            parts[kind].append(name)
+    except BaseException:
+        _remove_parts(directory, written)
+        raise
+    covered = {**before.covered, **{span.identity: span.end for span in fresh}}
+    return CompactionManifest(number=before.number + 1, covered=covered, parts=parts), total
+
+
+def _commit(directory: Path, manifest: CompactionManifest) -> bool:
+    """Publish a manifest. Return False if its number is taken."""
+    path = store.manifest_path(directory, manifest.number)
+    content = {"covered": manifest.covered, "parts": manifest.parts}
+    fresh = store.write_temporary(path, json.dumps(content, indent=1))
+    try:
+        os.link(fresh, path)
+    except (FileExistsError, FileNotFoundError):
+        return False
+    finally:
+        fresh.unlink(missing_ok=True)
+    # A slow process can link an old number whose manifest was already removed.
+    return store.read_manifest(directory).number == manifest.number
+
+
+def _write_views(directory: Path) -> None:
+    """Write ``views.sql``, repeating if a newer manifest appears meanwhile."""
+    while True:
+        manifest = store.read_manifest(directory)
+        text = build_views_sql(manifest)
+        path = directory / "tables" / "views.sql"
+        with contextlib.suppress(FileNotFoundError):
+            if path.read_text() == text:
+                return
+        with contextlib.suppress(FileNotFoundError):  # removed by another compaction
+            store.write_temporary(path, text).rename(path)
+        if store.read_manifest(directory).number == manifest.number:
+            return
+
+
+def build_views_sql(manifest: CompactionManifest) -> str:
+    """Return SQL that creates a study's views when run in ``tables/``."""
+    lines = [
+        "-- The tables of a study. In its directory tables/: duckdb -init views.sql",
+        "-- Rows written after the last compaction are in ../rows/*.jsonl.",
+    ]
+    for kind in statements.KINDS:
+        parts = manifest.parts.get(kind, [])
+        body = statements.read_parts(parts) if parts else statements.no_rows(kind)
+        lines.append(f"CREATE OR REPLACE VIEW {statements.table(kind)} AS {body};")
+    return "\n".join(lines) + "\n" + statements.VIEWS
+
+
+def _remove_superseded(directory: Path) -> None:
+    """Remove old manifests, and unlisted parts that cannot be published as their number is taken."""
+    newest = store.read_manifest(directory)
+    kept = set(_names(newest))
+    old: set[str] = set()
+    for path in (directory / "tables").iterdir():
+        match = _PART.fullmatch(path.name)
+        if match and path.name not in kept and int(match[1]) <= newest.number:
+            old.add(path.name)
+        match = _UNFINISHED.fullmatch(path.name)
+        if match and int(match[1] or 0) <= newest.number:
+            old.add(path.name)
+    _remove_parts(directory, old)
+    for number in store.manifest_numbers(directory):
+        if number < newest.number:
+            store.manifest_path(directory, number).unlink(missing_ok=True)
+
+
+def _names(manifest: CompactionManifest) -> list[str]:
+    return [name for names in manifest.parts.values() for name in names]
+
+
+def _remove_parts(directory: Path, names: set[str]) -> None:
+    for name in names:
+        with contextlib.suppress(FileNotFoundError):
+            (directory / "tables" / name).unlink()
+
+
+def _compress_journals(directory: Path, manifest: CompactionManifest) -> int:
+    """Compress journals that are fully compacted and have no writer."""
+    archived = 0
+    for path in sorted((directory / "rows").glob("*.jsonl")):
+        with contextlib.suppress(FileNotFoundError), without_writer(path) as free:
+            if not free:
+                continue
+            with path.open("rb") as file:
+                identity = store.derive_journal_id(file.readline())
+                size = os.fstat(file.fileno()).st_size
+            if manifest.covered.get(identity) != size:
+                continue
+            for unfinished in path.parent.glob(f".{path.stem}.*.jsonl.gz.*"):
+                unfinished.unlink(missing_ok=True)
+            target = path.with_name(f"{path.stem}.{identity}.{size}.jsonl.gz")
+            fresh = path.with_name(f".{target.name}.{os.getpid()}")
+            try:
+                store.compress(path, fresh)
+                fresh.rename(target)
+            finally:
+                fresh.unlink(missing_ok=True)
+            path.unlink()
+            archived += 1
+    return archived

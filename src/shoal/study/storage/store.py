@@ -1,0 +1,325 @@
+"""Read a study's rows from its journals and Parquet parts.
+
+The ``tables/manifest.N.json`` with the largest N lists the parts and how many bytes of each journal
+they cover. The remaining bytes are read from the journals. A journal is identified by its first
+line, so it can be renamed or compressed. The views remove duplicate rows.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import hashlib
+import json
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, TypeVar, cast
+
+from shoal._support.journal import decode
+from shoal.errors import ShoalError, UsageError
+from shoal.study.storage import statements
+
+if TYPE_CHECKING:
+    import duckdb
+    import numpy as np
+
+T = TypeVar("T")
+
+_TRIES = 10
+_BLOCK = 1 << 20
+
+
+@dataclass(frozen=True, kw_only=True)
+class CompactionManifest:
+    """The Parquet files per row kind, and the bytes they cover per journal id.
+
+    ``number`` is 0 before the first compaction.
+    """
+
+    number: int = 0
+    covered: Mapping[str, int] = field(default_factory=dict)
+    parts: Mapping[str, list[str]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class JournalRange:
+    """Complete lines that are not compacted yet. Offsets refer to the uncompressed journal."""
+
+    path: Path
+    identity: str
+    start: int
+    end: int
+
+    @property
+    def is_compressed(self) -> bool:
+        return self.path.suffix == ".gz"
+
+
+def read_manifest(directory: Path) -> CompactionManifest:
+    """Read the current manifest."""
+    for _ in range(_TRIES):
+        numbers = manifest_numbers(directory)
+        if not numbers:
+            return CompactionManifest()
+        with contextlib.suppress(FileNotFoundError):
+            content = json.loads(manifest_path(directory, numbers[-1]).read_text())
+            return CompactionManifest(
+                number=numbers[-1], covered=content["covered"], parts=content["parts"]
+            )
+    raise ShoalError(f"The tables in {directory} changed repeatedly while being read. Try again.")
+
+
+def manifest_path(directory: Path, number: int) -> Path:
+    return directory / "tables" / f"manifest.{number}.json"
+
+
+def manifest_numbers(directory: Path) -> list[int]:
+    """List the manifest numbers in ascending order."""
+    names = (path.name.split(".") for path in (directory / "tables").glob("manifest.*.json"))
+    return sorted(int(name[1]) for name in names if len(name) == 3 and name[1].isdecimal())
+
+
+def find_uncompacted(directory: Path, covered: Mapping[str, int]) -> list[JournalRange]:
+    """Find uncompacted ranges. Raises ``FileNotFoundError`` if a journal is compressed meanwhile."""
+    found: dict[str, JournalRange] = {}
+    for path in sorted((directory / "rows").glob("*.jsonl")):
+        with path.open("rb") as file:
+            head = file.readline()
+            if not head.endswith(b"\n"):
+                continue
+            identity = derive_journal_id(head)
+            end = _last_line_end(file, os.fstat(file.fileno()).st_size)
+        found[identity] = JournalRange(
+            path=path, identity=identity, start=min(covered.get(identity, 0), end), end=end
+        )
+    for path in sorted((directory / "rows").glob("*.jsonl.gz")):
+        _, identity, length, *_ = path.name.split(".")
+        start = min(covered.get(identity, 0), int(length))
+        fresh = JournalRange(path=path, identity=identity, start=start, end=int(length))
+        found.setdefault(identity, fresh)
+    return [found[key] for key in sorted(found) if found[key].start < found[key].end]
+
+
+def derive_journal_id(first_line: bytes) -> str:
+    """Derive a journal's id from its first line."""
+    return hashlib.sha256(first_line).hexdigest()[:16]
+
+
+def _last_line_end(file: BinaryIO, size: int) -> int:
+    end = size
+    while end > 0:
+        start = max(0, end - _BLOCK)
+        file.seek(start)
+        at = file.read(end - start).rfind(b"\n")
+        if at >= 0:
+            return start + at + 1
+        end = start
+    return 0
+
+
+def connect(temporary: Path) -> duckdb.DuckDBPyConnection:
+    """Open an in-memory DuckDB database that spills to ``temporary``.
+
+    Raises:
+        UsageError: duckdb is not installed.
+    """
+    try:
+        import duckdb
+    except ImportError:
+        raise UsageError(
+            "duckdb is not installed. Study tables need it: pip install 'shoal[study]'"
+        ) from None
+    connection = duckdb.connect()
+    connection.execute(f"SET temp_directory = {statements.sql_string(str(temporary))}")
+    connection.execute("SET enable_progress_bar = false")
+    return connection
+
+
+def fetch_arrays(connection: duckdb.DuckDBPyConnection, query: str) -> dict[str, np.ndarray]:
+    """Run a query and return its columns, with NULLs masked."""
+    # Only enum columns are not arrays, and no table has one.
+    return cast("dict[str, np.ndarray]", connection.execute(query).fetchnumpy())
+
+
+def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) -> T:
+    """Call ``use`` with a connection that has a study's raw ``KIND_rows`` and its views.
+
+    Writers may be active. ``use`` is called again if a compaction removes a file that it reads.
+
+    Raises:
+        UsageError: A journal is corrupt. The message names the file and line.
+    """
+    tries = 0
+    while True:
+        manifest = read_manifest(directory)
+        try:
+            with load_uncompacted(directory, manifest) as (connection, _):
+                _create_views(connection, directory, manifest)
+                return use(connection)
+        except (OSError, _io_error()) as error:
+            # Compaction removes replaced parts and may compress journals.
+            moved_on = read_manifest(directory).number != manifest.number
+            gone = isinstance(error, FileNotFoundError)
+            tries += 1
+            if not (moved_on or gone) or tries >= _TRIES:
+                raise
+
+
+def _io_error() -> type[Exception]:
+    try:
+        import duckdb
+    except ImportError:
+        return FileNotFoundError
+    return duckdb.IOException
+
+
+def _create_views(
+    connection: duckdb.DuckDBPyConnection, directory: Path, manifest: CompactionManifest
+) -> None:
+    for kind in statements.KINDS:
+        sources = [statements.no_rows(kind), f"SELECT * FROM fresh_{kind}"]
+        parts = [str(directory / "tables" / name) for name in manifest.parts.get(kind, [])]
+        if parts:
+            sources.append(statements.read_parts(parts))
+        body = " UNION ALL BY NAME ".join(sources)
+        connection.execute(f"CREATE TEMP VIEW {statements.table(kind)} AS {body}")
+    connection.execute(statements.VIEWS)
+
+
+@contextlib.contextmanager
+def load_uncompacted(
+    directory: Path, manifest: CompactionManifest
+) -> Iterator[tuple[duckdb.DuckDBPyConnection, list[JournalRange]]]:
+    """Load uncompacted rows into ``fresh_KIND`` tables. Yield the connection and the ranges read."""
+    with tempfile.TemporaryDirectory(prefix="shoal-rows-") as name:
+        temporary = Path(name)
+        fresh = find_uncompacted(directory, manifest.covered)
+        copies = [temporary / f"{i}.jsonl" for i in range(len(fresh))]
+        # Read copies, because the journals may still grow.
+        for span, copy in zip(fresh, copies, strict=True):
+            _copy(span, copy)
+        connection = connect(temporary)
+        try:
+            _parse(connection, fresh, copies)
+            for copy in copies:
+                copy.unlink()
+            yield connection, fresh
+        finally:
+            connection.close()
+
+
+def _parse(
+    connection: duckdb.DuckDBPyConnection, fresh: list[JournalRange], copies: list[Path]
+) -> None:
+    import duckdb
+
+    if copies:
+        query = statements.read_journals([str(copy) for copy in copies])
+        try:
+            connection.execute(f"CREATE TEMP TABLE fresh AS {query}")
+        except duckdb.InvalidInputException as error:
+            _raise_for_corrupt_line(fresh, copies)
+            raise UsageError(f"{fresh[0].path.parent}: rows cannot be read: {error}") from error
+    for kind in statements.KINDS:
+        body = statements.rows_of_kind(kind, "fresh") if copies else statements.no_rows(kind)
+        connection.execute(f"CREATE TEMP TABLE fresh_{kind} AS {body}")
+    connection.execute("DROP TABLE IF EXISTS fresh")
+
+
+def _opened(span: JournalRange) -> BinaryIO:
+    if span.is_compressed:
+        return cast(BinaryIO, gzip.open(span.path))
+    return span.path.open("rb")
+
+
+def _copy(span: JournalRange, target: Path) -> None:
+    with _opened(span) as source, target.open("wb") as file:
+        source.seek(span.start)
+        left = span.end - span.start
+        while left > 0:
+            block = source.read(min(left, _BLOCK))
+            if not block:
+                raise ShoalError(f"{span.path} was truncated while being read.")
+            file.write(block)
+            left -= len(block)
+
+
+def _raise_for_corrupt_line(fresh: list[JournalRange], copies: list[Path]) -> None:
+    for span, copy in zip(fresh, copies, strict=True):
+        before = _lines_before(span)
+        with copy.open("rb") as file:
+            for number, line in enumerate(file, start=before + 1):
+                try:
+                    decode(line.decode())
+                except ValueError as error:
+                    raise UsageError(
+                        f"{span.path}, line {number}: not a JSON object ({error}). Restore "
+                        "the file, or remove that line to read the rest."
+                    ) from None
+
+
+def _lines_before(span: JournalRange) -> int:
+    with _opened(span) as source:
+        return source.read(span.start).count(b"\n")
+
+
+def write_temporary(path: Path, content: str) -> Path:
+    """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
+    fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
+    try:
+        with fresh.open("w") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+    except BaseException:
+        with contextlib.suppress(OSError):
+            fresh.unlink()
+        raise
+    return fresh
+
+
+def write_rows(
+    connection: duckdb.DuckDBPyConnection,
+    rows: Iterable[Mapping[str, object]],
+    columns: Mapping[str, str],
+    order: str,
+    path: Path,
+) -> None:
+    """Write in-memory rows to a Parquet file with the given column types."""
+    lines = path.with_suffix(".jsonl")
+    lines.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    types = ", ".join(
+        f"{statements.sql_string(name)}: {statements.sql_string(kind)}"
+        for name, kind in columns.items()
+    )
+    source = (
+        f"{statements.sql_string(str(lines))}, format = 'newline_delimited', columns = {{{types}}}"
+    )
+    write_parquet(connection, f"SELECT * FROM read_json({source}) ORDER BY {order}", path)
+    lines.unlink()
+
+
+def compress(source: Path, target: Path) -> None:
+    """Write and fsync a gzip copy of a file."""
+    with source.open("rb") as plain, target.open("wb") as raw:
+        with gzip.open(raw, "wb", compresslevel=6) as packed:
+            shutil.copyfileobj(plain, packed, _BLOCK)
+        raw.flush()
+        os.fsync(raw.fileno())
+
+
+def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
+    """Write a query's rows to a Parquet file and fsync it."""
+    target = statements.sql_string(str(path))
+    connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+
+
+def fetch_count(connection: duckdb.DuckDBPyConnection, query: str) -> int:
+    """Run a query that yields one integer."""
+    return int(connection.execute(query).fetchall()[0][0])

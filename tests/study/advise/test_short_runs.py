@@ -1,0 +1,315 @@
+"""Advice from shortened runs: the method on a known curve, and scripts against plain PyTorch."""
+
+import json
+import math
+import runpy
+import shlex
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import torch
+
+import shoal
+from shoal.cli import main
+from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
+from shoal.errors import UsageError
+from shoal.scaling.recorded import RecordedSchedule
+from shoal.study.advise.script_runs import measure_script
+from shoal.study.advise.short_runs import estimate_scaling
+from shoal.study.advise.steps import InconclusiveStudyError
+from shoal.study.scripts.pilot import inspect_script
+from shoal.study.scripts.process import TrialServer
+from shoal.study.scripts.whole_runs import WholeRuns
+
+
+def model_loss(batch, steps, rate, *, best_rate=1.0, critical=64):
+    """B_crit grows as the root of the useful samples, and is ``critical`` for 1,024 steps of 16."""
+    useful = batch * steps
+    for _ in range(200):
+        useful = batch * steps / (1 + batch / (critical * math.sqrt(useful / 16384)))
+    miss = math.log2(rate / best_rate * (steps / 1024) ** 0.25)
+    return math.nan if miss > 2.5 else 1 + 20 / useful ** (1 / 3) * (1 + 0.03 * miss**2)
+
+
+@pytest.mark.parametrize("best_rate", [0.2, 1.0, 4.0])
+@pytest.mark.parametrize("critical", [32, 128, 1024])
+def test_steps_are_predicted_from_any_rate_for_about_two_trainings(best_rate, critical):
+    trained = []
+
+    def loss(*run):
+        return model_loss(*run, best_rate=best_rate, critical=critical)
+
+    def train(batch, steps, rate):
+        trained.append((batch * steps, rate))
+        return loss(batch, steps, rate)
+
+    target = loss(16, 1024, 1.0)
+    estimate = estimate_scaling(train, 16, 1024, target)
+    for batch in (32, 64, 128):
+        tuned = (
+            n for n in range(8, 2000) if loss(batch, n, best_rate * (1024 / n) ** 0.25) <= target
+        )
+        assert estimate.predict_steps(batch) == pytest.approx(next(tuned), rel=0.25)
+        assert estimate.predict_rate(batch, 8) <= max(rate for _, rate in trained)
+    assert sum(samples for samples, _ in trained) <= 2.25 * 16 * 1024
+
+
+@pytest.mark.parametrize(
+    ("train", "message"),
+    [
+        (lambda batch, steps, rate: steps + abs(rate - 1), "overfit"),
+        (lambda batch, steps, rate: math.nan, "does not tell"),
+        (lambda batch, steps, rate: math.nan if batch > 16 else 1 / steps, "batch 64 diverged"),
+    ],
+)
+def test_losses_that_cannot_be_compared_give_no_number(train, message):
+    with pytest.raises(InconclusiveStudyError, match=message):
+        estimate_scaling(train, 16, 1024, 0.001)
+
+
+def test_recorded_schedule_keeps_the_proportions_of_each_group():
+    def rates(share):
+        return [0.1 * min(share / 0.1, 0.5 + 0.5 * math.cos(math.pi * share)), 0.01 * (share > 0.5)]
+
+    rows = {s: [{"lr": r, "momentum": 0.9} for r in rates((s + 0.5) / 5000)] for s in range(5000)}
+    schedule = RecordedSchedule.from_dict(RecordedSchedule.fit(rows, 5000).to_dict())
+    for step in range(40):
+        expected = [{"lr": pytest.approx(r, abs=1e-4)} for r in rates((step + 0.5) / 40)]
+        assert schedule.at(step, 40) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "[]", "{}", '{"shapes": [], "groups": []}', '{"shapes": [], "groups": [{"lr": [1, 0]}]}'],
+)
+def test_invalid_schedule_file_is_refused(text, capsys):
+    Path("s.json").write_text(text)
+    assert main(["run", "--schedule=s.json", "--max-steps=9", "--global-batch=8", "train.py"]) == 2
+    assert "s.json is not a schedule" in capsys.readouterr().err
+
+
+DATA = """
+import torch, shoal
+from torch.optim import lr_scheduler
+X = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
+model = torch.nn.Linear(8, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.5)
+loss = lambda model, x: (model(x)[:, 0] - x.sum(1)).square().mean()
+score = lambda model, x: {"loss": (loss(model, x) * len(x), len(x))}
+"""
+STEP = "fleet.backward(loss(model, x)); fleet.step()"
+# Each trains 24 steps. All but the last halve the rate after 12.
+LOOPS = {
+    "schedule=": f"""
+fleet = shoal.init(model, optimizer, schedule=shoal.schedules.step([384], 0.5))
+for epoch in fleet.epochs(12):
+    for x in fleet.batches(X, local_batch=32):
+        {STEP}
+    fleet.evaluate(X, score)
+""",
+    "by epoch, logged": f"""
+scheduler = lr_scheduler.StepLR(optimizer, 6, 0.5)
+fleet = shoal.init(model, optimizer, scaling=shoal.scaling.Linear(reference_batch=32))
+for epoch in fleet.epochs(12):
+    for x in fleet.batches(X, local_batch=32):
+        {STEP}
+    scheduler.step()
+    fleet.log({{"val_loss": loss(model, X)}})
+""",
+    "by hand, rare evaluation": """
+fleet = shoal.init(model, optimizer)
+for x in fleet.steps(X, local_batch=32, max_steps=24):
+    optimizer.param_groups[0]["lr"] = 0.01 if fleet.step_count < 12 else 0.005
+    fleet.backward(loss(model, x))
+    if fleet.step() and fleet.step_count % 12 == 0:
+        fleet.evaluate(X, score)
+""",
+    "one cycle, plain loop": """
+scheduler = lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=24)
+fleet = shoal.init(model, optimizer)
+for epoch in fleet.epochs(12):
+    for x in fleet.batches(X, local_batch=32):
+        optimizer.zero_grad()
+        loss(model, x).backward()
+        optimizer.step()
+        scheduler.step()
+    fleet.evaluate(X, score)
+""",
+}
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text(DATA + LOOPS["schedule="])
+
+
+@pytest.fixture(scope="module")
+def server():
+    with closing(TrialServer()) as server:
+        yield server
+
+
+def descend(kind, steps, factor):
+    """Return the loss after full-batch steps, each with the settings at its middle in the script."""
+    names = {}
+    exec(DATA, names)
+    model, optimizer, loss, x = (names[name] for name in ("model", "optimizer", "loss", "X"))
+    settings = [(0.01, 0.5)] * 12 + [(0.005, 0.5)] * 12
+    if "one cycle" in kind:
+        cycle = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=24)
+        for step in range(24):
+            settings[step] = (cycle.get_last_lr()[0], optimizer.param_groups[0]["momentum"])
+            optimizer.step()
+            cycle.step()
+    for step in range(steps):
+        lr, momentum = settings[int((step + 0.5) * 24 / steps)]
+        optimizer.param_groups[0].update(lr=factor * lr, momentum=momentum)
+        optimizer.zero_grad()
+        loss(model, x).backward()
+        optimizer.step()
+    return loss(model, x).item()
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("kind", LOOPS)
+def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkeypatch):
+    Path("train.py").write_text(DATA + LOOPS[kind] + "open('after.txt', 'w').close()")
+    script, facts = inspect_script(server, Path("train.py"), [], None)
+    runs = WholeRuns(server, script, Path("runs.jsonl"), "val/loss")
+    own = runs.train_own(32, facts["steps"])
+    expected = pytest.approx(descend(kind, 8, 3.0), rel=2e-3)
+    assert runs.train(own, 64, 8, 3.0).value == expected
+    assert not Path("after.txt").exists()
+    overrides = {"global_batch": 64, "max_steps": 8, "lr_factor": 3.0, "schedule": own.schedule}
+    monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps(overrides))
+    run = runpy.run_path("train.py")
+    run["fleet"].close()
+    assert run["loss"](run["model"], run["X"]).item() == expected
+
+
+@pytest.mark.processes
+def test_own_run_may_stop_early_but_not_change_what_it_trains(server):
+    def train_own(code):
+        Path("train.py").write_text(DATA + LOOPS["schedule="] + f"    if epoch == 4: {code}")
+        script, _ = inspect_script(server, Path("train.py"), [], None)
+        return WholeRuns(server, script, Path("runs.jsonl"), "val/loss").train_own(32, 24)
+
+    assert train_own("fleet.stop()").steps == train_own("fleet.stop(); break").steps == 10
+    with pytest.raises(UsageError, match="adds parameter groups"):
+        train_own("optimizer.add_param_group({'params': []})")
+
+
+REGRESSION = """
+import sys, torch, shoal
+x = torch.randn(4608, 32, generator=torch.Generator().manual_seed(0))
+y = x.sum(1) + torch.randn(4608, generator=torch.Generator().manual_seed(1))
+model = torch.nn.Linear(32, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.03)
+loss = lambda model, batch: (model(batch[0])[:, 0] - batch[1]).square().mean()
+fleet = shoal.init(model, optimizer, schedule=shoal.schedules.cosine(64))
+for epoch in fleet.epochs(1, max_steps=128):
+    for batch in fleet.batches((x[512:], y[512:]), local_batch=8):
+        fleet.backward(loss(model, batch))
+        fleet.step()
+    if "evaluate" in sys.argv:
+        fleet.evaluate((x[:512], y[:512]), lambda m, b: {"loss": (loss(m, b) * len(b[1]), len(b[1]))})
+    open("last.txt", "w").write("trial")
+"""
+
+
+@pytest.mark.processes
+def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
+    Path("train.py").write_text(REGRESSION)
+    Path("last.txt").write_text("mine")
+    assert main(["advise", "train.py", "--max-trainings=2"]) == 2
+    assert "at least 2.875" in capsys.readouterr().err
+    assert main(["advise", "train.py", "--max-trainings=3", "--json", "--", "evaluate"]) == 0
+    output = capsys.readouterr()
+    advice = json.loads(output.out)
+    assert "trains 128 steps at global batch 8. The advice costs" in output.err.splitlines()[0]
+    assert advice["metric"] == "val/loss" and advice["trainings"] <= 2
+    assert [option["global_batch"] for option in advice["options"]] == [8, 16, 32, 64]
+    assert Path("last.txt").read_text() == "mine"
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_command_resumes_and_its_advice_reaches_the_loss(capsys):
+    Path("train.py").write_text(REGRESSION)
+    command = ["advise", "train.py", "--json", "--", "evaluate"]
+    assert main(["advise", "--time-limit=0.001s", *command[1:]]) == 75
+    assert main(command) == 0
+    journal, advice = Path("advice/train/runs.jsonl"), json.loads(capsys.readouterr().out)
+    rows = journal.read_text().splitlines(keepends=True)
+    journal.write_text("".join(rows[:4]))
+    assert main(command) == 0
+    assert json.loads(capsys.readouterr().out)["estimate"] == advice["estimate"]
+    assert journal.read_text().splitlines(keepends=True)[:4] == rows[:4]
+    assert len(journal.read_text().splitlines()) == len(rows)
+    assert main(["run", "--run-dir=advised", *shlex.split(advice["command"])[2:]]) == 0
+    events = map(json.loads, Path("advised/events.jsonl").read_text().splitlines())
+    (scores,) = [event["scores"] for event in events if event["kind"] == "evaluate"]
+    assert scores["loss"] <= 1.02 * advice["final_loss"]
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_a_changed_config_starts_afresh_and_refuses_the_old_command(capsys):
+    Path("train.py").write_text(REGRESSION.replace("0.03", "float(open('lr.txt').read())"))
+    commands = []
+    for rate in ("0.03", "0.01"):
+        Path("lr.txt").write_text(rate)
+        assert main(["advise", "train.py", "--json", "--", "evaluate"]) == 0
+        output = capsys.readouterr()
+        commands.append(shlex.split(json.loads(output.out)["command"]))
+    assert "start afresh" in output.err and "advice/train/schedule-2.json" in commands[1]
+    assert main(["run", "--run-dir=old", *commands[0][2:]]) == 2
+    assert "with lr [0.03], but this one has [0.01]" in "".join(capsys.readouterr())
+
+
+def test_a_script_sees_its_own_rate_under_a_schedule(monkeypatch, caplog):
+    schedule = RecordedSchedule.fit({0: [{"lr": 0.5}]}, 1).to_dict()
+    overrides = RunOverrides(global_batch=2, max_steps=2, schedule=schedule)
+    monkeypatch.setattr(RunOverrides, "from_environment", lambda: overrides)
+    model = torch.nn.Linear(1, 1, bias=False)
+    start, optimizer = model.weight.item(), torch.optim.SGD(model.parameters(), lr=0.01)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.1)
+    with shoal.init(model, optimizer) as fleet:
+        for _ in range(2):
+            for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=9):
+                fleet.backward(model(x).mean())
+                fleet.step()
+                scheduler.step()
+    assert model.weight.item() == pytest.approx(start - 2 * 0.5, abs=1e-6)
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(1e-4)
+    assert "This loop trains no step" in caplog.text
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_earlier_run_replaces_the_own_training(capsys):
+    Path("train.py").write_text(REGRESSION)
+    assert main(["run", "--run-dir=run", "--seed=0", "--no-report", "train.py", "evaluate"]) == 0
+    assert main(["advise", "train.py", "--run=run"]) == 2
+    assert "other arguments" in capsys.readouterr().err
+    results = []
+    for options in (["--run=run", "--out=a"], ["--out=b"]):
+        assert main(["advise", "train.py", "--json", *options, "--", "evaluate"]) == 0
+        results.append(json.loads(capsys.readouterr().out)["estimate"])
+    assert results[0] == pytest.approx(results[1], rel=1e-3)
+    assert Path("a/runs.jsonl").read_text().count("\n") + 1 == Path(
+        "b/runs.jsonl"
+    ).read_text().count("\n")
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_script_without_an_evaluation_is_compared_by_its_training_loss():
+    Path("train.py").write_text(REGRESSION)
+    measured = measure_script(Path("train.py"), [], Path("out"), log=(lines := []).append)
+    assert measured.metric is None and "reports no metric" in lines[1]
+    with pytest.raises(UsageError, match="Cannot compare val/error"):
+        measure_script(Path("train.py"), [], Path("out"), log=print, metric="error")
