@@ -28,6 +28,7 @@ from benchmarks.slow_link.methods import METHODS
 GROUPS = tuple(name for name, method in METHODS.items() if name != method.reference)
 ACCURACY = 0.88
 TIMEOUT_SECONDS = 600
+PORT = 7000
 
 
 def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list[dict[str, object]]:
@@ -52,6 +53,9 @@ def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list
         return f"seconds to {goal}"
 
     rows = [measured(n, name_unit(n), list_values(n), _describe(results[n])) for n in references]
+    for name in (name for name in references if METHODS[name].trains_text):
+        shares = list_values(name, "control_share")
+        rows.append(measured(f"{name}_control", "control bytes per byte of rounds", shares))
     for name in groups:
         method = METHODS[name]
         peer = f"{method.system}, {_describe(results[name])}"
@@ -78,8 +82,8 @@ def start_workers(
     # Every system gets the same allocator settings.
     variables["GLIBC_TUNABLES"] = ""
     method = METHODS[name]
-    first = ["--bind", ADDRESSES[0], "--port", "7000", "--no-report", "--max-restarts", "0"]
-    roles = ([*first, *method.options], ["--join", f"{ADDRESSES[0]}:7000"])
+    first = ["--bind", ADDRESSES[0], "--port", str(PORT), "--no-report", "--max-restarts", "0"]
+    roles = ([*first, *method.options], ["--join", f"{ADDRESSES[0]}:{PORT}"])
     with ExitStack() as stack:
         processes = []
         for rank, prefix in enumerate(hosts.prefixes):
@@ -129,15 +133,24 @@ def time_to_loss(out: Path, name: str, seed: int) -> dict[str, float]:
     ):
         wait_until(lambda: all((out / f"ready-{rank}").exists() for rank in ranks))
         hosts.limit(text.BITS_PER_SECOND)
+        before = hosts.count_sent()
         (out / "go").touch()
         wait_until(lambda: text.find_crossing(read_curve(0)))
         steps, seconds, *_ = text.find_crossing(read_curve(0))
         wait_until(lambda: all(read_curve(rank)[-1][0] >= steps for rank in ranks))
+        after = hosts.count_sent()
         for process in processes:
             process.kill()
     curves = (np.array(read_curve(rank)) for rank in ranks)
     sent = statistics.fmean(np.interp(steps, curve[:, 0], curve[:, 2]) for curve in curves)
-    return {"seconds": seconds, "steps": steps, "sent_bytes": sent}
+    result = {"seconds": seconds, "steps": steps, "sent_bytes": sent}
+    if METHODS[name].system == "shoal":
+        # Rounds use the workers' lasting connections. Every other byte counts as control traffic.
+        lasting = before[1].keys() & after[1].keys()
+        direct = (ends for ends in lasting if not any(e.endswith(f":{PORT}") for e in ends))
+        rounds = sum(after[1][ends] - before[1][ends] for ends in direct)
+        result["control_share"] = (after[0] - before[0] - rounds) / rounds
+    return result
 
 
 def _describe(runs: Sequence[dict[str, float]]) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -11,6 +12,8 @@ from dataclasses import dataclass
 
 ADDRESSES = tuple(f"198.18.0.{number}" for number in range(1, 5))
 INTERFACE = "eth0"
+TX_BYTES = f"/sys/class/net/{INTERFACE}/statistics/tx_bytes"
+_HEADER_BYTES = 66  # Ethernet, IP, and TCP with time stamps
 # With a common /dev/shm, shoal would send weights through it instead of the link.
 _PRIVATE_SHM = ("sh", "-c", 'mount -t tmpfs none /dev/shm && exec "$@"', "sh")
 
@@ -39,6 +42,23 @@ class Hosts:
             if len(self.names) > 2:  # with one sender, its limit is also the receiver's
                 _run(f"tc -n {self.switch} qdisc add dev port{rank} root tbf {limit}")
 
+    def count_sent(self) -> tuple[int, dict[tuple[str, str], int]]:
+        """Return the bytes that all interfaces have sent, and those of each open TCP socket by its ends.
+
+        Both include the packets' headers.
+        """
+        total = 0
+        sockets = {}
+        for name in self.names:
+            total += int(_run(f"ip netns exec {name} cat {TX_BYTES}"))
+            for line in _run(f"ip netns exec {name} ss -HOtin state established").splitlines():
+                local, peer = line.split()[2:4]
+                counters = dict(re.findall(r"(bytes_sent|segs_out):(\d+)", line))
+                headers = _HEADER_BYTES * int(counters.get("segs_out", 0))
+                if local.rpartition(":")[0] != peer.rpartition(":")[0]:
+                    sockets[local, peer] = int(counters.get("bytes_sent", 0)) + headers
+        return total, sockets
+
 
 @contextmanager
 def linked_hosts(count: int) -> Iterator[Hosts]:
@@ -63,5 +83,5 @@ def linked_hosts(count: int) -> Iterator[Hosts]:
         yield Hosts(switch, names)
 
 
-def _run(command: str) -> None:
-    subprocess.run(command.split(), check=True)
+def _run(command: str) -> str:
+    return subprocess.run(command.split(), check=True, stdout=subprocess.PIPE, text=True).stdout

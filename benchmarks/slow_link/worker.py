@@ -21,7 +21,7 @@ from torch.nn.functional import cross_entropy
 
 import shoal
 from benchmarks.models import LAYERS, mlp, sharded_batches
-from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE
+from benchmarks.slow_link.hosts import ADDRESSES, TX_BYTES
 from benchmarks.slow_link.methods import METHODS, Method
 from benchmarks.torchft_baseline import start_lighthouse, torchft_manager
 from shoal.distributed.control.supervisor_client import connect
@@ -137,7 +137,7 @@ def evaluate(model: nn.Module, weights: dict[str, Tensor] | None, validation: Sa
 
 
 def sent_bytes() -> int:
-    return int(Path(f"/sys/class/net/{INTERFACE}/statistics/tx_bytes").read_text())
+    return int(Path(TX_BYTES).read_text())
 
 
 def main() -> None:

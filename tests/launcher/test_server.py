@@ -6,11 +6,12 @@ import math
 import signal
 import socket
 import threading
-import zlib
+from contextlib import closing
 
 import pytest
 
 from shoal._support.journal import Journal
+from shoal.distributed.control import compression
 from shoal.distributed.control import supervisor_client as client_module
 from shoal.distributed.control.client import (
     ControlClient,
@@ -20,6 +21,7 @@ from shoal.distributed.control.client import (
 )
 from shoal.distributed.control.http import MAX_BODY_BYTES, TOKEN_HEADER
 from shoal.distributed.control.supervisor_client import HttpSupervisorClient, connect
+from shoal.distributed.transfer.sockets import socket_bytes_or_zero
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher.agent import MetricsForwarder
 from shoal.launcher.membership.registry import REMOTE_SILENCE_SECONDS, WorkerRegistry
@@ -409,19 +411,27 @@ def test_mixed_versions_are_rejected(serve, monkeypatch):
     assert len(served.registry.members()) == 1  # the second request admitted no worker
 
 
-def test_long_bodies_are_compressed_between_machines(serve, monkeypatch):
-    compressed = []
-    for module in ("client", "http"):
-        monkeypatch.setattr(
-            f"shoal.distributed.control.{module}.is_worth_compressing",
-            lambda *_: not compressed.append(1),
-        )
+def test_a_connection_to_another_machine_is_compressed(serve, monkeypatch):
+    monkeypatch.setattr(compression, "is_remote", lambda _: True)
     served = serve(start=1)
-    assert served.call("orders", names=["x9"])["kill"] == ["x9"]
-    assert len(compressed) == 2
-    headers = {TOKEN_HEADER: TOKEN, "Content-Encoding": "deflate"}
-    assert served.raw(body=zlib.compress(b" " * (MAX_BODY_BYTES + 1)), headers=headers)[0] == 413
-    assert served.raw(body=b"{}", headers=headers)[0] == 400
+    names = [f"x{number}" for number in range(5000)]
+    with closing(served.worker().connect()) as client:
+        assert client.call("orders", {"names": names})["kill"] == sorted(names)
+        client.call("orders", {"names": ["x9"]})
+        before = socket_bytes_or_zero(client._connection.socket)
+        assert client.call("orders", {"names": ["x9"]})["kill"] == ["x9"]
+        after = socket_bytes_or_zero(client._connection.socket)
+        assert after.sent_bytes - before.sent_bytes < 30
+        assert after.received_bytes - before.received_bytes < 30
+        with pytest.raises(RequestRejected) as refused:
+            client.call("orders", {"names": ["x" * MAX_BODY_BYTES]})
+        assert refused.value.status == 413
+
+
+def test_a_damaged_compressed_stream_is_a_connection_error():
+    stream = compression.CompressedStream(lambda: b"\xff" * 8, print)
+    with pytest.raises(ConnectionError, match="damaged"):
+        stream.read(1)
 
 
 def test_polls_follow_a_long_heartbeat(serve):

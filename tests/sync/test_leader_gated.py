@@ -12,7 +12,7 @@ from shoal.study.simulation.faults import WorkerFault
 from shoal.study.simulation.simulate import simulate
 from shoal.study.simulation.training import OptimizerConfig
 from shoal.study.workloads.load import load_workload
-from shoal.sync import DiLoCo, LeaderGated, Signals, Stacked
+from shoal.sync import DiLoCo, LeaderGated, Signals, SparseLoCo, Stacked
 from shoal.sync.scoring import UNKNOWN
 from shoal.testing.sync_task import run
 from tests.fleet.rounds.thread_fleet import ThreadFleet
@@ -99,6 +99,36 @@ def simulate_liar(verify, **options):
 )
 def test_only_verification_survives_a_simulated_false_score(options):
     assert simulate_liar(True, **options) < 0.2 < simulate_liar(False, **options)
+
+
+@pytest.mark.parametrize("kind", ["noise", "nan"])
+def test_compression_keeps_a_faulty_worker_out(kind):
+    def final_error(rule):
+        setup = SimulationConfig(
+            workload=load_workload("digits_mlp"),
+            rule=rule,
+            samples=16384,
+            optimizer=OptimizerConfig(kind="sgd", lr=0.1),
+            faults={0: (WorkerFault(kind=kind, scale=10.0),)},
+            models=("center",),
+        )
+        return simulate(setup).evaluations[-1].scores["center"]["classification_error"]
+
+    settings = {"sync_every": 8, "outer_lr": 1.0, "outer_momentum": 0.5, "density": 1 / 32}
+    assert final_error(LeaderGated(**settings)) < 0.1
+    if kind == "noise":
+        assert final_error(SparseLoCo(**settings)) > 0.5
+
+
+def test_an_excluded_worker_forgets_its_unsent_update():
+    rule, exchange = LeaderGated(**AVERAGE, density=0.5), Stacked(2)
+    state = rule.init(torch.zeros(2, 2), exchange)
+    x = torch.tensor([[4.0, 1.0], [8.0, 2.0]])
+    state = rule.after_step(state, x, exchange, Signals(scores=torch.ones(2))).state
+    assert (state.center.tolist(), state.error.tolist()) == ([[6, 0]], [[0, 1], [0, 2]])
+    x = torch.tensor([[8.0, -0.95], [nan, 50.0]])
+    state = rule.after_step(state, x, exchange, Signals(scores=torch.ones(2))).state
+    assert (state.center.tolist(), state.error.tolist()) == ([[8, 0]], [[0, 0], [0, 0]])
 
 
 def test_background_rounds_are_refused():

@@ -26,18 +26,25 @@ from shoal.sync.checks import check_choice
 from shoal.sync.pulling import interpolate
 from shoal.sync.scoring import UNKNOWN, choose_leader, record_losses, score_rows
 from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
+from shoal.sync.top_k import TopKCodec, average_messages
 from shoal.sync.wire import average_weights, sending_changes
+
+_ERROR_DECAY = 0.95  # SparseLoCo's
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LeaderGatedState(Counters):
-    """The outer weights and momentum of ``DiLoCoState``, and the loss windows of ``LeaderState``."""
+    """The outer weights and momentum of ``DiLoCoState``, and the loss windows of ``LeaderState``.
+
+    With a ``density``, ``error`` holds the ``[rows, d]`` unsent updates.
+    """
 
     rounds: int = 0
     center: Tensor
     buffer: Tensor
     windows: Tensor = field(metadata=PER_ROW_FROM_ZERO)
     filled: Tensor = field(metadata=PER_ROW_FROM_ZERO)
+    error: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,6 +73,9 @@ class LeaderGated(SyncRule[LeaderGatedState]):
             i and the next two ranks, using ``Signals.judge``. With three or more workers, this outvotes
             one that misreports. With two, the higher value counts. Each worker sends its weights twice
             more and evaluates four models per round.
+        density: Send only this share of the entries of x_i - c, in (0, 1], with the codec and the error
+            buffer of :class:`SparseLoCo`. An excluded worker sends nothing and forgets what it has not
+            sent, so that a faulty update cannot arrive later. Use an ``outer_momentum`` near 0.5 with it.
 
     Raises:
         UsageError: An argument is out of range.
@@ -90,6 +100,7 @@ class LeaderGated(SyncRule[LeaderGatedState]):
     score: ScoreName = "auto"
     window: int = 10
     verify: bool = False
+    density: float | None = None
 
     name = "leader_gated"
     alone = "the inner optimizer, with an outer Nesterov step over its own periods"
@@ -106,6 +117,12 @@ class LeaderGated(SyncRule[LeaderGatedState]):
         check_choice(owner, "score", self.score, ("auto", "own", "probe", "held_out"))
         whole_number(owner, "window", self.window, at_least=1)
         flag(owner, "verify", self.verify)
+        if self.density is not None:
+            number_in(owner, "density", self.density, low=0, high=1, open_low=True)
+
+    def settings(self) -> dict[str, object]:
+        """Return the hyperparameters. Stored runs without compression have no ``density``."""
+        return {name: value for name, value in super().settings().items() if value is not None}
 
     @property
     def period(self) -> int:
@@ -138,6 +155,7 @@ class LeaderGated(SyncRule[LeaderGatedState]):
             buffer=torch.zeros_like(center),
             windows=torch.zeros((len(x), self.window), dtype=torch.float64),
             filled=torch.zeros(len(x), dtype=torch.int64),
+            error=None if self.density is None else torch.zeros_like(x),
         )
 
     def center(self, state: LeaderGatedState) -> Tensor:
@@ -169,8 +187,11 @@ class LeaderGated(SyncRule[LeaderGatedState]):
         admitted = [isfinite(score) and score <= scores[leader] + self.margin for score in scores]
 
         weights = x.new_tensor([admitted[rank] for rank in exchange.ranks])
-        with sending_changes(exchange, state.center):
-            moved = state.center - exchange.mean(x, weights=weights)
+        if self.density is None:
+            with sending_changes(exchange, state.center):
+                moved = state.center - exchange.mean(x, weights=weights)
+        else:
+            moved, state = _average_compressed(state, x, weights > 0, exchange, self.density)
         buffer = state.buffer * self.outer_momentum + moved
         center = state.center - (moved + buffer * self.outer_momentum) * self.outer_lr
 
@@ -211,6 +232,21 @@ class LeaderGated(SyncRule[LeaderGatedState]):
             is_round=True,
             leader=members[leader],
         )
+
+
+def _average_compressed(
+    state: LeaderGatedState, x: Tensor, is_admitted: Tensor, exchange: Exchange, density: float
+) -> tuple[Tensor, LeaderGatedState]:
+    """Return D from the admitted rows' compressed updates, and the state with what remains of them."""
+    assert state.error is not None
+    codec = TopKCodec(x.shape[1], density)
+    updates = x - state.center + state.error * _ERROR_DECAY
+    updates[~is_admitted] = 0
+    messages = torch.stack([codec.encode(row) for row in updates])
+    for row, message in zip(updates, messages, strict=True):
+        codec.add_to(row, message, -1)
+    mean = average_messages(codec, exchange.gather(messages), like=state.center)
+    return torch.zeros_like(state.center) if mean is None else -mean, replace(state, error=updates)
 
 
 def _verify_scores(

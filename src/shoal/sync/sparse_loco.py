@@ -21,7 +21,7 @@ from shoal.sync.base import (
 )
 from shoal.sync.checks import check_choice
 from shoal.sync.states import PER_ROW, Counters
-from shoal.sync.top_k import TopKCodec
+from shoal.sync.top_k import TopKCodec, average_messages
 from shoal.sync.wire import average_weights
 
 
@@ -33,9 +33,10 @@ class SparseLoCoState(Counters):
         center, buffer: ``[1, d]`` outer weights and momentum.
         error: ``[rows, d]`` unsent updates, with ``residual="buffer"``.
         outbox: ``[rows, bytes]`` messages that the next round applies, with ``overlap``. A joiner
-            copies it, because the weights that it copies include it.
+            that copies a worker's weights copies it too, because they include it.
     """
 
+    rounds: int = 0
     center: Tensor
     buffer: Tensor
     error: Tensor | None = field(default=None, metadata=PER_ROW)
@@ -149,6 +150,16 @@ class SparseLoCo(SyncRule[SparseLoCoState]):
         """Return the outbox."""
         return state.outbox
 
+    def take_outer_step(
+        self, center: Tensor, buffer: Tensor, messages: Tensor
+    ) -> tuple[Tensor, Tensor]:
+        """Return the center and outer momentum after a round with these ``[workers, bytes]`` messages."""
+        mean = average_messages(self.create_codec(center.shape[1]), messages, like=center)
+        if mean is None:  # the first round with overlap
+            return center, buffer
+        buffer = buffer * self.outer_momentum + mean
+        return center + (mean + buffer * self.outer_momentum) * self.outer_lr, buffer
+
     def exchange_round(
         self, state: SparseLoCoState, x: Tensor, exchange: Exchange, signals: Signals
     ) -> Outcome[SparseLoCoState]:
@@ -166,18 +177,12 @@ class SparseLoCo(SyncRule[SparseLoCoState]):
         messages = torch.stack([codec.encode(row) for row in update])
         unsent = add_own(update, messages, -1)
 
-        center, buffer = state.center, state.buffer
         due = exchange.gather(messages if state.outbox is None else state.outbox)
-        # The outboxes are empty in the first round.
-        if filled := [message for message in due if message.any()]:
-            mean = torch.zeros_like(center)
-            for message in filled:
-                codec.add_to(mean[0], message, 1 / len(filled))
-            buffer = buffer * self.outer_momentum + mean
-            center = center + (mean + buffer * self.outer_momentum) * self.outer_lr
+        center, buffer = self.take_outer_step(state.center, state.buffer, due)
 
         outbox = messages if self.overlap else None
         error = None if state.error is None else unsent
         x = center + unsent * self.decay if error is None else center.repeat(len(x), 1)
-        state = replace(state, since=0, center=center, buffer=buffer, error=error, outbox=outbox)
+        state = replace(state, center=center, buffer=buffer, error=error, outbox=outbox)
+        state = replace(state, since=0, rounds=state.rounds + 1)
         return Outcome(x=add_own(x, outbox, 1), state=state, is_round=True)

@@ -9,7 +9,8 @@ are stored as they are, and the rest in unary. A message has these parts::
     low bits      L per entry, with L = floor(log2(4096 / k))
     value bits    2 per entry
 
-At a density of 1/32 that is 9 bits per kept entry. A message of only zero bytes is *empty*.
+At a density of 1/32 that is 9 bits per kept entry. A message of only zero bytes is *empty*, and stands for
+a worker that has no update.
 
 Source: The chunks and 2-bit values follow SparseLoCo (Sarfi et al. 2025, arXiv 2508.15706).
 """
@@ -76,6 +77,8 @@ class TopKCodec:
 
     def encode(self, vector: Tensor) -> Tensor:
         """Return the CPU bytes for a ``[size]`` vector. Non-finite entries stay non-finite."""
+        if not vector.any():
+            return torch.zeros(self.message_bytes, dtype=torch.uint8)
         padding = -self.size % self._width
         chunks = torch.nn.functional.pad(vector, (0, padding)).view(-1, self._width)
         columns = chunks.abs().topk(self._kept, sorted=False).indices.sort().values
@@ -127,6 +130,15 @@ class TopKCodec:
         inside = places < self.size
         index = torch.from_numpy(places[inside]).to(total.device)
         total[index] += torch.from_numpy(values[inside]).to(total)
+
+
+def average_messages(codec: TopKCodec, messages: Tensor, *, like: Tensor) -> Tensor | None:
+    """Return the ``[1, size]`` mean of the messages that are not empty, or None if all are."""
+    filled = [message for message in messages if message.any()]
+    mean = torch.zeros_like(like)
+    for message in filled:
+        codec.add_to(mean[0], message, 1 / len(filled))
+    return mean if filled else None
 
 
 def _malformed(reason: str) -> ShoalError:

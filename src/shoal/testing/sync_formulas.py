@@ -20,7 +20,8 @@ FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
     "leader_gated": lambda rule, p, size, steps: (
         (steps // rule.sync_every)
         * (
-            2 * (p - 1) * (size + size // NUMBERS)
+            (p * (p - 1) * _count_top_k_bytes(rule.density) if rule.density else 0)
+            + (0 if rule.density else 2 * (p - 1) * (size + size // NUMBERS))
             + 12 * p * (p - 1)
             + rule.verify * (min(2, p - 1) * p * size + 2 * (p - 1) * 8 * p * min(3, p))
         )

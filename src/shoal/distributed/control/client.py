@@ -8,14 +8,12 @@ import hashlib
 import json
 import os
 import sys
-import zlib
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 from shoal.distributed.control.connection import AuthenticationFailed, Connection
-from shoal.distributed.control.http import is_worth_compressing
 from shoal.distributed.control.security import SUPERVISOR
 from shoal.errors import ShoalError, UsageError
 
@@ -130,12 +128,8 @@ class JsonClient:
         self._while_waiting = while_waiting
         try:
             connection = self._connect(self._timeout_seconds + wait_seconds)
-            headers = {"Accept-Encoding": "deflate"}
-            if is_worth_compressing(payload, connection.socket):
-                payload, headers["Content-Encoding"] = zlib.compress(payload), "deflate"
-            head = connection.request("POST", f"/{route}", headers, [payload], on_sent)
-            raw = connection.body(head)
-            reply = json.loads(zlib.decompress(raw) if "content-encoding" in head.headers else raw)
+            head = connection.request("POST", f"/{route}", body=[payload], on_sent=on_sent)
+            reply = json.loads(connection.body(head))
         except AuthenticationFailed as error:
             raise RequestRejected(401, str(error)) from None
         except BaseException:
@@ -166,7 +160,7 @@ class JsonClient:
             self.close()
         if self._connection is None:
             self._connection = Connection(
-                self.address, self._token, seconds, self._check, self._listener
+                self.address, self._token, seconds, self._check, self._listener, compresses=True
             )
             self.own_address = self._connection.socket.getsockname()[0]
         self._connection.idle_seconds = seconds

@@ -21,7 +21,7 @@ from http import HTTPStatus
 from time import monotonic
 from typing import Any, Self, TypeVar
 
-from shoal.distributed.control import security
+from shoal.distributed.control import compression, security
 from shoal.distributed.control.http import join_address, split_address
 
 _T = TypeVar("_T")
@@ -57,6 +57,7 @@ class Connection:
     Args:
         check: Called before each read and write, and ten times a second in a wait. May raise to cancel.
         listener: The listener's identity, if that is not its address.
+        compresses: Whether to offer :mod:`.compression` to another machine.
     """
 
     def __init__(
@@ -66,15 +67,19 @@ class Connection:
         idle_seconds: float,
         check: Callable[[], None] = lambda: None,
         listener: str = "",
+        *,
+        compresses: bool = False,
     ) -> None:
         self.address = address
         self.idle_seconds = idle_seconds
         self._check = check
         self._unread = bytearray()
         self._headers = {"Host": address}
+        self._stream: compression.CompressedStream | None = None
         self.socket = self._connect()
         try:
-            self._authenticate(token, listener or join_address(*self.socket.getpeername()[:2]))
+            listener = listener or join_address(*self.socket.getpeername()[:2])
+            self._authenticate(token, listener, compresses and compression.is_remote(self.socket))
         except BaseException:
             self.close()
             raise
@@ -104,7 +109,7 @@ class Connection:
             undo.pop_all()
             return candidate
 
-    def _authenticate(self, token: str, listener: str) -> None:
+    def _authenticate(self, token: str, listener: str, compresses: bool) -> None:
         if context := security.find_tls_context(is_server=False):
             self.socket = context.wrap_socket(self.socket, do_handshake_on_connect=False)
             try:
@@ -115,7 +120,8 @@ class Connection:
                     "Check --tls-cert and --tls-ca."
                 ) from None
         ours = secrets.token_hex(16)
-        head = self.request("GET", "/", {security.CHALLENGE_HEADER: ours})
+        offer = {compression.HEADER: "deflate"} if compresses else {}
+        head = self.request("GET", "/", {security.CHALLENGE_HEADER: ours, **offer})
         if head.status == HTTPStatus.UPGRADE_REQUIRED:
             raise AuthenticationFailed(
                 "The run uses TLS. Pass --tls-cert to `shoal run`, or set SHOAL_TLS_CA to its certificate."
@@ -131,6 +137,9 @@ class Connection:
             )
             raise AuthenticationFailed(security.WRONG_TOKEN + hint)
         self._headers[security.PROOF_HEADER] = proof
+        if compression.HEADER.lower() in headers:
+            receive = partial(self._wait, partial(self.socket.recv, _SEND_BYTES))
+            self._stream = compression.CompressedStream(receive, self._send)
 
     def request(
         self,
@@ -144,10 +153,11 @@ class Connection:
         pieces = [memoryview(piece) for piece in body]
         fields = {**self._headers, **(headers or {}), "Content-Length": sum(map(len, pieces))}
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-        for piece in (memoryview(f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode()), *pieces):
-            sent = 0
-            while sent < len(piece):
-                sent += self._wait(partial(self.socket.send, piece[sent : sent + _SEND_BYTES]))
+        write = self._send if self._stream is None else self._stream.write
+        for piece in (f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode(), *pieces):
+            write(piece)
+        if self._stream is not None:
+            self._stream.flush()
         on_sent()
         while (head := self._read_head()).status < 200:
             pass  # an interim reply restarts the idle timeout
@@ -207,8 +217,17 @@ class Connection:
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    def _send(self, data: bytes | memoryview) -> None:
+        unsent = memoryview(data)
+        while unsent:
+            unsent = unsent[self._wait(partial(self.socket.send, unsent[:_SEND_BYTES])) :]
+
     def _receive(self, view: memoryview) -> int:
-        if count := self._wait(partial(self.socket.recv_into, view)):
+        if self._stream is None:
+            count = self._wait(partial(self.socket.recv_into, view))
+        else:
+            count = self._stream.readinto(view)
+        if count:
             return count
         raise ConnectionError("the peer closed the connection early")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import _thread
 import contextlib
 import inspect
-import ipaddress
+import io
 import json
 import logging
 import os
@@ -17,13 +17,12 @@ import socket
 import ssl
 import sys
 import threading
-import zlib
 from collections.abc import Callable, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 from shoal._support.config import ConfigTable
-from shoal.distributed.control import security
+from shoal.distributed.control import compression, security
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
@@ -32,7 +31,6 @@ REQUEST_SECONDS = 10.0
 MAX_CONNECTIONS = 4096
 MAX_BODY_BYTES = 1 << 20
 MAX_STRING_LENGTH = 256
-_MIN_COMPRESSED_BYTES = 256
 _USE_TLS = b"HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\n\r\n"
 
 Text = Annotated[str, "any length"]
@@ -76,13 +74,6 @@ def join_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def is_worth_compressing(body: bytes, connection: socket.socket) -> bool:
-    """Return whether a JSON body is long enough to gain, and goes to another machine."""
-    if len(body) < _MIN_COMPRESSED_BYTES:
-        return False
-    return not ipaddress.ip_address(connection.getpeername()[0]).is_loopback
-
-
 class HttpRequest(BaseHTTPRequestHandler):
     """An authenticated request, as passed to a route.
 
@@ -114,12 +105,8 @@ class HttpRequest(BaseHTTPRequestHandler):
         raw = bytearray(self._unread_bytes)
         self.read_into(memoryview(raw))
         try:
-            if self.headers.get("Content-Encoding") == "deflate":
-                raw = zlib.decompressobj().decompress(raw, MAX_BODY_BYTES + 1)
-                if len(raw) > MAX_BODY_BYTES:
-                    raise HttpError(413, f"Expected a body of at most {MAX_BODY_BYTES} bytes.")
             body = json.loads(raw)
-        except (ValueError, RecursionError, zlib.error):
+        except (ValueError, RecursionError):
             raise HttpError(400, "The request body is not JSON.") from None
         if not isinstance(body, dict):
             raise HttpError(400, "The request body is not a JSON object.")
@@ -145,9 +132,6 @@ class HttpRequest(BaseHTTPRequestHandler):
         headers = {}
         if not isinstance(body, bytes):
             body, headers = json.dumps(body).encode(), {"Content-Type": "application/json"}
-        is_accepted = "deflate" in self.headers.get("Accept-Encoding", "")
-        if is_accepted and is_worth_compressing(body, self.connection):
-            body, headers["Content-Encoding"] = zlib.compress(body), "deflate"
         self.start_reply(status, len(body), headers)
         self.wfile.write(body)
 
@@ -194,7 +178,14 @@ class HttpRequest(BaseHTTPRequestHandler):
             self.server.token, listener, theirs, ours
         )
         headers = {security.CHALLENGE_HEADER: ours, security.PROOF_HEADER: proof}
+        if is_compressed := compression.HEADER in self.headers:
+            headers[compression.HEADER] = "deflate"
         self.start_reply(self.server.denied_status, 0, headers)
+        if is_compressed and not isinstance(self.wfile, compression.CompressedStream):
+            self.on_close.callback(self.rfile.close)
+            stream: Any = compression.CompressedStream(self.rfile.read1, self.wfile.write)
+            self.rfile = io.BufferedReader(stream)
+            self.wfile = stream
 
     def _authenticate(self) -> None:
         # shoal's own clients send a proof. A user's client may send the token itself.

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Mapping
+from contextlib import closing
 from time import monotonic
 from typing import Any, Literal
 
@@ -37,6 +38,7 @@ from shoal.distributed.elastic.reconfiguration import ReconfigurationProtocol
 from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.state_server import StateServer, fetch_first_reduction
 from shoal.distributed.elastic.timeouts import AdaptiveTimeout, ElasticTimeouts
+from shoal.distributed.election import rank_order
 from shoal.distributed.released import alias_released_methods
 from shoal.distributed.transfer.mesh import SocketMesh
 from shoal.errors import ExchangeFailed, ShoalError, UsageError
@@ -157,6 +159,20 @@ class ElasticWorld:
             }
         notes = {name: self._metadata[name]["note"] for name in membership.names}
         return SyncPoint(membership, notes, self._find_leavers())
+
+    def fetch_last_notes(self) -> list[SyncMetadata]:
+        """Return the notes of a running fleet's last sync point in rank order, without joining it.
+
+        Raises:
+            OSError: The supervisor is unreachable.
+        """
+        if not self.link.trained():
+            return []
+        with closing(self.link.connect()) as client:
+            entries = client.call("last_quorum", {"quorum": self.link.quorum}).get("entries", ())
+        members = (entry for entry in entries if entry["note"] and entry["last"])
+        ranked = sorted(members, key=lambda entry: rank_order(entry["name"]))
+        return [json.loads(entry["note"])["note"] for entry in ranked]
 
     def _find_leavers(self) -> frozenset[str]:
         flags = {name: self._metadata[name]["leaving"] for name in self._membership.names}

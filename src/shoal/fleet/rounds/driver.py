@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields, replace
 from math import inf, isfinite, nan
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import torch
 from torch import Tensor
@@ -37,6 +37,9 @@ from shoal.sync.stacked import Stacked
 from shoal.sync.states import ON_WEIGHTS_DEVICE, remap_rows
 from shoal.sync.traffic import TrafficLog
 from shoal.sync.wire import Wire, sending_changes
+
+if TYPE_CHECKING:
+    from shoal.fleet.rounds.center_join import CenterJoin
 
 _LEADERS_TRIED = 2
 _CENTER_AFTER_PERIODS = 4
@@ -64,6 +67,8 @@ class SyncDriver:
         """Under a rule that overlaps, the coverage when it prepared its messages for the next round."""
         self.early: MessageGather | None = None
         """The transfer of those messages."""
+        self.center_join: CenterJoin | None = None
+        """Lets workers join from the center, under a rule whose messages determine it."""
         self.trains_on: Callable[[], bool] = lambda: False
         """Returns whether more steps are certain to follow."""
         self.dropped = EMPTY
@@ -319,6 +324,8 @@ class SyncDriver:
         self._merge_coverage(exchange)
         _record_leader(self, outcome, exchange)
         self._apply_outcome(outcome, aux_state)
+        if self.center_join is not None and exchange.gathered is not None:
+            self.center_join.publish(self._state, exchange.gathered, self.list_merged(exchange))
         if self.rule.capabilities.overlaps:
             self.prepared = self.coverage
             self.early = exchange.send_early(self.rule.next_messages(self._state))
@@ -450,8 +457,8 @@ class SyncDriver:
             "slow": self.auxiliary.state_dict(),
         }
 
-    def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        """Load a state, raising UsageError if its rule, settings or wire format differ."""
+    def check_settings(self, values: Mapping[str, Any]) -> None:
+        """Raise UsageError if a state's rule, settings or wire format differ."""
         for name, own in (
             ("rule", self.rule.name),
             ("settings", self.rule.settings()),
@@ -462,9 +469,15 @@ class SyncDriver:
                     f"This worker has sync {name} {own}, but the fleet has {values[name]}. Start it with "
                     "the run's original script and arguments."
                 )
+
+    def load_state_dict(self, values: Mapping[str, Any]) -> None:
+        """Load a state that passes :meth:`check_settings`."""
+        self.check_settings(values)
         indices = sorted({*self._initial_indices, *values.get("unfrozen", ())})
         if indices != self.flat.indices:
             self.flat.select(indices)
+        if self.center_join is not None:
+            self.center_join.withdraw()
         self.leader_snapshot = None
         self.coverage = Coverage.decode(values.get("coverage", ""))
         self.dropped = self.prepared = EMPTY

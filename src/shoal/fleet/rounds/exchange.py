@@ -108,6 +108,8 @@ class FleetExchange:
         self.is_admitting = False
         self.early: MessageGather | None = None
         """A transfer that the last round has started."""
+        self.gathered: Tensor | None = None
+        """The result of :meth:`gather`."""
         self.received: dict[int, Tensor] = {}
         """The first row received from each worker number, which holds its weights.
 
@@ -170,8 +172,10 @@ class FleetExchange:
         It needs no confirmation, which would cost as much as a small message. If a peer dies after only
         some workers have all messages, the next quorum heals the others from them.
         """
-        if self.workers == 1:
-            return messages
+        self.gathered = messages if self.workers == 1 else self._gather(messages)
+        return self.gathered
+
+    def _gather(self, messages: Tensor) -> Tensor:
         self._record_collective("gather", messages.nbytes)
         early, membership = self.early, self.sync_point.membership
         if early is not None and early.is_open_in(self._world, membership.names):

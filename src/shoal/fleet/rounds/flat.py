@@ -379,6 +379,14 @@ def _named_statistics(layers: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
     ]
 
 
+def list_state_keys(model: nn.Module, flat: FlatWeights) -> list[list[str]]:
+    """Return the keys in the model's state of each exchanged parameter. Tied weights have several."""
+    keys: dict[int, list[str]] = {id(p): [] for p in flat.parameters}
+    for name, value in unwrap_compiled(model).state_dict(keep_vars=True).items():
+        keys.get(id(value), []).append(name)
+    return list(keys.values())
+
+
 class SnapshotWeights(FlatWeights):
     """The weights in the snapshot ``tree`` of a model like ``model``.
 
@@ -391,11 +399,7 @@ class SnapshotWeights(FlatWeights):
         self.parameters = flat.parameters
         self._indices = flat._indices
         self._tree = tree
-        self._names: list[list[str]] = [[] for _ in flat.parameters]
-        numbers = {id(p): number for number, p in enumerate(flat.parameters)}
-        for name, value in unwrap_compiled(model).state_dict(keep_vars=True).items():
-            if id(value) in numbers:  # tied weights have several names
-                self._names[numbers[id(value)]].append(name)
+        self._names = list_state_keys(model, flat)
         parts = [tree["model"][names[0]].reshape(-1) for names in self._names]
         self.flat = torch.cat(parts).to(flat.flat.device)
         if unknown:

@@ -1,12 +1,17 @@
-"""Put the leader's model into checkpoints and joiners' state."""
+"""Put the leader's model or the center into checkpoints and joiners' state."""
 
 from __future__ import annotations
+
+from typing import Any
 
 from shoal.distributed.base import Tree
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
+from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights, list_state_keys
 from shoal.fleet.state.frozen import copy_snapshot
+
+STATE_KEY = "shoal.sync"
+"""The registered name of the strategy, whose state holds the driver's under ``"rounds"``."""
 
 
 class RoundReplica(Replica):
@@ -17,9 +22,14 @@ class RoundReplica(Replica):
     def snapshot(self, *, share_frozen: bool = False) -> dict[str, Tree]:
         """Copy the state, substituting the leader's weights and buffers if there is a leader."""
         with self.overlay.suspended():
-            tree = super().snapshot(share_frozen=share_frozen)
+            tree: dict[str, Any] = super().snapshot(share_frozen=share_frozen)
         rounds = self.rounds
         model = self.executor.model
+        join = rounds.center_join
+        is_for_joiner = self.announced_kind == "train" and not share_frozen
+        if join and is_for_joiner and rounds.steps and join.can_replace(rounds.local_center):
+            keys = list_state_keys(model, rounds.flat)
+            join.omit_from(tree, tree["extra"][STATE_KEY]["rounds"], keys, self.executor.optimizer)
         if rounds.leader_snapshot is None:
             return tree
         weights = SnapshotWeights(tree, model, rounds.flat, unknown=False)
@@ -34,3 +44,12 @@ class RoundReplica(Replica):
         # The substituted tensors are still on the model's device.
         on_host = rounds.flat.flat.device.type == "cpu"
         return tree if on_host else copy_snapshot(tree, share_frozen=share_frozen)
+
+    def restore(self, tree: dict[str, Any]) -> None:
+        """Load a peer's snapshot, which may leave it to this worker to get the center."""
+        if "center_join" in tree:
+            rounds = tree["extra"][STATE_KEY]["rounds"]
+            self.rounds.check_settings(rounds)
+            assert self.rounds.center_join is not None
+            self.rounds.center_join.complete(tree, rounds)
+        super().restore(tree)

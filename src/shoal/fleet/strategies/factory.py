@@ -17,6 +17,7 @@ from shoal.errors import UsageError
 from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+from shoal.fleet.rounds.center_join import CenterJoin
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
@@ -33,7 +34,7 @@ from shoal.fleet.strategies.asynchronous import AsyncRounds, AsyncStrategy
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.strategies.periodic import PeriodicStrategy
 from shoal.scaling import Rule
-from shoal.sync import AllReduce, SyncRule
+from shoal.sync import AllReduce, SparseLoCo, SyncRule
 from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.conflicts import Feature, check_features, list_features
 
@@ -164,6 +165,8 @@ class StrategyFactory:
             transport = HttpTransport(elastic.advertise, elastic.secret, idle_seconds=idle)
         replica = self._replica(RoundReplica, executor)
         rounds = self._driver(SyncDriver, flat, executor, world, transport)
+        if elastic and isinstance(transport, HttpTransport) and isinstance(self.rule, SparseLoCo):
+            rounds.center_join = CenterJoin(self.rule, elastic, transport.server)
         replica.rounds = rounds
         rounds.shards = options.shards
         session = self.make_session(replica, rounds)

@@ -59,6 +59,7 @@ from shoal.fleet.rounds.output_model import (
     Which,
     list_outputs,
 )
+from shoal.fleet.rounds.replica import STATE_KEY
 from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
@@ -72,7 +73,6 @@ from shoal.fleet.strategies.deferred_leave import DeferredLeave
 T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
-STATE_KEY = "shoal.sync"
 DEFAULT_PERIOD_STEPS = 64
 """How often samples are accounted for under a rule that has no rounds."""
 
@@ -362,6 +362,8 @@ class PeriodicStrategy(SyncStrategy):
         is_evaluating = kind == "output" or bool(self._request.evaluates)
         while True:
             with self.session.waiting_for_quorum(kind, is_boundary=not is_evaluating):
+                if self.rounds.center_join is not None and self.progress.commits < 0:
+                    self.rounds.center_join.prefetch()
                 sync_point = self.world.start_sync_point(
                     self._report(kind), shrink_only=is_evaluating
                 )

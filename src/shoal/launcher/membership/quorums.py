@@ -50,6 +50,7 @@ class QuorumService:
         self._clock = clock
         self._rules: dict[str, QuorumRule] = defaultdict(lambda: QuorumRule(self.join_seconds))
         self._waiters: dict[str, dict[str, _Waiter]] = defaultdict(dict)
+        self._last_replies: dict[str, bytes] = {}
         self._connections: dict[tuple[str, str], HttpRequest] = {}
 
     def on_attend(self, request: HttpRequest, quorum: str, name: str) -> None:
@@ -85,6 +86,10 @@ class QuorumService:
                     self._dismiss(quorum, name)
         return waiter.reply
 
+    def on_last_quorum(self, quorum: str) -> bytes:
+        """Return the ``entries`` of the last quorum, from which a worker learns where the members are."""
+        return self._last_replies.get(quorum, b"{}")
+
     def update(self) -> None:
         """Form the quorums that no longer have to wait."""
         with self._lock:
@@ -119,6 +124,8 @@ class QuorumService:
         self.admitted |= names
         waiters = [self._waiters[quorum].pop(name) for name in names]
         reply = json.dumps({"entries": [waiter.entry for waiter in waiters]}).encode()
+        if waiters:
+            self._last_replies[quorum] = reply
         for waiter in waiters:
             waiter.reply = reply
             waiter.done.set()

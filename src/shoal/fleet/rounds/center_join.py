@@ -1,0 +1,231 @@
+"""Join a ``SparseLoCo`` run from its center, which the joiner downloads while the others train.
+
+The *outer state* is the center and the outer momentum after some number of rounds. It is equal on all
+members, and each round's messages determine the next one. So every member serves its outer state and the
+messages of its latest rounds, and a worker joins in three steps:
+
+1. Before it asks for a quorum, it downloads one member's outer state. It also collects the messages of the
+   rounds that pass meanwhile, from all members in turn, and applies them.
+2. At the sync point, it gets a snapshot without the trained weights, the outer state and the moments.
+3. It applies the few rounds that it still lacks, and starts from the center with nothing unsent.
+
+Invariant: the joiner's outer state has the checksum that the snapshot names. Step 1 only saves time. If a
+member dies during it, or the rounds outrun the download, step 3 downloads the state while the others wait.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from shoal._support.tensors import byte_view
+from shoal.data.coverage import EMPTY, Coverage
+from shoal.distributed.elastic import threads
+from shoal.distributed.transfer.client import fetch, latest
+from shoal.distributed.transfer.serialization import TransferError
+from shoal.distributed.transfer.server import WeightServer
+from shoal.errors import ShoalError
+from shoal.fleet.rounds.messages import ReplicaReport
+from shoal.sync.sparse_loco import SparseLoCo, SparseLoCoState
+from shoal.sync.stacked import Stacked
+
+if TYPE_CHECKING:
+    from shoal.distributed.elastic.world import ElasticWorld
+
+_log = logging.getLogger(__name__)
+# Another optimizer's state may hold what a fresh one cannot do without, such as a copy of the weights.
+_START_WITHOUT_STATE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+_MIN_KEPT_ROUNDS = 4
+_MAX_KEPT_ROUNDS = 256
+_OUTER = "outer-"
+
+
+@dataclass(frozen=True, eq=False)
+class OuterState:
+    """The ``[1, d]`` center and outer momentum after ``rounds`` rounds, in host memory."""
+
+    rounds: int
+    center: Tensor
+    buffer: Tensor
+
+    @property
+    def checksum(self) -> int:
+        center, buffer = (byte_view(tensor).numpy().data for tensor in (self.center, self.buffer))
+        return zlib.crc32(buffer, zlib.crc32(center))
+
+
+class CenterJoin:
+    """Both sides of the protocol: a member serves its rounds, and a joiner follows them."""
+
+    def __init__(self, rule: SparseLoCo, world: ElasticWorld, server: WeightServer) -> None:
+        self._rule = rule
+        self._world = world
+        self._server = server
+        self._outer: OuterState | None = None  # the newest that this worker has
+        self._served_center: Tensor | None = None  # the rule's tensor that it was copied from
+        self._served_rounds: deque[int] = deque()
+        self._coverage = EMPTY
+        self._has_prefetched = False
+
+    # A member's side
+
+    def publish(self, state: SparseLoCoState, messages: Tensor, coverage: Coverage) -> None:
+        """Serve a round's ``messages`` and their result, which accounts for ``coverage``.
+
+        The kept messages take about as much memory as the center.
+        """
+        if self._outer is not None:
+            self._server.withdraw(f"{_OUTER}{self._outer.rounds}")
+        self._outer = outer = OuterState(state.rounds, state.center.cpu(), state.buffer.cpu())
+        self._served_center = state.center
+        self._coverage = coverage
+        kept = min(max(outer.center.nbytes // messages.nbytes, _MIN_KEPT_ROUNDS), _MAX_KEPT_ROUNDS)
+        self._served_rounds.append(outer.rounds)
+        while len(self._served_rounds) > kept:
+            self._server.withdraw(f"round-{self._served_rounds.popleft()}")
+        publish, limit = self._server.publish, 2 * _MAX_KEPT_ROUNDS
+        publish(f"round-{outer.rounds}", {"messages": messages}, keep=limit)
+        tensors = {"center": outer.center, "buffer": outer.buffer}
+        publish(f"{_OUTER}{outer.rounds}", tensors, keep=limit)
+
+    def withdraw(self) -> None:
+        """Stop serving, because this worker has loaded a state whose rounds may have been others."""
+        if self._outer is not None:
+            self._server.withdraw(f"{_OUTER}{self._outer.rounds}")
+        while self._served_rounds:
+            self._server.withdraw(f"round-{self._served_rounds.pop()}")
+        self._served_center = None
+
+    def can_replace(self, center: Tensor) -> bool:
+        """Return whether the rule's ``center`` is served, and its samples are known.
+
+        It is not before the first round after a start, a resume or an unfreezing.
+        """
+        return center is self._served_center and bool(self._coverage)
+
+    def omit_from(
+        self,
+        tree: dict[str, Any],
+        rounds: dict[str, Any],
+        names: Sequence[Sequence[str]],
+        optimizer: torch.optim.Optimizer,
+    ) -> None:
+        """Take out of a snapshot what a joiner derives from the outer state.
+
+        Args:
+            rounds: The sync driver's part of ``tree``.
+            names: The keys in the model's state of each parameter in the center.
+        """
+        assert self._outer is not None
+        model = tree["model"]
+        tree["center_join"] = {
+            "address": self._server.address,
+            "oldest_round": self._served_rounds[0],
+            "checksum": self._outer.checksum,
+            "layout": [(list(keys), list(model[keys[0]].shape)) for keys in names],
+        }
+        for keys in names:
+            model |= dict.fromkeys(keys)
+        if type(optimizer) in _START_WITHOUT_STATE:
+            tree["optimizer"]["state"] = {}
+        rounds["state"] = {k: v for k, v in rounds["state"].items() if not isinstance(v, Tensor)}
+        rounds["coverage"] = self._coverage.encode()
+
+    # A joiner's side
+
+    def prefetch(self) -> None:
+        """Follow a running fleet's outer state until this worker is about a round behind."""
+        if self._has_prefetched:
+            return
+        self._has_prefetched = True
+        try:
+            notes = self._world.fetch_last_notes()
+            if addresses := [ReplicaReport.decode(note).address for note in notes]:
+                self._follow(addresses)
+        except (OSError, ShoalError) as error:
+            _log.info("Could not download the center in the background: %s", error)
+
+    def complete(self, tree: dict[str, Any], rounds: dict[str, Any]) -> None:
+        """Invert :meth:`omit_from`, with the center as the weights.
+
+        Raises:
+            TransferError: The snapshot's source does not serve its outer state.
+        """
+        source = tree.pop("center_join")
+        outer = self._catch_up(source, rounds["state"]["rounds"])
+        sizes = [torch.Size(shape).numel() for _, shape in source["layout"]]
+        parts = outer.center[0].clone().split(sizes)
+        for (keys, shape), part in zip(source["layout"], parts, strict=True):
+            tree["model"] |= dict.fromkeys(keys, part.view(shape))
+        fresh = self._rule.state_dict(self._rule.init(outer.center, Stacked(1)))
+        rounds["state"] = fresh | rounds["state"] | {"center": outer.center, "buffer": outer.buffer}
+
+    def _follow(self, addresses: list[str]) -> None:
+        first = self._ask_for_round(addresses[-1])
+        # The last rank is least likely to share its link with the supervisor.
+        download = threads.submit(lambda: self._fetch_outer(addresses[-1], first), "shoal-center")
+        waiting: list[Tensor] = []
+        with suppress(TransferError):  # The download's end cancels the wait for the next round.
+            while not download.done():
+                number = first + len(waiting) + 1
+                waiting.append(self._fetch_messages(addresses, number, download.done))
+        self._outer = download.result()
+        for messages in waiting:
+            self._apply(messages)
+        for number in range(self._outer.rounds, self._ask_for_round(addresses[-1])):
+            self._apply(self._fetch_messages(addresses, number + 1))
+
+    def _catch_up(self, source: dict[str, Any], target: int) -> OuterState:
+        self.withdraw()
+        address = source["address"]
+        own = self._outer
+        if own is not None and own.rounds + 1 >= source["oldest_round"]:
+            with suppress(ShoalError):  # such as the messages of a model that has since grown
+                for number in range(own.rounds, target):
+                    self._apply(self._fetch_messages([address], number + 1))
+        if self._outer is None or self._outer.checksum != source["checksum"]:
+            _log.info("Downloading the center of round %d while the others wait.", target)
+            self._outer = self._fetch_outer(address, target)
+        return self._outer
+
+    def _apply(self, messages: Tensor) -> None:
+        outer = self._outer
+        assert outer is not None
+        center, buffer = self._rule.take_outer_step(outer.center, outer.buffer, messages)
+        self._outer = OuterState(outer.rounds + 1, center, buffer)
+
+    def _ask_for_round(self, address: str) -> int:
+        key = latest(address, self._world.secret, idle_seconds=self._server.idle_seconds) or ""
+        if not key.startswith(_OUTER):
+            raise TransferError(f"{address} serves no center yet.")
+        return int(key.removeprefix(_OUTER))
+
+    def _fetch_outer(self, address: str, number: int) -> OuterState:
+        return OuterState(number, **self._fetch([address], f"{_OUTER}{number}"))
+
+    def _fetch_messages(
+        self, addresses: list[str], number: int, stop: Callable[[], bool] = lambda: False
+    ) -> Tensor:
+        turn = number % len(addresses)
+        sources = addresses[turn:] + addresses[:turn]
+        return self._fetch(sources, f"round-{number}", stop)["messages"]
+
+    def _fetch(
+        self, sources: list[str], key: str, stop: Callable[[], bool] = lambda: False
+    ) -> dict[str, Tensor]:
+        world = self._world
+        return fetch(
+            sources,
+            key,
+            world.secret,
+            idle_seconds=self._server.idle_seconds,
+            stop=lambda: stop() or world.wants_to_leave,
+        ).tensors
