@@ -53,7 +53,7 @@ class Hosts:
             total += int(_run(f"ip netns exec {name} cat {TX_BYTES}"))
             for line in _run(f"ip netns exec {name} ss -HOtin state established").splitlines():
                 local, peer = line.split()[2:4]
-                counters = dict(re.findall(r"(bytes_sent|segs_out):(\d+)", line))
+                counters = dict(re.findall(r"\b(bytes_sent|segs_out):(\d+)", line))
                 headers = _HEADER_BYTES * int(counters.get("segs_out", 0))
                 if local.rpartition(":")[0] != peer.rpartition(":")[0]:
                     sockets[local, peer] = int(counters.get("bytes_sent", 0)) + headers

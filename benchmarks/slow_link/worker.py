@@ -25,6 +25,7 @@ from benchmarks.slow_link.hosts import ADDRESSES, TX_BYTES
 from benchmarks.slow_link.methods import METHODS, Method
 from benchmarks.torchft_baseline import start_lighthouse, torchft_manager
 from shoal.distributed.control.supervisor_client import connect
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 
 Samples = tuple[Tensor, Tensor]
@@ -35,7 +36,9 @@ def train_shoal(
     method: Method, model: nn.Module, optimizer: torch.optim.Optimizer, train: Samples, seed: int
 ) -> Iterator[dict[str, Tensor] | None]:
     # The default world would start training before the other hosts have joined.
-    world = ElasticWorld(connect(), min_workers=method.workers)
+    link = connect()
+    timing = ElasticTimeouts().with_options(link.timeouts)
+    world = ElasticWorld(link, timing=timing, min_workers=method.workers)
     fleet = shoal.init(model, optimizer, sync=method.rule, wire=method.wire, seed=seed, world=world)
     batches = fleet.steps(train, local_batch=method.local_batch, max_samples=2 * MAX_SAMPLES)
     for step, (x, y) in enumerate(batches):
