@@ -8,12 +8,16 @@ import random
 import signal
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from shoal.distributed.elastic.rendezvous import Rendezvous
+from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess
@@ -725,3 +729,12 @@ def test_workers_may_break_at_different_steps_despite_the_minimum(fleet: Fleet) 
     workers = [fleet.start(until=10**6, min_workers=2, leave_at=at) for at in (5, 8)]
     fleet.open()
     assert [result["commits"] for result in fleet.results(*workers)] == [6, 9]
+
+
+@pytest.mark.parametrize(("own", "at_start", "required"), [(4, 1, 4), (4, 4, 2)])
+def test_only_the_runs_minimum_follows_the_supervisor(own, at_start, required) -> None:
+    link = SimpleNamespace(name="w0", quorum="q", advertise="127.0.0.1", token="t")
+    link.min_workers = at_start
+    with closing(Rendezvous(link, ElasticTimeouts(), "cpu", own, lambda: False)) as rendezvous:
+        link.min_workers = 2
+        assert rendezvous.required_workers == required

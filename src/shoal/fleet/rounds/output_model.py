@@ -72,9 +72,9 @@ class LocalModelSelector:
             return self._own
         if which is None or self._rounds.reduces or self._tracks(wanted):
             return self.latest(wanted)
-        advice = (
-            f"Save after fleet.epochs() has ended, or after fleet.evaluate(..., which={which!r})."
-        )
+        advice = f"Save after fleet.evaluate(..., which={which!r})."
+        if which in list_outputs(self._rounds.rule):
+            advice = f"Save after fleet.epochs() has ended, or after fleet.evaluate(..., which={which!r})."
         if output is None:
             raise UsageError(
                 f"Cannot save the {which} model, because the workers have not exchanged it yet. {advice}"
