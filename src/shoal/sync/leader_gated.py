@@ -52,7 +52,9 @@ class LeaderGated(SyncRule[LeaderGatedState]):
     """Apply DiLoCo's outer step to the mean of the workers that score within ``margin`` of the best.
 
     Use it on slow links when a worker may be faulty. While all workers are within the margin, it equals
-    :class:`DiLoCo`. With scores s, outer weights c and momentum buffer b::
+    :class:`DiLoCo`, unless it has a ``density``.
+
+    With scores s, outer weights c and momentum buffer b::
 
         A = {i : s_i <= min s + margin}
         D = c - mean of x_i over A;   b <- mu b + D;   c <- c - outer_lr (D + mu b)
@@ -74,8 +76,9 @@ class LeaderGated(SyncRule[LeaderGatedState]):
             one that misreports. With two, the higher value counts. Each worker sends its weights twice
             more and evaluates four models per round.
         density: Send only this share of the entries of x_i - c, in (0, 1], with the codec and the error
-            buffer of :class:`SparseLoCo`. An excluded worker sends nothing and forgets what it has not
-            sent, so that a faulty update cannot arrive later. Use an ``outer_momentum`` near 0.5 with it.
+            buffer of :class:`SparseLoCo`. An excluded worker's message is empty, and it clears its
+            buffer. The final model and a resume lack what the buffers hold. Use an ``outer_momentum`` near
+            0.5 with it.
 
     Raises:
         UsageError: An argument is out of range.

@@ -47,7 +47,7 @@ for x in fleet.steps(torch.eye(200).repeat(10, 1), local_batch=2, max_steps=3000
     state = fleet._session.rounds._state
     seen["centers"][state.rounds] = [state.center.double().sum().item(), state.buffer.norm().item()]
     time.sleep(0.02)
-    joined_at = joined_at or (fleet.workers == 3 and fleet.step_count)
+    joined_at = joined_at or (name == "w2" and fleet.step_count)
     if joined_at and fleet.step_count > joined_at + 12:
         fleet.stop()
 (here / f"{name}.json").write_text(json.dumps(seen))
@@ -56,18 +56,25 @@ for x in fleet.steps(torch.eye(200).repeat(10, 1), local_batch=2, max_steps=3000
 
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("rule", "fails"), [("overlap=True", False), ("residual='buffer'", True)], ids=["ok", "fails"]
+    ("rule", "fails", "event", "downloads"),
+    [
+        ("overlap=True", False, "join", ["background"]),
+        ("residual='buffer'", True, "join", ["background"] * 4 + ["waiting"]),
+        ("overlap=True", False, "kill", ["waiting"]),
+    ],
+    ids=["background", "failed download", "below the minimum"],
 )
-def test_a_joiner_follows_the_center_while_the_others_train(tmp_path, rule, fails):
-    (tmp_path / "events.toml").write_text("[[event]]\nat_step = 20\njoin = 1\n")
+def test_a_joiner_starts_from_the_center(tmp_path, rule, fails, event, downloads):
+    (tmp_path / "events.toml").write_text(f"[[event]]\nat_step = 20\n{event} = 1\n")
     script = TRAIN.replace("RULE", f"sync_every=4, {rule}").replace("FAILS", str(fails))
-    run = Run(tmp_path, script, "--workers", "2", "--script", str(tmp_path / "events.toml"))
+    workers = "2:2" if event == "kill" else "2"
+    run = Run(tmp_path, script, "--workers", workers, "--script", str(tmp_path / "events.toml"))
     try:
         assert run.wait(100.0) == 0, run.out + run.err
     finally:
         run.close()
     member, joiner = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("w0", "w2"))
-    assert joiner["downloads"] == ["background", "waiting"][: 1 + fails]
+    assert joiner["downloads"] == downloads
     assert joiner["starts_at_center"]
     assert joiner["snapshot_bytes"] < 20_000  # The weights alone have 322,400 bytes.
     assert len(joiner["centers"]) >= 3

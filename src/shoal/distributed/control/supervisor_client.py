@@ -50,6 +50,7 @@ class HttpSupervisorClient:
         group: This worker's group index. A run without groups has the single group 0.
         group_sizes: Active workers per group, including those that are still starting.
         trained_groups: The groups with a connected worker that holds their state.
+        trained_workers: The other workers of its group that hold the state.
         patience_seconds: How long workers wait below ``min_workers`` before they stop gracefully.
         is_stopping: Whether all workers have been asked to leave.
         timeouts: The timeouts that were set for this run, by option name.
@@ -101,6 +102,7 @@ class HttpSupervisorClient:
         self.group: int = state["group"]
         self.group_sizes: tuple[int, ...] = tuple(state["group_sizes"])
         self.trained_groups: tuple[int, ...] = tuple(state["trained_groups"])
+        self.trained_workers: int = state["trained_workers"]
         self.min_workers: int = state["min_workers"]
         self.patience_seconds: float = state["patience_seconds"]
         self.is_stopping: bool = state["stopping"]

@@ -160,6 +160,11 @@ class ElasticWorld:
         notes = {name: self._metadata[name]["note"] for name in membership.names}
         return SyncPoint(membership, notes, self._find_leavers())
 
+    @property
+    def lacks_workers(self) -> bool:
+        """Whether the other workers are too few to train without this one."""
+        return getattr(self.link, "trained_workers", 0) < self._rendezvous.required_workers
+
     def fetch_last_notes(self) -> list[SyncMetadata]:
         """Return the notes of a running fleet's last sync point in rank order, without joining it.
 

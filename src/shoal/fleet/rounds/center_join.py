@@ -9,16 +9,19 @@ messages of its latest rounds, and a worker joins in three steps:
 2. At the sync point, it gets a snapshot without the trained weights, the outer state and the moments.
 3. It applies the few rounds that it still lacks, and starts from the center with nothing unsent.
 
-Invariant: the joiner's outer state has the checksum that the snapshot names. Step 1 only saves time. If a
-member dies during it, or the rounds outrun the download, step 3 downloads the state while the others wait.
+Invariant: the joiner uses a replayed outer state only if it has the checksum that the snapshot names. So
+step 1 only saves time. If it fails, step 3 downloads the state while the others wait. Step 1 also ends when
+the fleet is below its minimum, since the others then wait anyway, and only for a limited time.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import zlib
 from collections import deque
 from collections.abc import Callable, Sequence
+from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -29,7 +32,7 @@ from torch import Tensor
 from shoal._support.tensors import byte_view
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.elastic import threads
-from shoal.distributed.transfer.client import fetch, latest
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch, latest
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import ShoalError
@@ -42,9 +45,11 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 # Another optimizer's state may hold what a fresh one cannot do without, such as a copy of the weights.
-_START_WITHOUT_STATE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
+_RESTARTABLE_OPTIMIZERS = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 _MIN_KEPT_ROUNDS = 4
 _MAX_KEPT_ROUNDS = 256
+_ATTEMPTS = 4
+_RETRY_SECONDS = 1.0
 _OUTER = "outer-"
 
 
@@ -73,7 +78,7 @@ class CenterJoin:
         self._served_center: Tensor | None = None  # the rule's tensor that it was copied from
         self._served_rounds: deque[int] = deque()
         self._coverage = EMPTY
-        self._has_prefetched = False
+        self._is_prefetching = False
 
     # A member's side
 
@@ -82,8 +87,7 @@ class CenterJoin:
 
         The kept messages take about as much memory as the center.
         """
-        if self._outer is not None:
-            self._server.withdraw(f"{_OUTER}{self._outer.rounds}")
+        previous = self._outer
         self._outer = outer = OuterState(state.rounds, state.center.cpu(), state.buffer.cpu())
         self._served_center = state.center
         self._coverage = coverage
@@ -95,6 +99,8 @@ class CenterJoin:
         publish(f"round-{outer.rounds}", {"messages": messages}, keep=limit)
         tensors = {"center": outer.center, "buffer": outer.buffer}
         publish(f"{_OUTER}{outer.rounds}", tensors, keep=limit)
+        if previous is not None and previous.rounds != outer.rounds:
+            self._server.withdraw(f"{_OUTER}{previous.rounds}")
 
     def withdraw(self) -> None:
         """Stop serving, because this worker has loaded a state whose rounds may have been others."""
@@ -104,7 +110,7 @@ class CenterJoin:
             self._server.withdraw(f"round-{self._served_rounds.pop()}")
         self._served_center = None
 
-    def can_replace(self, center: Tensor) -> bool:
+    def serves_center(self, center: Tensor) -> bool:
         """Return whether the rule's ``center`` is served, and its samples are known.
 
         It is not before the first round after a start, a resume or an unfreezing.
@@ -114,14 +120,14 @@ class CenterJoin:
     def omit_from(
         self,
         tree: dict[str, Any],
-        rounds: dict[str, Any],
+        driver: dict[str, Any],
         names: Sequence[Sequence[str]],
         optimizer: torch.optim.Optimizer,
     ) -> None:
         """Take out of a snapshot what a joiner derives from the outer state.
 
         Args:
-            rounds: The sync driver's part of ``tree``.
+            driver: The sync driver's part of ``tree``.
             names: The keys in the model's state of each parameter in the center.
         """
         assert self._outer is not None
@@ -134,54 +140,64 @@ class CenterJoin:
         }
         for keys in names:
             model |= dict.fromkeys(keys)
-        if type(optimizer) in _START_WITHOUT_STATE:
+        if type(optimizer) in _RESTARTABLE_OPTIMIZERS:
             tree["optimizer"]["state"] = {}
-        rounds["state"] = {k: v for k, v in rounds["state"].items() if not isinstance(v, Tensor)}
-        rounds["coverage"] = self._coverage.encode()
+        driver["state"] = {k: v for k, v in driver["state"].items() if not isinstance(v, Tensor)}
+        driver["coverage"] = self._coverage.encode()
 
     # A joiner's side
 
     def prefetch(self) -> None:
         """Follow a running fleet's outer state until this worker is about a round behind."""
-        if self._has_prefetched:
-            return
-        self._has_prefetched = True
-        try:
-            notes = self._world.fetch_last_notes()
-            if addresses := [ReplicaReport.decode(note).address for note in notes]:
-                self._follow(addresses)
-        except (OSError, ShoalError) as error:
-            _log.info("Could not download the center in the background: %s", error)
+        self._is_prefetching = True
+        for attempt in range(_ATTEMPTS):
+            try:
+                notes = self._world.fetch_last_notes()
+                if not notes or self._is_cancelled():
+                    return
+                addresses = [ReplicaReport.decode(note).address for note in notes]
+                # The last rank is least likely to share its link with the supervisor.
+                self._download(addresses[(-1 - attempt) % len(addresses)], addresses)
+                return
+            except (OSError, ShoalError) as error:
+                _log.info("Could not download the center in the background: %s", error)
 
-    def complete(self, tree: dict[str, Any], rounds: dict[str, Any]) -> None:
+    def restore_omitted(self, tree: dict[str, Any], driver: dict[str, Any]) -> None:
         """Invert :meth:`omit_from`, with the center as the weights.
 
         Raises:
             TransferError: The snapshot's source does not serve its outer state.
         """
+        self._is_prefetching = False
         source = tree.pop("center_join")
-        outer = self._catch_up(source, rounds["state"]["rounds"])
+        outer = self._catch_up(source, driver["state"]["rounds"])
         sizes = [torch.Size(shape).numel() for _, shape in source["layout"]]
         parts = outer.center[0].clone().split(sizes)
         for (keys, shape), part in zip(source["layout"], parts, strict=True):
             tree["model"] |= dict.fromkeys(keys, part.view(shape))
         fresh = self._rule.state_dict(self._rule.init(outer.center, Stacked(1)))
-        rounds["state"] = fresh | rounds["state"] | {"center": outer.center, "buffer": outer.buffer}
+        driver["state"] = fresh | driver["state"] | {"center": outer.center, "buffer": outer.buffer}
 
-    def _follow(self, addresses: list[str]) -> None:
-        first = self._ask_for_round(addresses[-1])
-        # The last rank is least likely to share its link with the supervisor.
-        download = threads.submit(lambda: self._fetch_outer(addresses[-1], first), "shoal-center")
+    def _download(self, source: str, addresses: list[str]) -> None:
+        first = self._fetch_latest_round(source)
+        download = threads.submit(lambda: self._fetch_outer(source, first), "shoal-center")
         waiting: list[Tensor] = []
-        with suppress(TransferError):  # The download's end cancels the wait for the next round.
-            while not download.done():
+        while not download.done():
+            try:
                 number = first + len(waiting) + 1
                 waiting.append(self._fetch_messages(addresses, number, download.done))
+            except (
+                TransferError
+            ):  # The next round is late, or the download's end has cancelled the wait.
+                futures.wait([download], _RETRY_SECONDS)
         self._outer = download.result()
         for messages in waiting:
             self._apply(messages)
-        for number in range(self._outer.rounds, self._ask_for_round(addresses[-1])):
-            self._apply(self._fetch_messages(addresses, number + 1))
+        behind = math.inf
+        while 0 < (missing := self._fetch_latest_round(source) - self._outer.rounds) < behind:
+            behind = missing
+            for _ in range(missing):
+                self._apply(self._fetch_messages(addresses, self._outer.rounds + 1))
 
     def _catch_up(self, source: dict[str, Any], target: int) -> OuterState:
         self.withdraw()
@@ -192,7 +208,7 @@ class CenterJoin:
                 for number in range(own.rounds, target):
                     self._apply(self._fetch_messages([address], number + 1))
         if self._outer is None or self._outer.checksum != source["checksum"]:
-            _log.info("Downloading the center of round %d while the others wait.", target)
+            _log.warning("Downloading the center while the other workers wait.")
             self._outer = self._fetch_outer(address, target)
         return self._outer
 
@@ -202,30 +218,37 @@ class CenterJoin:
         center, buffer = self._rule.take_outer_step(outer.center, outer.buffer, messages)
         self._outer = OuterState(outer.rounds + 1, center, buffer)
 
-    def _ask_for_round(self, address: str) -> int:
+    def _fetch_latest_round(self, address: str) -> int:
         key = latest(address, self._world.secret, idle_seconds=self._server.idle_seconds) or ""
         if not key.startswith(_OUTER):
             raise TransferError(f"{address} serves no center yet.")
         return int(key.removeprefix(_OUTER))
 
     def _fetch_outer(self, address: str, number: int) -> OuterState:
-        return OuterState(number, **self._fetch([address], f"{_OUTER}{number}"))
+        return OuterState(number, **self._fetch([address], f"{_OUTER}{number}").tensors)
 
     def _fetch_messages(
         self, addresses: list[str], number: int, stop: Callable[[], bool] = lambda: False
     ) -> Tensor:
+        """Ask the members in turn, and remove from ``addresses`` those that another had to replace."""
         turn = number % len(addresses)
         sources = addresses[turn:] + addresses[:turn]
-        return self._fetch(sources, f"round-{number}", stop)["messages"]
+        fetched = self._fetch(sources, f"round-{number}", stop)
+        for failed in sources[: sources.index(fetched.source)]:
+            addresses.remove(failed)
+        return fetched.tensors["messages"]
 
     def _fetch(
         self, sources: list[str], key: str, stop: Callable[[], bool] = lambda: False
-    ) -> dict[str, Tensor]:
-        world = self._world
+    ) -> FetchedSnapshot:
         return fetch(
             sources,
             key,
-            world.secret,
+            self._world.secret,
             idle_seconds=self._server.idle_seconds,
-            stop=lambda: stop() or world.wants_to_leave,
-        ).tensors
+            stop=lambda: stop() or self._is_cancelled(),
+        )
+
+    def _is_cancelled(self) -> bool:
+        world = self._world
+        return world.wants_to_leave or (self._is_prefetching and world.lacks_workers)

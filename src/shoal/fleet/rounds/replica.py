@@ -27,9 +27,11 @@ class RoundReplica(Replica):
         model = self.executor.model
         join = rounds.center_join
         is_for_joiner = self.announced_kind == "train" and not share_frozen
-        if join and is_for_joiner and rounds.steps and join.can_replace(rounds.local_center):
+        if join and is_for_joiner and rounds.steps and join.serves_center(rounds.local_center):
             keys = list_state_keys(model, rounds.flat)
-            join.omit_from(tree, tree["extra"][STATE_KEY]["rounds"], keys, self.executor.optimizer)
+            if all(keys):  # A module's own state_dict may hide a parameter.
+                driver = tree["extra"][STATE_KEY]["rounds"]
+                join.omit_from(tree, driver, keys, self.executor.optimizer)
         if rounds.leader_snapshot is None:
             return tree
         weights = SnapshotWeights(tree, model, rounds.flat, unknown=False)
@@ -51,5 +53,6 @@ class RoundReplica(Replica):
             rounds = tree["extra"][STATE_KEY]["rounds"]
             self.rounds.check_settings(rounds)
             assert self.rounds.center_join is not None
-            self.rounds.center_join.complete(tree, rounds)
+            self.rounds.center_join.restore_omitted(tree, rounds)
+            self.executor.managed_optimizer.fill_omitted_state(tree["optimizer"])
         super().restore(tree)

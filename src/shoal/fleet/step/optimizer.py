@@ -176,6 +176,11 @@ class ManagedOptimizer:
             for key in {"params", "param_names"} & group.keys():
                 group[key] = list(compress(group[key], is_kept))
 
+    def fill_omitted_state(self, saved: dict[str, Any]) -> None:
+        """Make a worker keep its own moments when it loads ``saved``, if that has none."""
+        if not saved["state"] and saved.get(_NAMES) == self._group_names():
+            saved["state"] = self.state_dict()["state"]
+
     def state_by_name(self) -> dict[str, Any]:
         """Return :meth:`state_dict` in a form that does not depend on the order of the parameters."""
         saved = self.state_dict()

@@ -103,6 +103,7 @@ class QuorumService:
                 for name in list(waiters):
                     self._dismiss(quorum, name)
             self._rules.clear()
+            self._last_replies.clear()
 
     def _leave(self, request: HttpRequest, quorum: str, name: str) -> None:
         with self._lock:

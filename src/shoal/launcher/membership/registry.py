@@ -772,6 +772,7 @@ class WorkerRegistry:
                 "version": self._version,
                 "joins": sum(m.join_requests for m in others),
                 "trained": is_awaited or any(self.is_trained(m) for m in others),
+                "trained_workers": sum(m.is_training for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
                 "stopping": self.stopping,
                 "turned_back": self.is_unneeded(name),
