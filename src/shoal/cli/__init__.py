@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from shoal._support.console import echo
+from shoal._support.processes import release_descriptors
+from shoal.errors import ShoalError
 
 if TYPE_CHECKING:
     import typer
@@ -32,8 +34,8 @@ SUBCOMMANDS = (
 )
 
 
-def application() -> typer.Typer:
-    """Build the Typer application."""
+def application(names: Sequence[str] = SUBCOMMANDS) -> typer.Typer:
+    """Build the Typer application. It imports only the subcommands ``names``."""
     import typer
 
     from shoal.cli.help import HELP_OPTIONS
@@ -59,7 +61,7 @@ def application() -> typer.Typer:
     ) -> None:
         """Elastic data-parallel training for PyTorch."""
 
-    for name in SUBCOMMANDS:
+    for name in names:
         importlib.import_module(f"shoal.cli.{name}").register(app)
     return app
 
@@ -69,11 +71,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     import typer
 
     from shoal.cli.help import prepare_help
-    from shoal.errors import ShoalError
 
-    command = typer.main.get_command(application())
-    prepare_help(command)
     argv = list(sys.argv[1:] if arguments is None else arguments)
+    # Only the general help and the suggestions for a mistyped command need all of them.
+    chosen = [name for name in argv[:1] if name in SUBCOMMANDS]
+    command = typer.main.get_command(application(chosen or SUBCOMMANDS))
+    prepare_help(command)
+    called = " ".join(["shoal", *chosen])
     try:
         result = command.main(args=argv, prog_name="shoal", standalone_mode=False)
         _flush()
@@ -83,7 +87,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         text = error.strerror or str(error)
         location = f"{error.filename}: " if error.filename is not None else ""
-        _print_error(f"shoal {_subcommand(argv).strip()}".rstrip() + f": {location}{text}")
+        _print_error(f"{called}: {location}{text}")
         return 1
     except typer.Abort:
         return 1
@@ -94,7 +98,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             raise
         text = " ".join(str(message()).split())
         if text:
-            _print_error(f"shoal: {text} (see `shoal {_subcommand(argv)}--help`)")
+            _print_error(f"shoal: {text} (see `{called} --help`)")
         return int(getattr(error, "exit_code", 2))
     return result if isinstance(result, int) else 0
 
@@ -116,14 +120,8 @@ def _print_error(text: str) -> None:
 
 def _flush() -> None:
     """Flush output now. A broken pipe at interpreter exit would change the exit code."""
-    from shoal._support.processes import release_descriptors as let_go_of
-
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
         except OSError:
-            let_go_of([stream.fileno()])
-
-
-def _subcommand(argv: list[str]) -> str:
-    return f"{argv[0]} " if argv and argv[0] in SUBCOMMANDS else ""
+            release_descriptors([stream.fileno()])

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.run import IsModule, _build_config
+from shoal.cli.run import IsModule, RunOptions, build_config
 
 if TYPE_CHECKING:
     from shoal.check.script_check import CheckReport
@@ -48,17 +48,10 @@ def check(
             )
         echo(f"  running: {scenario}", err=as_json)
 
-    config = _build_config(
-        "1",
-        None,
-        [],
-        train_script=train_script,
-        arguments=tuple(arguments or ()),
-        module=str(train_script) if is_module else None,
-        run_dir=Path(),
-        auto_resume=False,
+    options = RunOptions(
+        train_script=train_script, arguments=arguments, is_module=is_module, run_dir=Path()
     )
-    report = check_script(config, steps=steps, announce=announce)
+    report = check_script(build_config(options), steps=steps, announce=announce)
     echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
     raise typer.Exit(EXIT_CODES[report.verdict])
 

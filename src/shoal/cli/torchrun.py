@@ -5,37 +5,19 @@ from __future__ import annotations
 import os
 import re
 import socket
+import tomllib
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from shoal.distributed.control.client import MAX_PORT
+from shoal.distributed.control.http import join_address, listen
 from shoal.errors import UsageError
-
-if TYPE_CHECKING:
-    from shoal.launcher.config import LaunchConfig
+from shoal.launcher.config import LaunchConfig, count_devices, is_loopback
+from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
 
 RENDEZVOUS_PORT = 29400
 MASTER_PORT = 29500
-_OUTPUT = (
-    "shoal shows the primary worker's output, or every worker's with --all-output, and logs all"
-)
-_SCRIPT = "shoal runs Python scripts, or modules with -m"
-_UNNEEDED = "shoal needs no such setting. Omit it"
-UNSUPPORTED = {
-    "--rdzv-conf": "Use --gather-seconds, --patience and --timeout",
-    "--log-dir": "Use --run-dir, whose logs directory has each worker's output",
-    "--signals-to-handle": "SIGINT, SIGTERM and SIGHUP stop the run. See also --sigterm-is-notice",
-    "--shutdown-timeout": "Use --drain-seconds",
-    "--event-log-handler": "Events go to events.jsonl in --run-dir",
-    "--numa-binding": "Start shoal run under numactl",
-    "--virtual-local-rank": "Each worker uses the GPU with the index LOCAL_RANK. Omit it",
-    **dict.fromkeys(("--no-python", "--run-path"), _SCRIPT),
-    **dict.fromkeys(("--monitor-interval", "--start-method", "--role", "--use-env"), _UNNEEDED),
-    **dict.fromkeys(("--exit-barrier-timeout", "--print-completion"), _UNNEEDED),
-    **dict.fromkeys(("-t", "--tee", "-r", "--redirects", "--local-ranks-filter"), _OUTPUT),
-    **dict.fromkeys(("--logs-specs", "--duplicate-stdout-filters"), _OUTPUT),
-    **dict.fromkeys(("--duplicate-stderr-filters", "--log-line-prefix-template"), _OUTPUT),
-}
+UNSUPPORTED = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
 """What to do instead of each option that has no meaning in shoal."""
 
 
@@ -43,20 +25,19 @@ UNSUPPORTED = {
 class TorchrunOptions:
     """torchrun's options, by their names. None means that one was not given."""
 
-    nproc_per_node: str | None
-    nnodes: str | None
-    standalone: bool
-    rdzv_endpoint: str | None
-    rdzv_backend: str | None
-    master_addr: str | None
-    master_port: int | None
-    node_rank: int | None
-    local_addr: str | None
+    nproc_per_node: str | None = None
+    nnodes: str | None = None
+    standalone: bool = False
+    rdzv_endpoint: str | None = None
+    rdzv_backend: str | None = None
+    rdzv_id: str | None = None
+    master_addr: str | None = None
+    master_port: int | None = None
+    node_rank: int | None = None
+    local_addr: str | None = None
 
     def apply(self, config: LaunchConfig) -> LaunchConfig:
         """Set the fleet's size. As under torchrun, it does not train below the smallest number of nodes."""
-        from shoal.launcher.config import count_devices
-
         if self.rdzv_backend not in (None, "c10d", "static"):
             raise UsageError(
                 f"--rdzv-backend {self.rdzv_backend} is not supported, because the first machine is the "
@@ -79,9 +60,6 @@ class TorchrunOptions:
 
     def find_endpoint(self) -> tuple[str, int] | None:
         """Return the host and port of the first machine, or None if the run has only one."""
-        from shoal.distributed.control.client import MAX_PORT
-        from shoal.distributed.control.http import join_address
-
         if self._parse_nodes()[1] == 1:
             return None
         if not (self.rdzv_endpoint or self.master_addr):
@@ -118,9 +96,6 @@ class TorchrunOptions:
 
         The supervisor is node 0, or without ``--node-rank`` the machine that has the address ``host``.
         """
-        from shoal.distributed.control.http import listen
-        from shoal.launcher.config import is_loopback
-
         if self.node_rank:
             return None
         try:
@@ -130,16 +105,11 @@ class TorchrunOptions:
             if self.node_rank is None:
                 return None
             address = ""
-        if config.explicit_address:
-            own = config.explicit_address
-            bind = (
-                config.bind
-                if not is_loopback(config.bind)
-                else own
-                if own == address
-                else "0.0.0.0"
+        if own := config.explicit_address:
+            bind = own if own == address else "0.0.0.0"
+            return replace(
+                config, bind=bind if is_loopback(config.bind) else config.bind, port=port
             )
-            return replace(config, bind=bind, port=port)
         if not address or (is_loopback(address) and not is_loopback(host)):
             raise UsageError(
                 f"On this machine, {host} is {address or 'not a local address'}, which the others cannot "
@@ -150,8 +120,6 @@ class TorchrunOptions:
 
 def share_token(token_file: Path | None, rdzv_id: str | None) -> None:
     """Set the run's token from the one that all machines were given. Jobs with other ids cannot join."""
-    from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
-
     if token_file is None and not os.environ.get(TOKEN_VARIABLE):
         raise UsageError(
             f"A run on several machines needs a shared secret. Give all of them the same {TOKEN_VARIABLE} "
