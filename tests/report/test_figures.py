@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from shoal.report.figures import PANELS, overview, panel
+from shoal.report.figures import PANELS, overview
 from shoal.report.run import load_run
 
 
@@ -31,7 +31,7 @@ def test_panels_are_aligned_and_share_their_axis(make_run, width: float) -> None
 def test_the_learning_rate_is_drawn_with_target_and_ramps(make_run) -> None:
     made = make_run()
     run = load_run(made.directory)
-    axes = axes_of(panel(run, "lr"), "lr")
+    axes = axes_of(overview(run), "lr")
     lines = {line.get_label(): line for line in axes.lines}
     assert max(lines["actual"].get_ydata()) == pytest.approx(0.08)
     assert set(lines["target"].get_ydata()) == {0.02, 0.04, 0.06, 0.08}
@@ -40,20 +40,15 @@ def test_the_learning_rate_is_drawn_with_target_and_ramps(make_run) -> None:
 
 def test_events_are_distinguishable_without_color(make_run) -> None:
     run = load_run(make_run().directory)
+    figure = overview(run)
     for chosen in PANELS:
-        axes = axes_of(panel(run, chosen.name), chosen.name)
+        axes = axes_of(figure, chosen.name)
         lines = [line for line in axes.lines if str(line.get_gid()).startswith("event-")]
         vertical = {line.get_gid(): line for line in lines if "marker" not in line.get_gid()}
         markers = [line.get_marker() for line in lines if "marker" in line.get_gid()]
         changes = [row for row in run.events if row["kind"] != "checkpoint"]
         assert [m for m in markers if m != "|"] == ["^", "^", "X", "v"]
         assert [line.get_xdata()[0] for line in vertical.values()] == [r["at"] for r in changes]
-
-
-def test_an_unknown_panel_is_refused(make_run) -> None:
-    run = load_run(make_run(total=64, script=((0.0, "", ("w0",), 0.0),)).directory)
-    with pytest.raises(ValueError, match="Unknown panel 'lose'"):
-        panel(run, "lose")
 
 
 @pytest.mark.slow

@@ -21,7 +21,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.execution.claims import ClaimStore
 from shoal.study.execution.runner import StudyRunner
 from shoal.study.execution.runner_pool import RunnerPool, RunnersFailed, RunnersStopped
-from shoal.study.progress import format_cells, format_lines, format_title
+from shoal.study.progress import COLUMNS, format_lines, format_title
 from shoal.study.run import begin, open_study, run_study
 from shoal.study.status import read_status, seconds_left
 from shoal.study.summary import check_missing_rows, load_analysis
@@ -106,7 +106,7 @@ def test_winners_are_confirmed_with_fresh_seeds(tmp_path: Path) -> None:
     row = read_status(directory, mine.searches())[0]
     assert row.confirmed == end["goals"][-1]["steps_confirmed"]
     assert row.done == row.searches == 1 and row.running == 0 and row.seconds_left == 0
-    shown = format_lines([row])
+    shown = format_lines([row], "study")[1:]
     assert shown[0].split()[:2] == ["curve", "batch"] and shown[1].split()[:3] == [
         "sgd",
         "64",
@@ -182,7 +182,7 @@ def test_status_before_any_search(tmp_path: Path) -> None:
     row = read_status(directory, spec().searches())[0]
     assert (row.done, row.running, row.steps, row.seconds_left) == (0, 0, None, None)
     assert seconds_left([row]) is None and not row.is_guess
-    assert "-" in format_cells(row)
+    assert "-" in [column.text(row) for column in COLUMNS]
     assert not directory.claims.exists(), "looking on leaves nothing behind"
 
 

@@ -10,8 +10,7 @@ from shoal.study import Budget, CurveSpec, Goal, Log, Space, StudySpec
 from shoal.study.design import assumed_steps
 from shoal.study.status import (
     BatchTimings,
-    FinishedSearchTiming,
-    RunningSearchTiming,
+    SearchTiming,
     TimeLeft,
     estimate_time_left,
 )
@@ -42,11 +41,11 @@ def left(*points: BatchTimings, full: bool = False) -> Mapping[tuple[str, int], 
 
 
 def test_estimate_uses_finished_searches() -> None:
-    ended = [FinishedSearchTiming(steps=100, trial_steps=1500, seconds=s) for s in (8.0, 12.0)]
+    ended = [SearchTiming(steps=100, trial_steps=1500, seconds=s) for s in (8.0, 12.0)]
     assert left(point(8, ended=ended))["sgd", 8] == TimeLeft(seconds=10.0)
-    running = RunningSearchTiming(step=50, trial_steps=600, seconds=4.0)
+    running = SearchTiming(step=50, trial_steps=600, seconds=4.0)
     assert left(point(8, ended=ended, in_progress=[running]))["sgd", 8].seconds == 6.0
-    slow = RunningSearchTiming(step=50, trial_steps=600, seconds=400.0)
+    slow = SearchTiming(step=50, trial_steps=600, seconds=400.0)
     assert left(point(8, ended=ended, in_progress=[slow]))["sgd", 8].seconds == 1.0
     assert left(point(8, ended=[*ended, ended[0]]))["sgd", 8] == TimeLeft(seconds=0.0)
 
@@ -66,19 +65,19 @@ def test_estimate_falls_back_to_engine_speed() -> None:
 
 
 def test_running_search_overrides_the_autotuned_speed() -> None:
-    running = RunningSearchTiming(step=100, trial_steps=1000, seconds=4.0)
+    running = SearchTiming(step=100, trial_steps=1000, seconds=4.0)
     found = left(point(8, step_seconds=1e-3, in_progress=[running]))["sgd", 8]
     assert found.is_guess
     assert found.seconds == pytest.approx(3 * TRIALS * BUDGET * 4e-3 - 4.0, rel=0.06)
 
 
 def test_first_steps_do_not_set_the_speed() -> None:
-    running = RunningSearchTiming(step=20, trial_steps=200, seconds=200.0)
+    running = SearchTiming(step=20, trial_steps=200, seconds=200.0)
     assert left(point(8, in_progress=[running]))["sgd", 8].seconds is None
 
 
 def test_estimate_extrapolates_from_other_batch_sizes() -> None:
-    known = point(64, ended=[FinishedSearchTiming(steps=90, trial_steps=2000, seconds=2.0)])
+    known = point(64, ended=[SearchTiming(steps=90, trial_steps=2000, seconds=2.0)])
     found = left(point(8), known, point(512), point(8, "other"))
     assert found["sgd", 64] == TimeLeft(seconds=4.0)
     # S falls as the plan assumes; the speed of a smaller batch is at least the same.
@@ -94,7 +93,7 @@ def test_estimate_extrapolates_from_other_batch_sizes() -> None:
 
 def test_progress_overrides_the_assumed_horizon() -> None:
     few, many = (
-        left(point(512, in_progress=[RunningSearchTiming(step=at, trial_steps=1000, seconds=1.0)]))[
+        left(point(512, in_progress=[SearchTiming(step=at, trial_steps=1000, seconds=1.0)]))[
             "sgd", 512
         ].seconds
         for at in (100, 2500)

@@ -10,12 +10,13 @@ import sys
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
 from shoal._support.config import error_context
 from shoal._support.console import echo
+from shoal.cli.options import with_options
 from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:
@@ -36,107 +37,34 @@ def _check_positive(value: Any) -> Any:
     return value
 
 
-def _option(name: str, metavar: str, text: str) -> Any:
-    return typer.Option(name, metavar=metavar, help=text, callback=_check_positive)
-
-
+@with_options("advise", check=_check_positive)
 def advise(
-    study: Annotated[
-        Path,
-        typer.Argument(
-            metavar="STUDY",
-            help="A training script, or the directory of a study, an import or a run.",
-        ),
-    ],
-    deadline: Annotated[
-        str | None, _option("--deadline", "TIME", "Time allowed, such as 90s, 30m, 2h or 1d.")
-    ] = None,
-    budget: Annotated[
-        float | None, _option("--budget", "AMOUNT", "Worker-hours allowed, or money with --price.")
-    ] = None,
-    price: Annotated[
-        float | None, _option("--price", "AMOUNT", "Price of one worker-hour.")
-    ] = None,
-    local_batch: Annotated[
-        int | None, _option("--local-batch", "N", "Samples per worker per step.")
-    ] = None,
-    step_seconds: Annotated[
-        float | None,
-        _option("--step-seconds", "SECONDS", "One worker's step time at --local-batch."),
-    ] = None,
-    run: Annotated[
-        Path | None,
-        _option(
-            "--run",
-            "RUN",
-            "Take step times from an earlier run, or for a script its loss and rates.",
-        ),
-    ] = None,
-    link: Annotated[
-        str | None,
-        _option(
-            "--link",
-            "LINK",
-            "local, 1gbe, 10gbe, 100gbe, or a rate such as 10mbit or 10mbit,20ms. Default: "
-            "measured, or else 10gbe.",
-        ),
-    ] = None,
-    parameters: Annotated[
-        float | None, _option("--parameters", "N", "Number of trainable float32 parameters.")
-    ] = None,
-    recipe: Annotated[
-        str | None,
-        _option("--recipe", "FILE", "A recipe to check against the study, or to probe with."),
-    ] = None,
-    curve: Annotated[
-        str | None, _option("--curve", "NAME", "Defaults to the curve with the fewest steps.")
-    ] = None,
-    goal: Annotated[
-        str | None, _option("--goal", "METRIC<VALUE", "Defaults to the study's first goal.")
-    ] = None,
-    name: Annotated[
-        str | None, _option("--study", "NAME", "The study to use in an archive.")
-    ] = None,
-    trials: Annotated[
-        int | None, _option("--trials", "N", "Trials per search to use from an archive.")
-    ] = None,
-    report: Annotated[
-        bool, typer.Option("--report/--no-report", help="Add the advice to the study's page.")
-    ] = True,
-    probe: Annotated[
-        bool, typer.Option("--probe", help="Branch short runs from a run's checkpoint.")
-    ] = False,
-    probe_samples: Annotated[
-        int | None, _option("--probe-samples", "N", "Samples that each branch trains.")
-    ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
-    # For a script
-    arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script.")
-    ] = None,
-    out: Annotated[
-        Path | None, _option("--out", "DIR", "For a script's results. Default: advice/NAME.")
-    ] = None,
-    metric: Annotated[
-        str | None,
-        _option("--metric", "NAME", "The loss of a script to compare. Default: val/loss."),
-    ] = None,
-    max_steps: Annotated[
-        int | None, _option("--max-steps", "N", "The length of a script that has none.")
-    ] = None,
-    max_trainings: Annotated[
-        float | None, _option("--max-trainings", "N", "Train at most N times a script's samples.")
-    ] = None,
-    time_limit: Annotated[
-        str | None, _option("--time-limit", "TIME", "Stop training a script after this time.")
-    ] = None,
-    link_workers: Annotated[
-        int | None, _option("--link-workers", "N", "Workers on which --link compares sync rules.")
-    ] = None,
-    compare: Annotated[
-        list[Path] | None,
-        _option("--compare", "RUN", "A run with a sync rule, to refine its period. Repeatable."),
-    ] = None,
+    study: Path,
+    deadline: str | None = None,
+    budget: float | None = None,
+    price: float | None = None,
+    local_batch: int | None = None,
+    step_seconds: float | None = None,
+    run: Path | None = None,
+    link: str | None = None,
+    parameters: float | None = None,
+    recipe: str | None = None,
+    curve: str | None = None,
+    goal: str | None = None,
+    name: str | None = None,
+    trials: int | None = None,
+    report: bool = True,
+    probe: bool = False,
+    probe_samples: int | None = None,
+    as_json: bool = False,
+    arguments: list[str] | None = None,
+    out: Path | None = None,
+    metric: str | None = None,
+    max_steps: int | None = None,
+    max_trainings: float | None = None,
+    time_limit: str | None = None,
+    link_workers: int | None = None,
+    compare: list[Path] | None = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
     from shoal.cli.advise_link import compare_for_study
@@ -153,20 +81,8 @@ def advise(
     if study.suffix == ".py" and not study.is_dir():
         from shoal.cli.advise_script import advise_from_short_runs
 
-        if any(
-            (
-                parameters,
-                recipe,
-                curve,
-                goal,
-                name,
-                trials,
-                probe,
-                probe_samples,
-                link_workers,
-                compare,
-            )
-        ):
+        study_options = (parameters, recipe, curve, goal, name, trials)
+        if any((*study_options, probe, probe_samples, link_workers, compare)):
             raise UsageError(
                 "--parameters, --recipe, --curve, --goal, --study, --trials, --probe, --link-workers "
                 "and --compare are not for scripts. Omit them."
@@ -253,11 +169,7 @@ def advise(
     local_batch, step_time, notes = _time_step(
         spec, predictor, local_batch, step_seconds, run, link, parameters, source
     )
-    if (
-        script is not None
-        and local_batch % script.micro_batch
-        and local_batch < predictor.max_batch
-    ):
+    if script and local_batch % script.micro_batch and local_batch < predictor.max_batch:
         notes.append(
             f"The script's micro-batches have {script.micro_batch} samples. Make that a divisor of "
             f"{local_batch}, or some workers get fewer samples than others."
@@ -304,9 +216,7 @@ def advise(
         document |= {"rules": asdict(rules)} if rules else {}
         echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
-        doubts = [f"Warning: {warning}" for warning in warnings]
-        table = format_options(advice, "lr factor" if script else "lr")
-        lines = [advice.headline, *doubts, "", *table, "", *advice.notes]
+        lines = format_options(advice, "lr factor" if script else "lr")
         lines += ["", *format_rules(rules)] if rules else []
         echo("\n".join([*lines, "", command]))
 

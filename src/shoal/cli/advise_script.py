@@ -22,14 +22,9 @@ from shoal.errors import UsageError
 from shoal.launcher.outputs.goal import list_reports
 from shoal.launcher.outputs.summary import to_json
 from shoal.report.run import find_run, load_run
-from shoal.study.advise.advice import (
-    Forecast,
-    _choose,
-    format_duration,
-    format_number,
-    format_table,
-    parse_duration,
-)
+from shoal.report.tables import Column, Table
+from shoal.study.advise import advice
+from shoal.study.advise.advice import Forecast, format_duration, format_number, parse_duration
 from shoal.study.advise.script_runs import EarlierRun, ScriptMeasurement, measure_script
 from shoal.study.advise.short_runs import LARGE, MARGIN, SHORT
 from shoal.study.advise.step_time import StepTime
@@ -99,7 +94,7 @@ def advise_from_short_runs(
     step_time = StepTime(compute_seconds=seconds).with_link(link, script.gradient_bytes)
     options = list_options(measured, step_time, local_batch, price)
     times = {workers: option.seconds.value for workers, option in options.items()}
-    chosen = options[_choose(times, deadline_seconds, budget, price or 1.0)]
+    chosen = options[advice.choose_workers(times, deadline_seconds, budget, price or 1.0)]
     settings = {
         "--workers": chosen.workers,
         "--global-batch": chosen.global_batch,
@@ -146,9 +141,8 @@ def advise_from_short_runs(
         "notes": notes,
         "command": command,
     }
-    doubts = [f"Warning: {warning}" for warning in warnings]
-    table = _format_table(list(options.values()), chosen)
-    text = "\n".join([headline, *doubts, "", *table, "", *notes, "", command])
+    table = _tabulate(list(options.values()), chosen)
+    text = "\n".join([*advice.format_verdict(headline, warnings, table, notes), "", command])
     atomic_write(directory / "advice.txt", text + "\n")
     echo(to_json(document) if as_json else text)
 
@@ -226,22 +220,15 @@ def _list_warnings(measured: ScriptMeasurement) -> list[str]:
     return [text for text, applies in warnings.items() if applies]
 
 
-def _format_table(options: Sequence[ScriptOption], chosen: ScriptOption) -> list[str]:
-    rows = [
-        {
-            "workers": f"{'> ' * (option is chosen)}{option.workers}",
-            "global batch": f"{'*' * option.is_extrapolated}{option.global_batch}",
-            "steps": "{:,.0f} ({:,.0f} to {:,.0f})".format(*option.steps),
-            "samples": f"{option.samples:,.0f}",
-            "modeled time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
-            "worker time": format_duration(3600 * option.worker_hours),
-            **({"cost": format_number(option.cost)} if option.cost else {}),
-            "--max-steps": str(option.max_steps),
-            "--lr-factor": f"{option.lr_factor:g}",
-        }
-        for option in options
+def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[ScriptOption]:
+    columns: list[Column[ScriptOption]] = [
+        *advice.list_columns(chosen, [], "samples"),
+        Column("worker time", lambda option: 3600 * option.worker_hours, format_duration),
+        *([Column("cost", "cost", format_number)] if chosen.cost else []),
+        Column("--max-steps", "max_steps"),
+        Column("--lr-factor", "lr_factor", "{:g}"),
     ]
-    return [*format_table(rows), "> advised, * extrapolated"]
+    return Table(options, columns, note="> advised, * extrapolated")
 
 
 def _read_run(directory: Path, path: Path, arguments: Sequence[str]) -> EarlierRun:

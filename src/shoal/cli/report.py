@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated
 
 import typer
 
 from shoal._support.console import echo
+from shoal.cli.options import with_options
 
 
-def report(
-    run: Annotated[
-        Path, typer.Argument(metavar="RUN", help="A run directory or URL, or a name under runs/.")
-    ],
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
-) -> None:
+@with_options("report")
+def report(run: Path, as_json: bool = False) -> None:
     """Write a run's self-contained HTML report to RUN/report.html and print its path."""
     from shoal.errors import UsageError
     from shoal.launcher.storage.bucket.copy import open_run
@@ -34,15 +30,8 @@ def report(
     except OSError as error:
         echo(f"shoal report: Cannot write the report: {error}", err=True)
         raise typer.Exit(1) from None
-    if as_json:
-        document = {
-            "report": str(path),
-            "headline": summarize_run(loaded),
-            "notes": list(loaded.notes),
-        }
-        echo(json.dumps(document))
-    else:
-        echo(str(path))
+    document = {"report": str(path), "headline": summarize_run(loaded), "notes": loaded.notes}
+    echo(json.dumps(document) if as_json else path)
 
 
 def register(app: typer.Typer) -> None:

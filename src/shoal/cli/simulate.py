@@ -3,29 +3,21 @@
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 
 from shoal._support.console import echo
 from shoal._support.names import safe_filename
+from shoal.cli.options import with_options
 
 if TYPE_CHECKING:
     from shoal.study.simulation.record import SimulatedRun
 
 
-def simulate(
-    recipe: Annotated[Path, typer.Argument(metavar="RECIPE", help="The recipe's TOML file.")],
-    out: Annotated[
-        Path | None,
-        typer.Option("--out", metavar="DIR", help="Output directory (default: simulations/NAME)."),
-    ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print one JSON document; logs go to stderr.")
-    ] = False,
-) -> None:
+@with_options("simulate")
+def simulate(recipe: Path, out: Path | None = None, as_json: bool = False) -> None:
     """Simulate a cluster and its sync rules on a virtual clock, and write a report."""
     from shoal.errors import ShoalError
 
@@ -34,12 +26,7 @@ def simulate(
     except (ShoalError, OSError) as error:
         echo(f"shoal simulate: {error}", err=True)
         raise typer.Exit(error.exit_code if isinstance(error, ShoalError) else 1) from None
-    if as_json:
-        echo(json.dumps(document, allow_nan=False))
-        return
-    for line in lines:
-        echo(line)
-    echo(f"report: {document['report']}")
+    echo(json.dumps(document, allow_nan=False) if as_json else "\n".join(lines))
 
 
 def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
@@ -62,19 +49,15 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     try:
         for name, setup in recipe.setups.items():
             echo(f"simulating {name} ...", err=True)
-            sys.stderr.flush()
             found[name] = simulated(setup)
             found[name].settings = dict(recipe.settings[name])
     finally:
         torch.set_num_threads(threads)
     report = write_simulation(recipe.name, found, directory)
-    document = {
-        "name": recipe.name,
-        "simulated": True,
-        "report": str(report),
-        "runs": {name: record.to_dict() for name, record in found.items()},
-    }
-    return document, summarize_simulation(found)
+    runs = {name: record.to_dict() for name, record in found.items()}
+    document = {"name": recipe.name, "simulated": True, "report": str(report), "runs": runs}
+    lines = [f"{name}: {summary}" for name, summary in summarize_simulation(found).items()]
+    return document, [*lines, f"report: {report}"]
 
 
 def register(app: typer.Typer) -> None:

@@ -8,15 +8,18 @@ import math
 import os
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 
 from shoal._support.console import echo
+from shoal.cli.options import CommandT, with_options
 from shoal.cli.run import RayAddress, RayResources, check_ray_options
+from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:
     from shoal.study.spec import StudySpec
@@ -33,137 +36,89 @@ study = typer.Typer(
 
 PILOT_SECONDS = 60.0
 
-StudyArgument = Annotated[
-    Path,
-    typer.Argument(metavar="STUDY", help="A study's TOML file or directory."),
-]
-DirectoryArgument = Annotated[
-    Path, typer.Argument(metavar="STUDY", help="The directory of a study.")
-]
-OutOption = Annotated[
-    Path | None,
-    typer.Option("--out", metavar="DIR", help="The study's directory; studies/NAME by default."),
-]
-FullOption = Annotated[
-    bool,
-    typer.Option("--full", help="Train every trial to the budget, even after the goal is reached."),
-]
-JsonOption = Annotated[
-    bool, typer.Option("--json", help="Print one JSON document; logs go to stderr.")
-]
+
+@contextlib.contextmanager
+def one_line(verb: str) -> Iterator[None]:
+    """Turn usage errors, interrupts and I/O errors into a one-line message and an exit code."""
+
+    def fail(message: str, code: int = 1) -> typer.Exit:
+        echo(f"shoal study {verb}: {message}", err=True)
+        return typer.Exit(code)
+
+    try:
+        yield
+    except ShoalError as error:
+        raise fail(str(error), error.exit_code) from None
+    except KeyboardInterrupt:
+        raise fail("interrupted. Run the same command to resume.", INTERRUPTED) from None
+    except OSError as error:
+        raise fail(f"{error}. Everything measured so far is kept.") from None
+    except Exception as error:
+        # DuckDB's I/O errors do not derive from OSError.
+        duckdb = sys.modules.get("duckdb")
+        if not (duckdb and isinstance(error, duckdb.IOException | duckdb.InvalidInputException)):
+            raise
+        message = str(error).partition("\n")[0]
+        raise fail(
+            f"{message}. If a file in tables/ is corrupt, remove the folder tables/ and run the "
+            "command again to rebuild it from rows/, which is unchanged."
+        ) from None
 
 
-@study.callback()
-def _study() -> None:
-    """Measure steps to a goal against batch size, tuning each batch size separately."""
+def _command(verb: str) -> Callable[[CommandT], CommandT]:
+    """Register ``shoal study VERB``, with its options and its one-line errors."""
+    return lambda function: study.command(verb)(
+        one_line(verb)(with_options(f"study-{verb}")(function))
+    )
 
 
-@study.command("plan")
+@_command("plan")
 def plan(
-    study: StudyArgument,
-    processes: Annotated[
-        int | None, typer.Option("--processes", help="Runner processes; one per core by default.")
-    ] = None,
-    full: FullOption = False,
-    as_json: JsonOption = False,
-    pilot_seconds: Annotated[
-        float, typer.Option(min=0, help="CPU time limit for pilot searches; 0 skips them.")
-    ] = PILOT_SECONDS,
+    study: Path,
+    processes: int | None = None,
+    full: bool = False,
+    as_json: bool = False,
+    pilot_seconds: float = PILOT_SECONDS,
 ) -> None:
     """Estimate a study's time and disk use, and check its design."""
-    with one_line("plan"):
-        from shoal.study.execution.device import count_runner_slots
-        from shoal.study.planning.pilot import run_pilots
-        from shoal.study.planning.plan import StudyMeasurements, format_plan, read_measurements
-        from shoal.study.planning.plan import plan as planned
+    from shoal.study.execution.device import count_runner_slots
+    from shoal.study.planning.pilot import run_pilots
+    from shoal.study.planning.plan import StudyMeasurements, format_plan, read_measurements
+    from shoal.study.planning.plan import plan as planned
 
-        spec, there = _spec(study, full=full)
-        known = StudyMeasurements() if there is None else read_measurements(there)
-        found = planned(
-            spec,
-            steps=known.steps,
-            validation_noise=known.validation_noise,
-            pilots=run_pilots(spec, pilot_seconds),
-            runners=count_runner_slots("cpu") if processes is None else processes,
-        )
-        if as_json:
-            echo(json.dumps(found.to_dict()))
-        else:
-            echo("\n".join(format_plan(found)))
+    spec, there = _spec(study, full=full)
+    known = StudyMeasurements() if there is None else read_measurements(there)
+    found = planned(
+        spec,
+        steps=known.steps,
+        validation_noise=known.validation_noise,
+        pilots=run_pilots(spec, pilot_seconds),
+        runners=count_runner_slots("cpu") if processes is None else processes,
+    )
+    _print(found.to_dict(), format_plan(found), as_json=as_json)
 
 
-@study.command("run")
+@_command("run")
 def run(
     context: typer.Context,
-    study: Annotated[
-        Path,
-        typer.Argument(
-            metavar="STUDY", help="A study's TOML file or directory, or a training script."
-        ),
-    ],
-    arguments: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script."),
-    ] = None,
-    out: OutOption = None,
-    processes: Annotated[
-        int | None,
-        typer.Option(
-            "--processes",
-            help="Runner processes; one per core or GPU by default, or per search with --ray.",
-        ),
-    ] = None,
-    device: Annotated[
-        str | None,
-        typer.Option(
-            "--device",
-            metavar="auto|cpu|cuda",
-            help="Training device. Defaults to the recorded device, or the CPU for a new study.",
-        ),
-    ] = None,
-    full: FullOption = False,
-    confirm: Annotated[
-        int,
-        typer.Option(
-            "--confirm",
-            metavar="SEEDS",
-            help="Fresh seeds per winner; 0 disables confirmation. 5 for a script.",
-        ),
-    ] = 10,
-    open_page: Annotated[
-        bool, typer.Option("--open", help="Open the report in a browser if a display is available.")
-    ] = False,
-    as_json: JsonOption = False,
+    study: Path,
+    arguments: list[str] | None = None,
+    out: Path | None = None,
+    processes: int | None = None,
+    device: str | None = None,
+    full: bool = False,
+    confirm: int = 10,
+    open_page: bool = False,
+    as_json: bool = False,
     ray: RayAddress = None,
     ray_resource: RayResources = None,
-    goal: Annotated[
-        str | None,
-        typer.Option(
-            metavar="METRIC<VALUE", help="For a script: the value that a trial must beat."
-        ),
-    ] = None,
-    max_steps: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=20,
-            max=10**12,
-            help="For a script: a trial's most steps. Default: 4 times its own.",
-        ),
-    ] = None,
-    trials: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N", min=1, max=10_000, help="For a script: trials per batch size. Default: 4."
-        ),
-    ] = None,
-    time_limit: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Stop after a time such as 90s, 30m or 2h.")
-    ] = None,
+    goal: str | None = None,
+    max_steps: int | None = None,
+    trials: int | None = None,
+    time_limit: str | None = None,
 ) -> None:
     """Run a study. Repeat the command to resume after an interruption."""
-    with one_line("run"), contextlib.ExitStack() as cleanup:
-        from shoal.errors import UsageError
+    with contextlib.ExitStack() as cleanup:
         from shoal.study.advise.advice import parse_duration
         from shoal.study.directory import StudyDirectory
         from shoal.study.execution.device import count_runner_slots, resolve_device
@@ -246,341 +201,206 @@ def run(
                     break
                 spec = wider
             display.look(Running(directory=done, spec=spec, processes=processes), at_once=True)
-        report = _write_report(summary, done.path, as_json=as_json)
-        if open_page and has_screen():
-            typer.launch(str(report))
-        if summary.not_to_be_used:
-            raise typer.Exit(NOT_TO_BE_USED)
+        _report(summary, done.path, as_json=as_json, open_page=open_page)
 
 
-@study.command("status")
-def status(study: DirectoryArgument, as_json: JsonOption = False) -> None:
+@_command("status")
+def status(study: Path, as_json: bool = False) -> None:
     """Show the progress of a study. Safe to use while it runs."""
-    with one_line("status"):
-        from shoal.study.progress import format_lines, format_title
-        from shoal.study.run import open_study
-        from shoal.study.status import read_status, seconds_left
+    from shoal.study.progress import format_lines
+    from shoal.study.run import open_study
+    from shoal.study.status import read_status, seconds_left
 
-        directory, spec = open_study(study)
-        rows = read_status(directory, spec.searches())
-        busy = sum(row.running for row in rows)
-        if busy > 1:
-            rows = read_status(directory, spec.searches(), processes=busy)
-        document: dict[str, object] = {
-            "study": spec.name,
-            "searches": sum(row.searches for row in rows),
-            "done": sum(row.done for row in rows),
-            "seconds_left": seconds_left(rows),
-            "batches": [row.to_dict() for row in rows],
-        }
-        _print(document, [format_title(rows, spec.name), *format_lines(rows)], as_json=as_json)
+    directory, spec = open_study(study)
+    rows = read_status(directory, spec.searches())
+    busy = sum(row.running for row in rows)
+    if busy > 1:
+        rows = read_status(directory, spec.searches(), processes=busy)
+    document: dict[str, object] = {
+        "study": spec.name,
+        "searches": sum(row.searches for row in rows),
+        "done": sum(row.done for row in rows),
+        "seconds_left": seconds_left(rows),
+        "batches": [asdict(row) for row in rows],
+    }
+    _print(document, format_lines(rows, spec.name), as_json=as_json)
 
 
-@study.command("curve")
+@_command("curve")
 def curve(
-    study: DirectoryArgument,
-    goal: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--goal",
-            metavar="METRIC<VALUE",
-            help="Analyze a different goal within the measured range. Repeatable.",
-        ),
-    ] = None,
-    name: Annotated[
-        str | None,
-        typer.Option("--study", metavar="NAME", help="The study to analyze in an archive."),
-    ] = None,
-    trials: Annotated[
-        int | None,
-        typer.Option("--trials", metavar="N", help="Trials per search to use from an archive."),
-    ] = None,
-    split_by: Annotated[
-        str | None,
-        typer.Option(
-            "--split-by",
-            metavar="PARAMETER",
-            help="Split an archive into one curve per value of this parameter.",
-        ),
-    ] = None,
-    train_samples: Annotated[
-        int | None,
-        typer.Option(
-            "--train-samples",
-            metavar="N",
-            help="An archive's training set size, if it sampled without replacement.",
-        ),
-    ] = None,
-    out: Annotated[
-        Path | None,
-        typer.Option("--out", metavar="DIR", help="Output directory for an archive's report."),
-    ] = None,
-    noise_scale: Annotated[
-        bool,
-        typer.Option(
-            "--noise-scale",
-            help="Measure the gradient noise scale of a plain SGD winner. Loads the workload.",
-        ),
-    ] = False,
-    as_json: JsonOption = False,
+    study: Path,
+    goal: list[str] | None = None,
+    name: str | None = None,
+    trials: int | None = None,
+    split_by: str | None = None,
+    train_samples: int | None = None,
+    out: Path | None = None,
+    noise_scale: bool = False,
+    as_json: bool = False,
 ) -> None:
     """Analyze the measurements so far and write the report, figures and tables."""
-    with one_line("curve"):
-        from shoal.errors import UsageError
-        from shoal.study.run import open_study
-        from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
+    from shoal.study.run import open_study
+    from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
-        if is_archive(study):
-            summary = summarize_archive(
-                study,
-                goals=[parse_goal(text) for text in goal or ()],
-                study=name,
-                trials=trials,
-                split_by=split_by,
-                train_samples=train_samples,
-            )
-        elif any(given is not None for given in (name, trials, split_by, train_samples, out)):
-            raise UsageError(
-                "--study, --trials, --split-by, --train-samples and --out are for imported "
-                f"archives, and {study} is not one. Omit them."
-            )
-        else:
-            goals = [parse_goal(text) for text in goal or ()]
-            summary = summarize_study(open_study(study)[0], goals=goals, noise_scale=noise_scale)
-        _write_report(summary, out or study, as_json=as_json)
-        if summary.not_to_be_used:
-            raise typer.Exit(NOT_TO_BE_USED)
+    goals = [parse_goal(text) for text in goal or ()]
+    if is_archive(study):
+        summary = summarize_archive(
+            study,
+            goals=goals,
+            study=name,
+            trials=trials,
+            split_by=split_by,
+            train_samples=train_samples,
+        )
+    elif any(given is not None for given in (name, trials, split_by, train_samples, out)):
+        raise UsageError(
+            "--study, --trials, --split-by, --train-samples and --out are for imported "
+            f"archives, and {study} is not one. Omit them."
+        )
+    else:
+        summary = summarize_study(open_study(study)[0], goals=goals, noise_scale=noise_scale)
+    _report(summary, out or study, as_json=as_json)
 
 
-@study.command("export")
-def export(
-    study: DirectoryArgument,
-    out: Annotated[Path, typer.Argument(metavar="DIR", help="An empty or new directory.")],
-    as_csv: Annotated[
-        bool, typer.Option("--csv", help="Write three CSV files instead of an archive.")
-    ] = False,
-    as_json: JsonOption = False,
-) -> None:
+@_command("export")
+def export(study: Path, out: Path, as_csv: bool = False, as_json: bool = False) -> None:
     """Export a study's measurements in the archive layout of Shallue et al. (2019), or as CSV."""
-    with one_line("export"):
-        from shoal.study.analysis.tables import read_study
-        from shoal.study.archive.export import export as export_archive
-        from shoal.study.run import open_study
-        from shoal.study.storage.plain_csv import export_csv
+    from shoal.study.analysis.tables import read_study
+    from shoal.study.archive.export import export as export_archive
+    from shoal.study.run import open_study
+    from shoal.study.storage.plain_csv import export_csv
 
-        directory, _ = open_study(study)
-        if as_csv:
-            export_csv(directory.path, out)
-            echo(json.dumps({"directory": str(out)}) if as_json else str(out))
-            return
+    directory, _ = open_study(study)
+    if as_csv:
+        export_csv(directory.path, out)
+        _print({"directory": str(out)}, [str(out)], as_json=as_json)
+    else:
         trials = export_archive(read_study(directory.path), out)
-        if as_json:
-            echo(json.dumps({"directory": str(out), "trials": trials}))
-        else:
-            echo(f"{out}: {trials:,} trials")
+        lines = [f"{out}: {trials:,} trials"]
+        _print({"directory": str(out), "trials": trials}, lines, as_json=as_json)
 
 
-@study.command("import")
+@_command("import")
 def import_(
-    archive: Annotated[
-        Path,
-        typer.Argument(
-            metavar="ARCHIVE",
-            help="A CSV file, a directory of logs, an MLflow database or an unpacked archive.",
-        ),
-    ],
-    out: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory for the tables.")],
-    processes: Annotated[int, typer.Option("--processes", help="Number of reader processes.")] = 2,
-    as_json: JsonOption = False,
-    columns: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--column", metavar="NAME=THEIRS", help="Read the column THEIRS as NAME. Repeatable."
-        ),
-    ] = None,
-    run_pattern: Annotated[
-        str | None,
-        typer.Option(metavar="REGEX", help="Read columns from run names with named groups."),
-    ] = None,
-    runs: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="A CSV file with each run's global_batch, lr and so on."),
-    ] = None,
-    drop_column: Annotated[
-        list[str] | None,
-        typer.Option(metavar="PATTERN", help="Ignore the matching columns. Repeatable."),
-    ] = None,
-    step_scale: Annotated[
-        float | None, typer.Option(metavar="FACTOR", help="Optimizer steps per logged step.")
-    ] = None,
-    epoch_samples: Annotated[
-        int | None,
-        typer.Option(metavar="N", help="The logs count epochs of N training samples."),
-    ] = None,
+    archive: Path,
+    out: Path,
+    processes: int = 2,
+    as_json: bool = False,
+    columns: list[str] | None = None,
+    run_pattern: str | None = None,
+    runs: Path | None = None,
+    drop_column: list[str] | None = None,
+    step_scale: float | None = None,
+    epoch_samples: int | None = None,
 ) -> None:
     """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed."""
-    with one_line("import"):
-        from shoal.study.storage.user_results import import_results
+    from shoal.study.storage.user_results import import_results
 
-        report = import_results(
-            archive,
-            out,
-            columns=columns or (),
-            run_pattern=run_pattern,
-            processes=processes,
-            runs=runs,
-            drop=drop_column or (),
-            step_scale=step_scale,
-            epoch_samples=epoch_samples,
-        )
-        problems = [{"path": p.path, "reason": p.reason} for p in report.problems]
-        if as_json:
-            counts = {
-                "searches": report.searches,
-                "trials": report.trials,
-                "evaluations": report.evaluations,
-                "values": report.values,
-            }
-            echo(json.dumps({"directory": str(out), **counts, "problems": problems}))
-            return
-        for problem in problems:
-            echo(f"{problem['path']}: {problem['reason']}")
-        echo(
-            f"{out}: {report.searches:,} searches, {report.trials:,} trials, {report.values:,} values"
-        )
+    report = import_results(
+        archive,
+        out,
+        columns=columns or (),
+        run_pattern=run_pattern,
+        processes=processes,
+        runs=runs,
+        drop=drop_column or (),
+        step_scale=step_scale,
+        epoch_samples=epoch_samples,
+    )
+    problems = [{"path": p.path, "reason": p.reason} for p in report.problems]
+    counts = {key: getattr(report, key) for key in ("searches", "trials", "evaluations", "values")}
+    lines = [f"{problem.path}: {problem.reason}" for problem in report.problems]
+    lines.append(
+        "{}: {searches:,} searches, {trials:,} trials, {values:,} values".format(out, **counts)
+    )
+    _print({"directory": str(out), **counts, "problems": problems}, lines, as_json=as_json)
 
 
-@study.command("recenter")
+@_command("recenter")
 def recenter(
-    study: DirectoryArgument,
-    out: Annotated[
-        Path | None,
-        typer.Option(
-            "--out", metavar="FILE", help="Write the new study to FILE instead of printing it."
-        ),
-    ] = None,
-    widen: Annotated[
-        bool,
-        typer.Option(
-            "--widen", help="Extend the range tenfold on the flagged side instead of moving it."
-        ),
-    ] = False,
-    name: Annotated[
-        str | None, typer.Option("--name", help="Name of the new study (default: NAME-recentred).")
-    ] = None,
-    as_json: JsonOption = False,
+    study: Path,
+    out: Path | None = None,
+    widen: bool = False,
+    name: str | None = None,
+    as_json: bool = False,
 ) -> None:
     """Propose new search ranges for a study whose best trials lie at a range boundary."""
-    with one_line("recenter"):
-        from shoal.errors import UsageError
-        from shoal.study.planning.recenter import apply_proposals, as_toml, propose_spaces
-        from shoal.study.summary import load_analysis
+    from shoal.study.planning.recenter import apply_proposals, as_toml, propose_spaces
+    from shoal.study.summary import load_analysis
 
-        directory, spec, analysis = load_analysis(study)
-        found = propose_spaces(spec, analysis, how="widen" if widen else "move")
-        descriptions = [
-            f"{p.curve} at batch {p.global_batch:,}: {line}"
-            for p in found
-            for line in (*p.changes, *(f"kept: {reason}" for reason in p.kept))
-        ]
-        fresh = apply_proposals(spec, found, name=name or f"{spec.name}-recentred")
-        text = as_toml(fresh, Path() if out is None else out.parent)
-        if out is not None:
-            if out.exists():
-                raise UsageError(f"{out} already exists. Pass another file to --out.")
-            out.write_text(text)
-        if as_json:
-            echo(json.dumps({"study": str(directory.path), "changes": descriptions, "toml": text}))
-            return
-        for line in descriptions:
-            echo(line, err=True)
-        echo(str(out) if out is not None else text)
+    directory, spec, analysis = load_analysis(study)
+    found = propose_spaces(spec, analysis, how="widen" if widen else "move")
+    descriptions = [
+        f"{p.curve} at batch {p.global_batch:,}: {line}"
+        for p in found
+        for line in (*p.changes, *(f"kept: {reason}" for reason in p.kept))
+    ]
+    fresh = apply_proposals(spec, found, name=name or f"{spec.name}-recentred")
+    text = as_toml(fresh, Path() if out is None else out.parent)
+    if out is not None:
+        if out.exists():
+            raise UsageError(f"{out} already exists. Pass another file to --out.")
+        out.write_text(text)
+    if as_json:
+        echo(json.dumps({"study": str(directory.path), "changes": descriptions, "toml": text}))
+        return
+    for line in descriptions:
+        echo(line, err=True)
+    echo(str(out) if out is not None else text)
 
 
-@study.command("compare")
+@_command("compare")
 def compare(
-    studies: Annotated[
-        list[Path],
-        typer.Argument(metavar="STUDY...", help="Study directories or imported archives."),
-    ],
-    out: Annotated[
-        Path, typer.Option("--out", metavar="DIR", help="Output directory for the report.")
-    ] = Path("study-comparison"),
-    goal: Annotated[
-        str | None,
-        typer.Option(
-            "--goal",
-            metavar="METRIC<VALUE",
-            help="Goal for all studies. Required for archives.",
-        ),
-    ] = None,
-    name: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--study", metavar="NAME", help="Study to select from an archive. Can be repeated."
-        ),
-    ] = None,
-    trials: Annotated[
-        int | None,
-        typer.Option("--trials", metavar="N", help="Trials to use from each search of an archive."),
-    ] = None,
-    train_samples: Annotated[
-        list[int] | None,
-        typer.Option(
-            "--train-samples",
-            metavar="N",
-            help="Training set size of an archive that sampled without replacement. Give it "
-            "once, or once per study.",
-        ),
-    ] = None,
-    as_json: JsonOption = False,
+    studies: list[Path],
+    out: Path = Path("study-comparison"),
+    goal: str | None = None,
+    name: list[str] | None = None,
+    trials: int | None = None,
+    train_samples: list[int] | None = None,
+    as_json: bool = False,
 ) -> None:
     """Test whether the curves of several studies differ, and write a comparison report."""
-    with one_line("compare"):
-        from shoal.study.analysis.compare_studies import compare_studies
-        from shoal.study.pages.study import write_comparison
-        from shoal.study.summary import load_for_comparison, parse_goal
+    from shoal.study.analysis.compare_studies import compare_studies
+    from shoal.study.pages.study import write_comparison
+    from shoal.study.summary import load_for_comparison, parse_goal
 
-        found = load_for_comparison(
-            studies,
-            goals=[parse_goal(goal)] if goal is not None else (),
-            studies=name or (),
-            trials=trials,
-            train_samples=train_samples or (),
-        )
-        page = write_comparison(found, out)
-        pairs = compare_studies(found)
-        if as_json:
-            comparisons = [pair.to_dict() for pair in pairs]
-            echo(json.dumps({"report": str(page), "comparisons": comparisons}))
-        else:
-            echo("\n".join([*(line for pair in pairs for line in pair.lines()), str(page)]))
+    found = load_for_comparison(
+        studies,
+        goals=[parse_goal(goal)] if goal is not None else (),
+        studies=name or (),
+        trials=trials,
+        train_samples=train_samples or (),
+    )
+    page = write_comparison(found, out)
+    pairs = compare_studies(found)
+    document = {"report": str(page), "comparisons": [asdict(pair) for pair in pairs]}
+    _print(
+        document, [*(line for pair in pairs for line in pair.lines()), str(page)], as_json=as_json
+    )
 
 
-def _write_report(summary: StudySummary, out: Path, *, as_json: bool) -> Path:
-    """Write the report and print the summary."""
+def _report(summary: StudySummary, out: Path, *, as_json: bool, open_page: bool = False) -> None:
+    """Write the report, print the summary, and exit with code 3 if it is unreliable."""
     from shoal.study.pages.study import write_study_report
 
     report = write_study_report(summary.analysis, out, noise_scales=summary.noise_scales)
     _print(summary.to_dict(report), summary.lines(report), as_json=as_json)
-    return report
+    if open_page and has_screen():
+        typer.launch(str(report))
+    if summary.not_to_be_used:
+        raise typer.Exit(NOT_TO_BE_USED)
 
 
 def _spec(path: Path, *, full: bool) -> tuple[StudySpec, Path | None]:
     """Load a spec from a TOML file or a study directory; also return the directory, if any."""
-    from dataclasses import replace
 
     from shoal.study.run import open_study
     from shoal.study.spec_file import load_spec
 
-    if path.is_dir():
-        directory, spec = open_study(path)
-        there: Path | None = directory.path
-    else:
-        spec, there = load_spec(path), None
+    directory, spec = open_study(path) if path.is_dir() else (None, load_spec(path))
     if full:
         spec = replace(spec, budget=replace(spec.budget, full=True))
-    return spec, there
+    return spec, directory and directory.path
 
 
 def has_screen() -> bool:
@@ -589,49 +409,8 @@ def has_screen() -> bool:
     return not is_x or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY"))
 
 
-def _print(document: dict[str, object], lines: list[str], *, as_json: bool) -> None:
+def _print(document: object, lines: list[str], *, as_json: bool) -> None:
     echo(json.dumps(document) if as_json else "\n".join(lines))
-
-
-@contextlib.contextmanager
-def one_line(verb: str) -> Iterator[None]:
-    """Turn usage errors, interrupts and I/O errors into a one-line message and an exit code."""
-    from shoal.errors import ShoalError
-
-    try:
-        yield
-    except ShoalError as error:
-        echo(
-            f"shoal study {verb}: {error}",
-            err=True,
-        )
-        raise typer.Exit(error.exit_code) from None
-    except KeyboardInterrupt:
-        echo(
-            f"shoal study {verb}: interrupted. Run the same command to resume.",
-            err=True,
-        )
-        raise typer.Exit(INTERRUPTED) from None
-    except OSError as error:
-        echo(
-            f"shoal study {verb}: {error}. Everything measured so far is kept.",
-            err=True,
-        )
-        raise typer.Exit(1) from None
-    except Exception as error:
-        # DuckDB's I/O errors do not derive from OSError.
-        duckdb = sys.modules.get("duckdb")
-        if duckdb is None or not isinstance(
-            error, duckdb.IOException | duckdb.InvalidInputException
-        ):
-            raise
-        message = str(error).partition("\n")[0]
-        echo(
-            f"shoal study {verb}: {message}. If a file in tables/ is corrupt, remove the folder "
-            "tables/ and run the command again to rebuild it from rows/, which is unchanged.",
-            err=True,
-        )
-        raise typer.Exit(1) from None
 
 
 def register(app: typer.Typer) -> None:

@@ -15,25 +15,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.fs import atomic_write
-from shoal._support.names import format_csv, safe_filename, safe_id
+from shoal._support.names import safe_filename, safe_id
 from shoal.errors import UsageError
+from shoal.report.tables import to_csv
+from shoal.report.text import FILTERS
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
 WIDE_INCHES, NARROW_INCHES = 9.2, 4.1
-
-
-@dataclass(frozen=True, kw_only=True)
-class PageTable:
-    """A table of formatted cells. All columns but the first are right-aligned."""
-
-    id: str
-    title: str
-    head: Sequence[str]
-    rows: Sequence[Sequence[str]]
-    note: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +79,7 @@ def render_page(template: str | Path, /, **context: object) -> str:
         lstrip_blocks=True,
         undefined=jinja2.StrictUndefined,
     )
-    environment.filters.update(id=safe_id, filename=safe_filename, data_uri=_to_data_uri)
+    environment.filters.update(FILTERS, id=safe_id, filename=safe_filename, data_uri=_to_data_uri)
     try:
         version = importlib.metadata.version("shoal")
     except importlib.metadata.PackageNotFoundError:
@@ -129,7 +120,7 @@ def render_figures(figures: Iterable[PageFigure]) -> list[RenderedFigure]:
             caption=figure.caption,
             wide=render_svg(figure.draw, WIDE_INCHES, f"{name}-wide", figure.title),
             narrow=render_svg(figure.draw, NARROW_INCHES, f"{name}-narrow", figure.title),
-            table=_to_csv(figure.rows),
+            table=to_csv(figure.rows),
         )
     return list(rendered.values())
 
@@ -176,17 +167,6 @@ def render_svg(
     text = buffer.getvalue()
     text = re.sub(r"(?s)<metadata>.*?</metadata>\s*", "", text[text.index("<svg") :])
     return re.sub(r"<\w[^>]*>", rewrite_tag, text).strip()
-
-
-def _to_csv(rows: Sequence[Mapping[str, object]]) -> str:
-    names = list(dict.fromkeys(name for row in rows for name in row))
-    return format_csv([names, *([_format_cell(row.get(name)) for name in names] for row in rows)])
-
-
-def _format_cell(value: object) -> object:
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return f"{value:.10g}" if isinstance(value, float) else value
 
 
 def _to_data_uri(text: str, media_type: str = "text/csv") -> str:

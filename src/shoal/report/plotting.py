@@ -1,18 +1,19 @@
-"""Shared colors, axes and legends. Figures are built without pyplot and its global state."""
+"""The colors, markers and axis styles that all figures share."""
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar
 
 from shoal._support.names import safe_id
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
+KeyT = TypeVar("KeyT")
 
 INK = "#2f3e56"
 FAINT = "#a9b4c4"
@@ -22,27 +23,24 @@ NARROW_BELOW = 6.0  # inches; narrower figures use the phone layout
 SERIES = (INK, "#a6611a", "#7b5ea7", "#4d4d4d")
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class EventStyle:
     """Marker and line for an event kind, distinguishable without color."""
 
-    label: str
     color: str
     marker: str
     line: Literal["-", ""] | tuple[float, Sequence[float]]
 
 
 EVENT_STYLES: Mapping[str, EventStyle] = {
-    "join": EventStyle(label="join", color="#00836b", marker="^", line="-"),
-    "leave": EventStyle(label="leave", color="#0069b4", marker="v", line=(0, (5, 2))),
-    "kill": EventStyle(label="kill", color="#c8281e", marker="X", line=(0, (1, 1))),
-    "hang": EventStyle(label="hang", color=MUTED, marker="s", line=(0, (1, 3))),
-    "fleet_lost": EventStyle(label="fleet lost", color=MUTED, marker="P", line=(0, (1, 3))),
-    "coordinator_restarted": EventStyle(
-        label="coordinator restarted", color=MUTED, marker="D", line=(0, (1, 3))
-    ),
-    "resume": EventStyle(label="resume", color=MUTED, marker=">", line=(0, (1, 3))),
-    "checkpoint": EventStyle(label="checkpoint", color=MUTED, marker="|", line=""),
+    "join": EventStyle(color="#00836b", marker="^", line="-"),
+    "leave": EventStyle(color="#0069b4", marker="v", line=(0, (5, 2))),
+    "kill": EventStyle(color="#c8281e", marker="X", line=(0, (1, 1))),
+    "hang": EventStyle(color=MUTED, marker="s", line=(0, (1, 3))),
+    "fleet_lost": EventStyle(color=MUTED, marker="P", line=(0, (1, 3))),
+    "coordinator_restarted": EventStyle(color=MUTED, marker="D", line=(0, (1, 3))),
+    "resume": EventStyle(color=MUTED, marker=">", line=(0, (1, 3))),
+    "checkpoint": EventStyle(color=MUTED, marker="|", line=""),
 }
 
 
@@ -55,43 +53,16 @@ _FEW_TICKS = 3
 _MAX_LABEL_CHARS = 80
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class CurveStyle:
     color: str
     marker: str
 
 
-def assign_styles(curves: Sequence[str]) -> dict[str, CurveStyle]:
+def assign_styles(curves: Iterable[KeyT]) -> dict[KeyT, CurveStyle]:
     """Assign a style to each curve. Styles repeat after six curves."""
-    return {
-        curve: CurveStyle(color=COLORS[place % len(COLORS)], marker=MARKERS[place % len(MARKERS)])
-        for place, curve in enumerate(curves)
-    }
-
-
-def is_narrow(width: float) -> bool:
-    return width < NARROW_BELOW
-
-
-def create_panels(
-    width: float, count: int, *, height: float = 2.9, across: int = 3, share_y: bool = False
-) -> tuple[Figure, list[Axes]]:
-    """Create ``count`` panels, each ``height`` inches tall, ``across`` per row (half on a phone)."""
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
-
-    columns = min(count, max(1, across // 2) if is_narrow(width) else across)
-    rows = math.ceil(count / columns)
-    figure = Figure(figsize=(width, rows * height), dpi=100, facecolor="none")
-    FigureCanvasAgg(figure)
-    figure.set_layout_engine("constrained", w_pad=0.08, h_pad=0.08, wspace=0.03, hspace=0.03)
-    axes: list[Axes] = []
-    for place in range(count):
-        shared = axes[0] if axes and share_y else None
-        axes.append(figure.add_subplot(rows, columns, place + 1, sharey=shared))
-    for ax in axes:
-        style_axes(ax)
-    return figure, axes
+    styles = itertools.cycle(map(CurveStyle, COLORS, MARKERS))
+    return {curve: next(styles) for curve in curves}
 
 
 def style_axes(axes: Axes) -> None:
@@ -105,17 +76,6 @@ def style_axes(axes: Axes) -> None:
     axes.set_axisbelow(True)
 
 
-def set_title(axes: Axes, text: str) -> None:
-    axes.set_title(
-        escape_label(text), loc="left", fontsize=9.5, fontweight="bold", color=INK, pad=8
-    )
-
-
-def label_axes(axes: Axes, x: str, y: str) -> None:
-    axes.set_xlabel(escape_label(x), fontsize=8.5, color=MUTED, labelpad=5)
-    axes.set_ylabel(escape_label(y), fontsize=8.5, color=MUTED, labelpad=5)
-
-
 def set_log_axis(
     axes: Axes, which: str, values: Sequence[float], *, base: int = 2, ticks: int = 7
 ) -> None:
@@ -127,11 +87,8 @@ def set_log_axis(
     pad = (high / low) ** 0.04 if high > low else base**0.5
     # Set the limits first: autoscaling a log axis fails around a single value.
     limits = low / pad, high * pad
-    (axes.set_xlim if which == "x" else axes.set_ylim)(*limits)
-    if which == "x":
-        axes.set_xscale("log", base=base)
-    else:
-        axes.set_yscale("log", base=base)
+    axes.set(**{f"{which}lim": limits})
+    (axes.set_xscale if which == "x" else axes.set_yscale)("log", base=base)
     axis = axes.xaxis if which == "x" else axes.yaxis
     axis.set_major_locator(FixedLocator(_choose_ticks(*limits, base=base, most=ticks)))
     axis.set_minor_locator(NullLocator())
@@ -162,26 +119,6 @@ def format_tick(value: float) -> str:
     if value >= 1:
         return f"{value:,.0f}" if value == round(value) else f"{value:,.3g}"
     return f"{value:.4g}" if value >= 1e-4 else f"{value:.0e}"
-
-
-def add_legend(figure: Figure, axes: Axes, *, columns: int = 4) -> None:
-    """Add a legend below the figure if ``axes`` has labeled artists."""
-    handles, labels = axes.get_legend_handles_labels()
-    if not handles:
-        return
-    named = dict(zip(labels, handles, strict=True))
-    narrow = is_narrow(float(figure.get_size_inches()[0]))
-    figure.legend(
-        list(named.values()),
-        list(named),
-        loc="outside lower left",
-        ncols=2 if narrow else columns,
-        frameon=False,
-        fontsize=8.5,
-        labelcolor=INK,
-        handlelength=2.0,
-        columnspacing=1.4,
-    )
 
 
 def show_placeholder(axes: Axes, text: str) -> None:

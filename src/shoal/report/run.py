@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import cast
 
@@ -52,7 +52,7 @@ class RunData:
     rounds: tuple[Row, ...]
     workers: tuple[WorkerActivity, ...]
     counts: Mapping[str, int]
-    notes: tuple[str, ...] = field(default=())
+    notes: tuple[str, ...] = ()
     decisions: tuple[Row, ...] = ()
     noise_scale: Row | None = None
 
@@ -70,10 +70,8 @@ class RunData:
         reported = to_float(self.summary.get("seconds"))
         if not math.isnan(reported):
             return reported
-        last = [to_float(row.get("seconds")) for row in (*self.events, *self.evaluations)]
-        last += [float(self.steps.seconds[-1])] if len(self.steps) else []
-        known = [value for value in last if not math.isnan(value)]
-        return max(known) if known else math.nan
+        last = list_finite((*self.events, *self.evaluations), "seconds")
+        return max([*last, *self.steps.seconds[-1:].tolist()], default=math.nan)
 
 
 def find_run(run: Path) -> Path:
@@ -82,24 +80,16 @@ def find_run(run: Path) -> Path:
     return named if not run.is_dir() and named.is_dir() else run
 
 
-def is_run_directory(directory: Path) -> bool:
-    """Return whether ``directory`` contains any file that a run writes."""
-    names = ("events.jsonl", "run.json", "summary.json", "metrics")
-    return directory.is_dir() and any((directory / name).exists() for name in names)
-
-
 def load_run(directory: Path) -> RunData:
     """Read a run directory. The run need not be finished; ``notes`` lists what is missing.
 
     Raises:
         UsageError: ``directory`` is not a run directory.
     """
-    if not is_run_directory(directory):
-        what = (
-            "it has no events.jsonl, run.json or metrics/"
-            if directory.is_dir()
-            else "no such directory"
-        )
+    names = ("events.jsonl", "run.json", "summary.json", "metrics")
+    if not any((directory / name).exists() for name in names):
+        files = "it has no events.jsonl, run.json or metrics/"
+        what = files if directory.is_dir() else "no such directory"
         raise UsageError(
             f"{str(directory)!r} is not a run directory: {what}. Pass the output directory of "
             "`shoal run` (runs/NAME by default)."
@@ -116,25 +106,27 @@ def load_run(directory: Path) -> RunData:
     finished = bool(summary) or _has_finished(events)
     if not finished:
         notes.append(_explain_missing_summary(directory))
-    start = _find_start_time(events, chain)
+    start = min(list_finite([*events, *chain], "time"), default=0.0)
     steps = _to_columns(chain, start)
     marked = _locate_events(events, steps, start)
     notes += _note_nonfinite_loss(steps)
+
+    def select(*kinds: str) -> tuple[Row, ...]:
+        return tuple(row for row in marked if row.get("kind") in kinds)
+
     return RunData(
         directory=directory,
         config=config,
         summary=summary,
         finished=finished,
         steps=steps,
-        events=tuple(
-            row for row in marked if row.get("kind") in (*MEMBERSHIP_EVENTS, *MINOR_EVENTS)
-        ),
-        evaluations=tuple(row for row in marked if row.get("kind") == "evaluate"),
-        rounds=tuple(row for row in marked if row.get("kind") in ROUND_EVENTS),
+        events=select(*MEMBERSHIP_EVENTS, *MINOR_EVENTS),
+        evaluations=select("evaluate"),
+        rounds=select(*ROUND_EVENTS),
         workers=_summarize_workers(lineage, marked, _micro_batch(config)),
         counts=_counts(summary, chain),
         notes=tuple(notes),
-        decisions=tuple(row for row in marked if row.get("kind") in ("advice", "release")),
+        decisions=select("advice", "release"),
         noise_scale=summarize_noise(lineage, chain),
     )
 
@@ -173,8 +165,8 @@ def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[
     from shoal.launcher.outputs.summary import NEW_STARTS, committed_rows
 
     whole = [row for row in rows if "row" in row and math.isfinite(to_float(row.get("commits")))]
-    start_times = [to_float(row.get("time")) for row in events if row.get("kind") in NEW_STARTS]
-    since = max((time for time in start_times if math.isfinite(time)), default=0.0)
+    starts = [row for row in events if row.get("kind") in NEW_STARTS]
+    since = max(list_finite(starts, "time"), default=0.0)
     chain = committed_rows(whole, since)
     ids = {row["row"] for row in chain}
     return chain, [row for row in whole if row["row"] in ids]
@@ -211,11 +203,9 @@ def _note_nonfinite_loss(steps: StepColumns) -> list[str]:
     ]
 
 
-def _find_start_time(events: Sequence[Row], chain: Sequence[Row]) -> float:
-    """Return the earliest timestamp."""
-    times = [to_float(row.get("time")) for row in (*events, *chain)]
-    known = [value for value in times if math.isfinite(value)]
-    return min(known) if known else 0.0
+def list_finite(rows: Iterable[Row], key: str) -> list[float]:
+    """List the finite numbers that the rows have under ``key``."""
+    return list(filter(math.isfinite, (to_float(row.get(key)) for row in rows)))
 
 
 def _counts(summary: Row, chain: Sequence[Row]) -> dict[str, int]:
@@ -230,19 +220,6 @@ def _counts(summary: Row, chain: Sequence[Row]) -> dict[str, int]:
 
 Row = Mapping[str, object]
 Floats = NDArray[np.float64]
-
-COLUMNS = (
-    "step",
-    "epoch",
-    "samples",
-    "seconds",
-    "workers",
-    "global_batch",
-    "lr",
-    "lr_target",
-    "multiplier",
-    "loss",
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -267,6 +244,9 @@ class StepColumns:
 
     def __len__(self) -> int:
         return len(self.step)
+
+
+COLUMNS = tuple(column.name for column in fields(StepColumns))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -310,9 +290,7 @@ def _to_columns(chain: Sequence[Row], start: float) -> StepColumns:
     }
     seconds = np.array([to_float(row.get("time")) - start for row in chain], dtype=np.float64)
     # Hosts' clocks can differ slightly, so force time to follow the commit order.
-    ordered = (
-        np.maximum.accumulate(np.nan_to_num(seconds, nan=-np.inf)) if len(seconds) else seconds
-    )
+    ordered = np.maximum.accumulate(np.nan_to_num(seconds, nan=-np.inf))
     return StepColumns(**arrays, seconds=np.where(np.isfinite(ordered), ordered, 0.0))
 
 
@@ -334,12 +312,11 @@ def _locate_events(events: Sequence[Row], steps: StepColumns, start: float) -> l
                 at = float(np.interp(seconds, steps.seconds, steps.samples))
         placed.append({**row, "at": at, "seconds": seconds})
     # Workers and the supervisor write independently. A row without a time follows its predecessor.
-    latest, keyed = -math.inf, []
+    times = [-math.inf]
     for row in placed:
         seconds = to_float(row["seconds"])
-        keyed.append((latest if math.isnan(seconds) else seconds, row))
-        latest = keyed[-1][0]
-    return [row for _, row in sorted(keyed, key=lambda pair: pair[0])]
+        times.append(times[-1] if math.isnan(seconds) else seconds)
+    return [placed[index] for index in np.argsort(times[1:], kind="stable")]
 
 
 def _summarize_workers(
@@ -410,18 +387,15 @@ def _find_spans(rows: Sequence[Row]) -> tuple[ActiveSpan, ...]:
 
 def _make_span(rows: Sequence[Row]) -> ActiveSpan:
     first, last = rows[0], rows[-1]
-    begin = to_float(first.get("samples")) - _step_samples(first)
+    size = to_float(first.get("to")) - to_float(first.get("from"))
+    size = size if math.isfinite(size) else to_float(first.get("global_batch"))
+    begin = to_float(first.get("samples")) - size
     return ActiveSpan(
         first_step=int(np.nan_to_num(to_float(first.get("step")))),
         last_step=int(np.nan_to_num(to_float(last.get("step")))),
         first_samples=float(np.nan_to_num(begin)),
         last_samples=float(np.nan_to_num(to_float(last.get("samples")))),
     )
-
-
-def _step_samples(row: Row) -> float:
-    size = to_float(row.get("to")) - to_float(row.get("from"))
-    return size if math.isfinite(size) else to_float(row.get("global_batch"))
 
 
 def count_samples(chain: Sequence[Row]) -> dict[str, int]:

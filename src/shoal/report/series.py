@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 
-from shoal.report.run import Floats, RunData, to_float
+from shoal.report.run import Floats, RunData, list_finite
 
 DRAWN_POINTS = 1500
 
 
 def sample_range(run: RunData) -> tuple[float, float]:
     """Return the limits of the x axis; (0, 1) for an empty run."""
-    ats = [to_float(row["at"]) for row in (*run.events, *run.evaluations)]
-    ends = [value for value in ats if math.isfinite(value)]
+    ends = list_finite((*run.events, *run.evaluations), "at")
     if len(run.steps):
         first = float(run.steps.samples[0]) - float(np.nan_to_num(run.steps.global_batch[0]))
         ends += [max(0.0, first), float(run.steps.samples[-1])]

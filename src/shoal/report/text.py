@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 import numpy as np
 
 from shoal._support.format import format_duration
-from shoal.report.run import Row, RunData, to_float
+from shoal.report.run import Row, RunData, as_list, list_finite, to_float
 
 _WORDS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten")
 
@@ -36,57 +37,46 @@ def format_elapsed(seconds: float) -> str:
     return f"{whole // 3600}:{whole // 60 % 60:02d}:{whole % 60:02d}"
 
 
-def _spell_count(value: int) -> str:
-    """Spell out counts up to ten."""
-    return _WORDS[value] if 0 <= value < len(_WORDS) else format_count(value)
+FILTERS = {
+    "as_list": as_list,
+    "integer": lambda value: format_count(to_float(value)),
+    "elapsed": format_elapsed,
+}
+"""The Jinja filters of all pages. ``integer`` shows a dash for anything but a finite number."""
 
 
 def final_score(run: RunData) -> tuple[str, float] | None:
-    """Return the last test score, else the summary's accuracy, else another score. Losses are
-    ignored.
-    """
-    named: dict[str, tuple[str, float]] = {}
+    """Return the last test score, else the summary's accuracy, else another score that is no loss."""
+    named: dict[str, float] = {}
     for row in run.evaluations:
-        for key, value in read_scores(row).items():
-            if "loss" not in key and math.isfinite(value):
-                label = score_label(row, key)
-                named[label] = (label, value)
-                break
-    tests = [entry for name, entry in named.items() if "test" in name.lower()]
+        named.update(list_scores(row, losses=False)[:1])
+    tests = [(name, value) for name, value in named.items() if "test" in name.lower()]
     if tests:
         return tests[-1]
     reported = to_float(run.summary.get("accuracy"))
     if math.isfinite(reported):
         return ("accuracy", reported)
-    return list(named.values())[-1] if named else None
+    return list(named.items())[-1] if named else None
 
 
-def read_scores(row: Row) -> dict[str, float]:
-    scores = row.get("scores")
-    return {str(k): to_float(v) for k, v in scores.items()} if isinstance(scores, Mapping) else {}
-
-
-def score_label(row: Row, key: str) -> str:
-    """Prefix a score with the name of its evaluation, as in ``test accuracy``."""
+def list_scores(row: Row, *, losses: bool) -> list[tuple[str, float]]:
+    """List an evaluation's finite losses or other scores, with labels such as ``test accuracy``."""
     name = str(row.get("name") or "").strip()
-    return key if name in ("", "evaluate") else f"{name} {key}"
-
-
-def longest_pause(run: RunData) -> float:
-    """Return the longest stall at a membership change in seconds, or NaN if unknown."""
-    pauses = [to_float(row.get("seconds_without_progress")) for row in run.changes]
-    known = [value for value in pauses if math.isfinite(value)]
-    return max(known) if known else math.nan
+    prefix = "" if name in ("", "evaluate") else f"{name} "
+    scores = row.get("scores")
+    return [
+        (f"{prefix}{key}", to_float(value))
+        for key, value in (scores.items() if isinstance(scores, Mapping) else ())
+        if ("loss" in key) == losses and math.isfinite(to_float(value))
+    ]
 
 
 def summarize_run(run: RunData) -> str:
     """Summarize a run in one sentence, omitting unknown values."""
     parts = [_describe_training(run), _describe_changes(run), _describe_sample_use(run)]
-    pause = longest_pause(run)
-    if math.isfinite(pause):
-        parts.append(f"longest time without progress {format_duration(pause)}")
-    score = final_score(run)
-    if score:
+    if pauses := list_finite(run.changes, "seconds_without_progress"):
+        parts.append(f"longest time without progress {format_duration(max(pauses))}")
+    if score := final_score(run):
         parts.append(f"{score[0]} {format_number(score[1], 3)}")
     return "; ".join(part for part in parts if part) + "."
 
@@ -95,7 +85,8 @@ def _describe_training(run: RunData) -> str:
     steps = run.steps
     if not len(steps):
         return "No step has been committed"
-    before = steps.samples[0] - _first_size(run)
+    # After a resume, the first step's total includes earlier samples.
+    before = np.fmax(steps.samples[0] - steps.global_batch[0], 0.0)
     many = format_count(float(steps.samples[-1]) - before)
     known = steps.workers[np.isfinite(steps.workers)]
     low, high = (int(known.min()), int(known.max())) if len(known) else (0, 0)
@@ -105,20 +96,17 @@ def _describe_training(run: RunData) -> str:
     return f"{verb} {many} samples{who} in {format_duration(run.seconds)}"
 
 
-def _first_size(run: RunData) -> float:
-    """Return the size of the first step. After a resume, its total includes earlier samples."""
-    first = float(run.steps.samples[0])
-    size = float(run.steps.global_batch[0])
-    return min(first, size) if math.isfinite(size) else first
-
-
 def _describe_changes(run: RunData) -> str:
     changes = run.changes
     if not changes:
         return "no change of membership" if len(run.steps) else ""
     killed = sum(row["kind"] == "kill" for row in changes)
     word = "change" if len(changes) == 1 else "changes"
-    unannounced = f", {_spell_count(killed)} unannounced" if killed else ""
+    unannounced = (
+        f", {_WORDS[killed] if killed < len(_WORDS) else format_count(killed)} unannounced"
+        if killed
+        else ""
+    )
     return f"{len(changes)} {word} of membership{unannounced}"
 
 
@@ -143,3 +131,20 @@ def format_by_curve(places: Iterable[tuple[str, int]]) -> str:
         f"{curve} at {', '.join(f'{batch:,}' for batch in sorted(batches))}"
         for curve, batches in sorted(found.items())
     )
+
+
+def flatten_settings(
+    values: Mapping[str, Any], format_value: Callable[[Any], str], under: str = ""
+) -> list[tuple[str, str]]:
+    """List nested settings as (path, value). The tables of a list are numbered from 1."""
+    rows: list[tuple[str, str]] = []
+    for key, value in values.items():
+        if isinstance(value, Mapping):
+            rows += flatten_settings(value, format_value, f"{under}{key} · ")
+        elif isinstance(value, list) and value and all(isinstance(v, Mapping) for v in value):
+            numbered = {f"{key} {place}": part for place, part in enumerate(value, start=1)}
+            rows += flatten_settings(numbered, format_value, under)
+        else:
+            parts = value if isinstance(value, list) else [value]
+            rows.append((f"{under}{key}".replace("_", " "), ", ".join(map(format_value, parts))))
+    return rows

@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-from shoal.report.html import PageTable, render_page
+from shoal.report.html import render_page
+from shoal.report.tables import Table
 
 ClaimValue = float | int | str | Mapping[str, float] | None
 
@@ -200,7 +201,7 @@ def render_report(result: ReproductionResult, directory: Path) -> str:
     verdicts = [claim.verdict for claim in result.claims]
     shown, not_shown, not_run = (verdicts.count(verdict) for verdict in ClaimVerdict)
     tables = [
-        PageTable(
+        Table.of_rows(
             id=f"table-{number}",
             title=table.title,
             head=table.columns,

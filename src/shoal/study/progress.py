@@ -2,86 +2,64 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TextIO
+from typing import TextIO
 
-from shoal._support.console import LiveDisplay, escape_controls
+from shoal._support.console import LiveDisplay
 from shoal._support.format import format_duration
+from shoal.report.tables import Column, Table
 from shoal.study.run import Running
 from shoal.study.status import BatchStatus, read_status, seconds_left
 
-if TYPE_CHECKING:
-    from rich.table import Table
 
-COLUMNS = (
-    "curve",
-    "batch",
-    "searches",
-    "S",
-    "S_conf",
-    "reached",
-    "diverged",
-    "engine",
-    "now",
-    "left",
-)
+def _format_searches(row: BatchStatus) -> str:
+    return f"{row.done}/{row.searches}" + (f" +{row.running}" if row.running else "")
 
 
-def format_cells(row: BatchStatus) -> tuple[str, ...]:
-    """Format one row of :data:`COLUMNS`."""
-    searches = f"{row.done}/{row.searches}"
-    if row.running:
-        searches += f" +{row.running}"
+def _format_reached(row: BatchStatus) -> str:
     reported = row.reached + row.missed
     reached = f"{row.reached}/{reported}" if reported else "-"
-    if row.short:
-        reached += f", {row.short} short"
-    return (
-        row.curve,
-        f"{row.global_batch:,}",
-        searches,
-        "-" if row.steps is None else f"{row.steps:,.0f}",
-        "-" if row.confirmed is None else f"{row.confirmed:,.0f}",
-        reached,
-        f"{row.diverged}/{row.trials}",
-        row.engine or "-",
-        _format_activity(row),
-        _format_time_left(row) if row.done < row.searches else "",
-    )
+    return f"{reached}, {row.short} short" if row.short else reached
 
 
-def build_table(rows: Sequence[BatchStatus], title: str) -> Table:
-    """Build the table for a terminal."""
-    from rich.table import Table
+def _format_activity(row: BatchStatus) -> str:
+    if row.is_confirming:
+        return "confirming"
+    return f"step {row.step:,}" if row.running and row.step else ""
 
-    shown = Table(title=escape_controls(title), title_justify="left")
-    for column in COLUMNS:
-        shown.add_column(column, justify="left" if column in ("curve", "engine") else "right")
-    for row in rows:
-        shown.add_row(*map(escape_controls, format_cells(row)))
-    return shown
+
+def _format_time_left(row: BatchStatus) -> str:
+    return ("~" if row.is_guess else "") + format_duration(row.seconds_left, coarse=True)
+
+
+COLUMNS: list[Column[BatchStatus]] = [
+    Column("curve", "curve"),
+    Column("batch", "global_batch", "{:,}"),
+    Column("searches", _format_searches),
+    Column("S", "steps", "{:,.0f}", missing="-"),
+    Column("S_conf", "confirmed", "{:,.0f}", missing="-"),
+    Column("reached", _format_reached),
+    Column("diverged", lambda row: f"{row.diverged}/{row.trials}"),
+    Column("engine", lambda row: row.engine or "-"),
+    Column("now", _format_activity),
+    Column("left", lambda row: _format_time_left(row) if row.done < row.searches else ""),
+]
 
 
 def format_title(rows: Sequence[BatchStatus], name: str) -> str:
     """Summarize the study's progress in one line."""
     done, searches = sum(r.done for r in rows), sum(r.searches for r in rows)
     left = seconds_left(rows)
-    rest = (
-        ""
-        if done == searches or left is None
-        else f", about {format_duration(left, coarse=True)} left"
-    )
+    is_known = done < searches and left is not None
+    rest = f", about {format_duration(left, coarse=True)} left" if is_known else ""
     return f"{name}: {done} of {searches} searches done{rest}"
 
 
-def format_lines(rows: Sequence[BatchStatus]) -> list[str]:
-    """Format the table as plain text."""
-    content = [COLUMNS, *(format_cells(row) for row in rows)]
-    widths = [max(len(line[i]) for line in content) for i in range(len(COLUMNS))]
-    return [
-        "  ".join(c.ljust(w) for c, w in zip(line, widths, strict=True)).rstrip()
-        for line in content
-    ]
+def format_lines(rows: Sequence[BatchStatus], name: str) -> list[str]:
+    """Format the title and the table for this terminal."""
+    table = Table(rows, COLUMNS, title=format_title(rows, name))
+    return table.lines(shutil.get_terminal_size().columns)
 
 
 def describe_status(row: BatchStatus) -> str:
@@ -101,12 +79,6 @@ def describe_status(row: BatchStatus) -> str:
     return f"{place}: {', '.join(parts)}, {_format_time_left(row)} left"
 
 
-def _format_activity(row: BatchStatus) -> str:
-    if row.is_confirming:
-        return "confirming"
-    return f"step {row.step:,}" if row.running and row.step else ""
-
-
 class StudyProgressDisplay:
     """A context manager that displays progress. Pass :meth:`look` to ``run_study``."""
 
@@ -121,14 +93,13 @@ class StudyProgressDisplay:
 
     def look(self, running: Running, *, at_once: bool = False) -> None:
         """Refresh the display if an update is due or ``at_once`` is set."""
+        from rich.text import Text
+
         if not (at_once or self._display.due):
             return
         rows = read_status(running.directory, running.spec.searches(), processes=running.processes)
         heading = format_title(rows, running.spec.name)
         active = "; ".join(describe_status(row) for row in rows if row.running)
         line = f"{heading} · {active}" if active else heading
-        self._display.update(line, lambda: build_table(rows, heading), force=True)
-
-
-def _format_time_left(row: BatchStatus) -> str:
-    return ("~" if row.is_guess else "") + format_duration(row.seconds_left, coarse=True)
+        table = Text("\n".join(format_lines(rows, running.spec.name)))  # without markup
+        self._display.update(line, lambda: table, force=True)

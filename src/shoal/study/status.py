@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.design import assumed_end, assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.engines.autotuning import EngineChoice
@@ -66,10 +67,6 @@ class BatchStatus:
         """Whether only the confirmation is still running."""
         return self.running > 0 and self.done == self.searches
 
-    def to_dict(self) -> dict[str, object]:
-        """Convert to JSON values."""
-        return dict(vars(self))
-
 
 def read_status(
     directory: StudyDirectory, keys: Sequence[SearchKey], *, processes: int = 1
@@ -79,20 +76,14 @@ def read_status(
     ``keys`` excludes confirmations. The remaining time is divided among ``processes``.
     """
     claims = ClaimStore(directory.claims, runner="status") if directory.claims.is_dir() else None
-    groups: dict[tuple[str, int], list[SearchKey]] = {}
-    for key in keys:
-        groups.setdefault((key.curve, key.global_batch), []).append(key)
+    groups = group_pairs(((key.curve, key.global_batch), key) for key in keys)
     content: Any = directory.spec()
     spec = spec_from_canonical(content["spec"])
     finished = FinishedSearches(directory, spec)
     found = [_status(directory, finished, claims, group, spec) for group in groups.values()]
     left = estimate_time_left(spec, [point for _, point in found])
     return [
-        replace(
-            row,
-            seconds_left=None if time.seconds is None else time.seconds / processes,
-            is_guess=time.is_guess,
-        )
+        replace(row, seconds_left=time.seconds and time.seconds / processes, is_guess=time.is_guess)
         for (row, _), time in zip(found, left, strict=True)
     ]
 
@@ -122,9 +113,6 @@ def _status(
     open_keys = [key for key, end in zip(keys, ends, strict=True) if end is None]
     if directory.end_of(confirm) is None:
         open_keys.append(confirm)
-    running = 0
-    if claims is not None:
-        running = sum(claims.holder(str(key)).alive for key in open_keys)
     steps = [steps_to_hardest(end) for end in done]
     note: Any = directory.engine_of(curve, batch) or {}
     in_progress = [
@@ -141,22 +129,8 @@ def _status(
         curve=curve,
         global_batch=batch,
         searches=len(keys),
-        ended=[
-            FinishedSearchTiming(
-                steps=s,
-                trial_steps=int(e.get("trial_steps", 0)),
-                seconds=float(e.get("seconds", 0.0)),
-            )
-            for s, e in zip(steps, done, strict=True)
-        ],
-        in_progress=[
-            RunningSearchTiming(
-                step=int(record.get("step", 0)),
-                trial_steps=int(record.get("trial_steps", 0)),
-                seconds=float(record.get("seconds", 0.0)),
-            )
-            for record in in_progress
-        ],
+        ended=list(map(SearchTiming.of, done)),
+        in_progress=list(map(SearchTiming.of, in_progress)),
         step_seconds=_step_seconds(note),
     )
     row = BatchStatus(
@@ -164,7 +138,7 @@ def _status(
         global_batch=batch,
         searches=len(keys),
         done=len(done),
-        running=running,
+        running=sum(claims.holder(str(key)).alive for key in open_keys) if claims else 0,
         reached=len(reached),
         missed=steps.count(None),
         short=sum(end.get("state") == "short" for end in done),
@@ -182,9 +156,7 @@ def _status(
 def _step_seconds(note: Any) -> float | None:
     """Return the autotuner's step time for the chosen engine."""
     measured = note.get("step_seconds") or {}
-    if not measured:
-        return None
-    return measured.get(str(EngineChoice.from_json(note).candidate))
+    return measured.get(str(EngineChoice.from_json(note).candidate)) if measured else None
 
 
 def _steps_confirmed(end: Any, goal: Goal) -> float | None:
@@ -201,21 +173,23 @@ def steps_to_hardest(end: Any) -> int | None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class FinishedSearchTiming:
-    """The cost of a finished search. ``steps`` is S, or None if the goal was missed."""
+class SearchTiming:
+    """The cost of a search that has trained to ``step``. ``steps`` is S, if the goal was reached."""
 
-    steps: int | None
     trial_steps: int
     seconds: float
+    step: int = 0
+    steps: int | None = None
 
-
-@dataclass(frozen=True, kw_only=True)
-class RunningSearchTiming:
-    """The cost so far of a search that has trained to ``step``."""
-
-    step: int
-    trial_steps: int
-    seconds: float
+    @classmethod
+    def of(cls, record: Any) -> SearchTiming:
+        """Read a result or a progress record."""
+        return cls(
+            trial_steps=int(record.get("trial_steps", 0)),
+            seconds=float(record.get("seconds", 0.0)),
+            step=int(record.get("step", 0)),
+            steps=steps_to_hardest(record),
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -225,8 +199,8 @@ class BatchTimings:
     curve: str
     global_batch: int
     searches: int
-    ended: Sequence[FinishedSearchTiming] = ()
-    in_progress: Sequence[RunningSearchTiming] = ()
+    ended: Sequence[SearchTiming] = ()
+    in_progress: Sequence[SearchTiming] = ()
     step_seconds: float | None = None
 
     @property
@@ -287,12 +261,10 @@ def _speed(point: BatchTimings, points: Sequence[BatchTimings]) -> float | None:
 def _end(spec: StudySpec, point: BatchTimings, points: Sequence[BatchTimings]) -> int:
     """Estimate the horizon of the point's searches."""
     steps = float(assumed_steps(spec, point.global_batch))
-    alike = [other for other in points if other.curve == point.curve and other.ended]
-    reached = [other for other in alike if any(end.steps for end in other.ended)]
+    reached = [p for p in points if p.curve == point.curve and any(end.steps for end in p.ended)]
     if reached:
         nearest = min(reached, key=lambda other: _distance(point, other))
-        found = [math.log(end.steps) for end in nearest.ended if end.steps]
-        measured = math.exp(math.fsum(found) / len(found))
+        measured = statistics.geometric_mean(end.steps for end in nearest.ended if end.steps)
         steps *= measured / assumed_steps(spec, nearest.global_batch)
     at = max((entry.step for entry in point.in_progress), default=0)
     return max(assumed_end(spec, max(1, round(steps))), min(spec.steps, at))

@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import RangeLocation
-from shoal.study.analysis.fit import RESAMPLES, FitEstimate, TradeoffFit
+from shoal.study.analysis.fit import RESAMPLES, TradeoffFit
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.regimes import ScalingRegimes
-from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
+from shoal.study.analysis.results import (
+    GoalAnalysis,
+    StudyAnalysis,
+    analyse,
+    searched_parameters,
+    settings_of,
+)
 from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.analysis.tables import read_study
 from shoal.study.archive.imported import analyse_archive, archived_studies
@@ -26,7 +33,7 @@ from shoal.study.storage.user_results import BATCH_DOUBT, STEP_DOUBT
 from shoal.study.trials.records import TABLE_GOAL, Goal, SearchKey
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class StudySummary:
     """A study's analysis with its warnings. ``done`` of its ``searches`` are finished."""
 
@@ -66,37 +73,20 @@ class StudySummary:
             "done": self.done,
             "warnings": list(self.warnings),
             "not_to_be_used": self.not_to_be_used,
-            "goals": [
-                {
-                    "metric": goal.goal.metric,
-                    "value": goal.goal.value,
-                    "findings": {
-                        curve: list(messages) for curve, messages in goal.findings.items()
-                    },
-                    "fits": {
-                        curve: fit and _describe_fit(fit, goal.regimes[curve])
-                        for curve, fit in goal.fits.items()
-                    },
-                    "points": [
-                        {
-                            "curve": row.curve,
-                            "global_batch": row.global_batch,
-                            "repeat": row.repeat,
-                            "reach": row.reach,
-                            "steps": row.steps,
-                            "censored_at": row.censored_at,
-                            "steps_confirmed": row.steps_confirmed,
-                            "winner": row.winner,
-                            "lr": row.lr,
-                            "momentum": row.momentum,
-                            "flags": list(row.flags),
-                        }
-                        for row in goal.rows
-                    ],
-                }
-                for goal in self.analysis.goals
-            ],
+            "goals": list(map(_describe_goal, self.analysis.goals)),
         }
+
+
+def _describe_goal(goal: GoalAnalysis) -> dict[str, object]:
+    names = ("curve", "global_batch", "repeat", "reach", "steps", "censored_at", "steps_confirmed")
+    names += ("winner", "lr", "momentum", "flags")
+    return {
+        "metric": goal.goal.metric,
+        "value": goal.goal.value,
+        "findings": goal.findings,
+        "fits": {c: fit and _describe_fit(fit, goal.regimes[c]) for c, fit in goal.fits.items()},
+        "points": [{name: getattr(row, name) for name in names} for row in goal.rows],
+    }
 
 
 def _describe_fit(fit: TradeoffFit, regimes: ScalingRegimes) -> dict[str, object]:
@@ -105,11 +95,7 @@ def _describe_fit(fit: TradeoffFit, regimes: ScalingRegimes) -> dict[str, object
     def listed(*values: float) -> list[float | None]:
         return [value if math.isfinite(value) else None for value in values]
 
-    estimates: dict[str, FitEstimate] = {
-        "s_min": fit.s_min,
-        "b_crit": fit.b_crit,
-        "e_min": fit.e_min,
-    }
+    estimates = {"s_min": fit.s_min, "b_crit": fit.b_crit, "e_min": fit.e_min}
     limits = {
         "perfect_scaling_to": regimes.perfect_to,
         "diminishing_returns_to": regimes.worth_to,
@@ -144,18 +130,12 @@ def summarize_study(
     keys = spec.searches()
     finished = FinishedSearches(directory, spec)
     ends = {key: end for key in keys if (end := finished.end_of(key)) is not None}
-    return StudySummary(
-        directory=directory.path,
-        analysis=analysis,
-        noise_scales=scales,
-        searches=len(keys),
-        done=len(ends),
-        warnings=(
-            *check_searches(ends),
-            *check_reliability(analysis),
-            *check_missing_rows(ends, analysis),
-        ),
+    warnings = (
+        *check_searches(ends),
+        *check_reliability(analysis),
+        *check_missing_rows(ends, analysis),
     )
+    return StudySummary(directory.path, analysis, len(keys), len(ends), warnings, scales)
 
 
 def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseScale]:
@@ -183,25 +163,9 @@ def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseSca
     return found
 
 
-def summarize_archive(
-    directory: Path,
-    *,
-    goals: Sequence[Goal],
-    study: str | None = None,
-    trials: int | None = None,
-    split_by: str | None = None,
-    train_samples: int | None = None,
-) -> StudySummary:
+def summarize_archive(directory: Path, *, study: str | None = None, **options: Any) -> StudySummary:
     """Summarize an imported study. The arguments are those of :func:`analyse_archive`."""
-
-    analysis = analyse_archive(
-        directory,
-        study,
-        goals=goals,
-        trials=trials,
-        split_by=split_by,
-        train_samples=train_samples,
-    )
+    analysis = analyse_archive(directory, study, **options)
     searches = len(analysis.main.summaries)
     short = [
         f"{summary.key}: short: {summary.result.feasible} complete trials of the "
@@ -215,7 +179,7 @@ def summarize_archive(
         for trial in summary.trials
         if not summary.is_short and (summary.steps is None or (trial.crossing or 0) < summary.steps)
     )
-    if unused and trials is None and analysis.main.goal != TABLE_GOAL:
+    if unused and options.get("trials") is None and analysis.main.goal != TABLE_GOAL:
         short.append(
             f"{unused} faster trials are not counted: each search uses its first "
             f"{analysis.settings.budget.feasible} complete trials. Change that with --trials."
@@ -233,13 +197,8 @@ def summarize_archive(
     report = json.loads((directory / "tables" / "import.json").read_bytes())
     reasons = {problem["reason"] for problem in report.get("problems", ())}
     short += [f"{d[0].upper()}{d[1:]}." for d in (STEP_DOUBT, BATCH_DOUBT) if d in reasons]
-    return StudySummary(
-        directory=directory,
-        analysis=analysis,
-        searches=searches,
-        done=searches,
-        warnings=(*short, *check_reliability(analysis)),
-    )
+    warnings = (*short, *check_reliability(analysis))
+    return StudySummary(directory, analysis, searches, searches, warnings)
 
 
 def is_archive(directory: Path) -> bool:
@@ -283,12 +242,8 @@ def load_analysis(
         for goal in goals:
             _check_answerable(spec, goal)
         settings = replace(settings, goals=tuple(goals))
-    analysis = analyse(
-        read_study(directory.path),
-        settings,
-        name=spec.name,
-        parameters=searched_parameters(spec),
-    )
+    tables = read_study(directory.path)
+    analysis = analyse(tables, settings, name=spec.name, parameters=searched_parameters(spec))
     return directory, spec, analysis
 
 
@@ -298,10 +253,8 @@ def check_reliability(analysis: StudyAnalysis) -> list[str]:
     for (curve, batch), edges in analysis.main.edges.items():
         for edge in edges:
             if edge.place is RangeLocation.BOUNDARY:
-                what = (
-                    f"{edge.words}. S may be overestimated. Move the range with `shoal study "
-                    "recenter`."
-                )
+                remedy = "Move the range with `shoal study recenter`."
+                what = f"{edge.words}. S may be overestimated. {remedy}"
                 places.setdefault((curve, what), set()).add(batch)
     for summary in analysis.main.summaries:
         if summary.result.is_too_coarse and summary.steps:
@@ -334,13 +287,11 @@ def _check_answerable(spec: StudySpec, goal: Goal) -> None:
     """Check the range: validation stops above the easiest goal, and training at the hardest."""
     own = [g.value for g in spec.goals]
     low, high = min(own), max(own)
-    if (goal.metric, goal.larger_is_better) != (
-        spec.goals[0].metric,
-        spec.goals[0].larger_is_better,
-    ):
+    first = spec.goals[0]
+    if (goal.metric, goal.larger_is_better) != (first.metric, first.larger_is_better):
         raise UsageError(
-            f"Cannot analyze this goal on {goal.metric}: the study was run for "
-            f"{spec.goals[0].metric}. Use '{spec.goals[0].metric}{'<>'[spec.goals[0].larger_is_better]}VALUE'."
+            f"Cannot analyze this goal on {goal.metric}: the study was run for {first.metric}. Use "
+            f"'{first.metric}{'<>'[first.larger_is_better]}VALUE'."
         )
     if not spec.budget.full and not low <= goal.value <= high:
         raise UsageError(
@@ -377,24 +328,6 @@ def check_searches(ends: dict[SearchKey, Any]) -> list[str]:
                 f"{key}: a goal was met at step 0, before any training. Choose a harder goal."
             )
     return messages
-
-
-@dataclass(frozen=True)
-class _Imported:
-    path: Path
-    study: str | None
-    train_samples: int | None
-    goals: Sequence[Goal]
-
-    def analysed(self, trials: int | None, resamples: int) -> StudyAnalysis:
-        return analyse_archive(
-            self.path,
-            self.study,
-            goals=self.goals,
-            trials=trials,
-            train_samples=self.train_samples,
-            resamples=resamples,
-        )
 
 
 def load_for_comparison(
@@ -434,9 +367,9 @@ def load_for_comparison(
         )
     found = [(path, load_analysis(path, goals=goals)[2]) for path in paths if not is_archive(path)]
     if trials is None and imported:
-        counted = [study for _, study in found] + [one.analysed(None, 0) for one in imported]
+        counted = [study for _, study in found] + [load(resamples=0) for _, load in imported]
         trials = min(study.settings.budget.feasible for study in counted)
-    found += [(one.path, one.analysed(trials, resamples)) for one in imported]
+    found += [(path, load(trials=trials, resamples=resamples)) for path, load in imported]
     found.sort(key=lambda entry: paths.index(entry[0]))
     names = [study.name for _, study in found]
     return {
@@ -450,7 +383,8 @@ def _imported(
     goals: Sequence[Goal],
     studies: Sequence[str],
     train_samples: Sequence[int],
-) -> list[_Imported]:
+) -> list[tuple[Path, Callable[..., StudyAnalysis]]]:
+    """Return the path of each selected study in an archive, and a function that analyzes it."""
     places: list[tuple[Path, str | None]] = []
     for path in filter(is_archive, paths):
         there = archived_studies(path)
@@ -471,6 +405,6 @@ def _imported(
             "one for all, or one for each."
         )
     return [
-        _Imported(path, name, count, goals)
+        (path, partial(analyse_archive, path, name, goals=goals, train_samples=count))
         for (path, name), count in zip(places, samples, strict=True)
     ]

@@ -9,12 +9,10 @@ import numpy as np
 import pytest
 
 from shoal.study.analysis.boundaries import (
-    BOUNDARY_EXIT,
     BoundaryCheck,
     RangeLocation,
     check_boundaries,
     check_search_boundaries,
-    exit_status,
     find_boundary_searches,
     find_invalid_searches,
     recenter,
@@ -71,14 +69,13 @@ def upward(repeat: int = 0, diverging: bool = False) -> SearchSummary:
     return search(units, crossings, diverged, repeat)
 
 
-def test_an_edge_is_flagged_with_its_side_and_the_exit_status_is_3():
+def test_an_edge_is_flagged_with_its_side():
     rows = [upward(r) for r in range(3)]
     edges = check_boundaries(rows, {"sgd": ["lr", "momentum"]})
     lr, momentum = edges[("sgd", 8)]
     assert lr.place is RangeLocation.BOUNDARY and lr.side == "upper"
     assert lr.words == "boundary: lr at its upper side"
     assert momentum.place is RangeLocation.INSIDE
-    assert exit_status(edges) == BOUNDARY_EXIT == 3
     limited = find_boundary_searches(rows, {"sgd": ["lr", "momentum"]})
     assert set(limited) == {r.key for r in rows}
     assert set(limited.values()) == {"boundary: lr at its upper side"}
@@ -101,7 +98,6 @@ def test_optimum_next_to_divergence_is_a_stability_limit():
     ]
     (lr, _) = check_boundaries(shifted, {"sgd": ["lr", "momentum"]})[("sgd", 8)]
     assert lr.place is RangeLocation.STABILITY and lr.side == "upper"
-    assert exit_status({("sgd", 8): [lr]}) == 0
     assert find_boundary_searches(shifted, {"sgd": ["lr", "momentum"]}) == {}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import json
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -52,7 +52,7 @@ def with_truth(name: str = "sgd", seed: int = 1, **truth: float) -> Planted:
 
 def compared(one: StudyAnalysis, two: StudyAnalysis) -> CurveComparison:
     (found,) = compare_studies({"one": one, "two": two})
-    json.dumps(found.to_dict())
+    json.dumps(asdict(found))
     return found
 
 

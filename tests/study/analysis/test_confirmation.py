@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from shoal.study.analysis.confirmation import median_interval, summarize_confirmations
-from shoal.study.analysis.curve_table import curve_table
+from shoal.study.analysis.confirmation import summarize_confirmations
+from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
-from shoal.study.analysis.tables import SearchData
+from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
 from tests.study.planted import METRIC, Planted, Truth
 
@@ -32,9 +31,8 @@ def test_fresh_seeds_take_longer_than_the_winner():
         row = best[entry.global_batch]
         assert entry.search_steps == row.steps
         assert entry.steps == np.median(entry.steps_of_seeds)
-        assert entry.has_enough_seeds and entry.ratio > 1.1
-        assert entry.interval is not None and entry.interval.holds(entry.steps)
-    table = curve_table(rows, confirmations=found)
+        assert entry.ratio > 1.1
+    table = analyse(StudyTables.of([*again, *tables]), STUDY.settings, resamples=0).main.rows
     with_confirmation = {(r.global_batch, r.repeat) for r in table if r.steps_confirmed is not None}
     assert with_confirmation == {(b, best[b].key.repeat) for b in (8, 64)}
 
@@ -59,7 +57,6 @@ def test_misses_and_divergences_count_as_infinite():
     )
     (entry,) = summarize_confirmations([unfinished], goal, [row])
     assert len(entry.steps_of_seeds) == 5 and entry.steps is not None
-    assert not entry.has_enough_seeds
 
 
 def test_confirmation_applies_only_to_the_goals_winner():
@@ -105,21 +102,6 @@ def test_easier_goal_does_not_confirm_a_harder_one():
     assert summarize_confirmations([grown], hard, [row]) == [entry], (
         "what an earlier confirmation left"
     )
-
-
-def test_the_interval_of_a_median_covers():
-    assert median_interval([1, 2, 3, 4, 5]) is None
-    assert median_interval([1, 2, 3, 4, 5, 6]) == (1, 6)
-    assert median_interval(list(range(1, 11))) == (2, 9)
-    assert median_interval([*range(1, 10), None]) == (2, 9)
-    low, high = median_interval([*range(1, 9), None, None])
-    assert low == 2 and math.isinf(high)
-    random = np.random.default_rng(0)
-    hits = 0
-    for _ in range(1000):
-        interval = median_interval([int(s) for s in random.integers(1, 10**6, 15)])
-        hits += interval.holds(500_000)
-    assert hits >= 930
 
 
 def test_ordinary_searches_are_ignored():

@@ -10,9 +10,10 @@ from dataclasses import replace
 import pytest
 
 from shoal.errors import UsageError
+from shoal.report.tables import to_csv
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.budgets import BestError
-from shoal.study.analysis.curve_table import as_csv, cell, curve_table
+from shoal.study.analysis.curve_table import build_row
 from shoal.study.analysis.fit import FitEstimate
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.results import analyse, searched_parameters, settings_of
@@ -51,7 +52,7 @@ def test_every_search_has_its_row_and_the_csv_holds_them(analysis):
     assert [(r.curve, r.global_batch, r.repeat) for r in rows] == sorted(
         (k.curve, k.global_batch, k.repeat) for k in STUDY.search_keys()
     )
-    read = list(csv.DictReader(io.StringIO(as_csv(rows))))
+    read = list(csv.DictReader(io.StringIO(to_csv(rows))))
     assert len(read) == len(rows)
     for text, row in zip(read, rows, strict=True):
         assert int(text["steps"]) == row.steps
@@ -65,12 +66,12 @@ def test_every_search_has_its_row_and_the_csv_holds_them(analysis):
 def test_csv_of_keys_intervals_and_odd_values():
     key = SearchKey(curve="a", global_batch=2, repeat=0)
     row = BestError(key=key, metric="val/x", unit="steps", budget=3, value=math.inf)
-    assert as_csv([row]) == (
-        "curve,global_batch,repeat,metric,unit,budget,value\na,2,0,val/x,steps,3,inf\n"
+    assert to_csv([row]) == (
+        "key_curve,key_global_batch,key_repeat,metric,unit,budget,value\na,2,0,val/x,steps,3,inf\n"
     )
     estimate = FitEstimate(value=1.5, profile=ConfidenceInterval(1.0, math.inf), bootstrap=None)
-    assert as_csv([estimate]) == "value,profile_low,profile_high,bootstrap\n1.5,1,inf,\n"
-    assert cell(True) == "yes" and cell(None) == "" and cell(1 / 3) == "0.3333333333"
+    assert to_csv([estimate]) == "value,profile_low,profile_high,bootstrap\n1.5,1,inf,\n"
+    assert to_csv([{"a": True, "b": None, "c": 1 / 3}]) == "a,b,c\nyes,,0.3333333333\n"
 
 
 def test_flags_are_in_words(tables):
@@ -78,13 +79,13 @@ def test_flags_are_in_words(tables):
     edge = BoundaryCheck(
         parameter="lr", place=RangeLocation.BOUNDARY, side="upper", median=0.97, crossers=9
     )
-    (row,) = curve_table([summary], edges={summary.key: [edge]}, void=[summary.key])
+    row = build_row(summary, [edge], is_void=True)
     assert "boundary: lr at its upper side" in row.flags
     assert any(flag.startswith("void") for flag in row.flags)
     few = replace(summary, result=replace(summary.result, steps=7, previous=6))
-    assert any("too few to resolve" in flag for flag in curve_table([few])[0].flags)
+    assert any("too few to resolve" in flag for flag in build_row(few).flags)
     none = replace(summary, result=replace(summary.result, steps=0, previous=None))
-    assert "met at step 0: the goal is too easy" in curve_table([none])[0].flags
+    assert "met at step 0: the goal is too easy" in build_row(none).flags
 
 
 def key(batch: int = 8) -> SearchKey:
@@ -192,7 +193,6 @@ def test_the_whole_analysis(analysis, tables):
         assert easier[(row.curve, row.global_batch, row.repeat)] <= row.steps
     assert analysis.best_errors == (), "not a full study"
     assert set(analysis.main.comparisons) == {("heavy", "sgd")}
-    assert {p.key for p in analysis.scatter} == set(STUDY.search_keys())
     assert analysis.exit_status in (0, 3)
     for lead, rest in analysis.main.findings.values():
         assert lead.endswith(".") and rest.endswith(".")
@@ -236,4 +236,4 @@ def test_settings_come_from_the_spec():
 
 def test_csv_escapes_formulas_in_curve_names():
     key = SearchKey(curve="=1+1", global_batch=8, repeat=-1)
-    assert as_csv([key]).splitlines()[1] == "'=1+1,8,-1"
+    assert to_csv([key]).splitlines()[1] == "'=1+1,8,-1"

@@ -11,9 +11,9 @@ from shoal.errors import UsageError
 from shoal.study.analysis.fit import (
     CensoredLikelihood,
     FitPoint,
+    find_least_sigma,
     fit_curve,
     interval_terms,
-    least_sigma,
     profile_threshold,
     refusal,
 )
@@ -222,7 +222,7 @@ def test_terms_are_finite_and_symmetric_in_both_tails(away: float):
 
 def test_the_least_spread_is_a_quarter_of_the_grid():
     points = [FitPoint(1, 100, 105), FitPoint(2, 200, 210), FitPoint(4, 50, math.inf)]
-    assert least_sigma(points) == pytest.approx(math.log(1.05) / 4)
+    assert find_least_sigma(points) == pytest.approx(math.log(1.05) / 4)
     assert profile_threshold(10**6) == pytest.approx(3.841, abs=1e-3)
     assert profile_threshold(6) > 3.841
 

@@ -63,11 +63,11 @@ def test_two_repeats_borrow_the_spread_of_other_batches():
     ]
     cells = repeated_steps(rows)
     assert [c.global_batch for c in cells] == [1, 2, 4]
-    assert all(c.is_pooled and c.interval is not None for c in cells)
+    assert all(c.interval is not None for c in cells)
     alone = repeated_steps(rows[:2])[0]
-    assert alone.interval is None and "no other batch" in alone.why_not
+    assert alone.interval is None
     single = repeated_steps(rows[:1])[0]
-    assert single.interval is None and single.why_not == "one search alone has no interval"
+    assert single.interval is None
     assert single.centre == pytest.approx(single.lowest) and single.lowest == single.highest
 
 
@@ -75,7 +75,7 @@ def test_censored_searches_are_shown_and_never_averaged():
     rows = [made(8, r, s, end=500) for r, s in enumerate([300, 320, 340, 700])]
     cell = repeated_steps(rows)[0]
     assert cell.censored_at == (500,) and len(cell.steps) == 3
-    assert cell.interval is None and cell.why_not == "1 of 4 searches did not reach the goal"
+    assert cell.interval is None
     assert cell.lowest == cell.steps[0] and cell.highest == math.inf
     # The median of 4 of which one is beyond everything: between the second and the third.
     assert cell.centre == pytest.approx(math.sqrt(cell.steps[1] * cell.steps[2]))
@@ -85,7 +85,6 @@ def test_censored_searches_are_shown_and_never_averaged():
     assert mostly_missed.centre is None and mostly_missed.lowest is not None
     missed = repeated_steps([made(8, r, 900, end=500) for r in range(3)])[0]
     assert missed.centre is None and missed.lowest is None and missed.highest == math.inf
-    assert missed.why_not == "3 of 3 searches did not reach the goal"
 
 
 def test_grid_resolution_sets_a_minimum_variance():

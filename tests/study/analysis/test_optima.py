@@ -82,7 +82,6 @@ def point(batch: int, value: float, trials: int = 5) -> BatchOptimum:
         global_batch=batch,
         winners=(),
         effective_lr=value,
-        effective_lr_spread=0.1,
         lr=value,
         momentum=0.0,
         trials=trials,
@@ -94,7 +93,6 @@ def test_interpolation_is_log_log_and_never_falls():
     assert curve.at(2) == pytest.approx(0.1 * (math.sqrt(0.12) / 0.1) ** 0.5)
     assert curve.at(4) == pytest.approx(math.sqrt(0.4 * 0.3)) == curve.at(16)
     assert curve.at(0.5) == pytest.approx(0.1) and curve.at(1000) == pytest.approx(0.9)
-    assert curve.lr(64, momentum=0.9) == pytest.approx(0.09)
     values = [curve.at(b) for b in np.geomspace(0.5, 200, 60)]
     assert all(a <= b + 1e-12 for a, b in itertools.pairwise(values))
     with pytest.raises(UsageError):

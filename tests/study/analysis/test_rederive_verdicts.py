@@ -9,12 +9,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from shoal.study.analysis.budgets import fraction_reached
+from shoal.study.analysis.budgets import fraction_reached, scatter
 from shoal.study.analysis.compare import compare_log_difference, repeats_needed
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.noise_scale import NoiseMeasurement, noise_scale
 from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.results import StudyAnalysis, analyse
+from shoal.study.analysis.search_summary import cells
 from shoal.study.analysis.tables import read_study
 from shoal.study.trials.records import Budget
 from tests.study import rederive, rederive_fits
@@ -222,7 +223,7 @@ def test_where_more_trials_would_still_help(analysis, searches, directory):
 
 def test_shares_of_trials_that_reached_the_goal(analysis, searches):
     for place, rows in rederive.by_cell(searches).items():
-        points = [p for p in analysis.scatter if (p.key.curve, p.key.global_batch) == place]
+        points = [p for s in cells(analysis.main.summaries)[place] for p in scatter(s)]
         trials = [t for s in rows for t in s.trials]
         reached = sum(t.crossing < t.diverged for t in trials)
         assert fraction_reached(points) == pytest.approx(reached / len(trials))
@@ -271,7 +272,6 @@ def test_best_settings_and_their_isotonic_fit(analysis, searches):
             best = rederive.best_five(cells[(curve, point.global_batch)])
             rates = [math.log(rederive.rate(p)) for p in best]
             logs.append(np.mean(rates))
-            assert point.effective_lr_spread == pytest.approx(np.std(rates, ddof=1))
             rest = np.prod([1 - p.get("momentum", 0.0) for p in best]) ** (1 / len(best))
             assert point.momentum == pytest.approx(1 - rest)
         line = rederive.never_falling(logs, [5] * len(logs))

@@ -124,10 +124,10 @@ def test_finding_warns_of_single_searches_and_wide_intervals():
         assert "not resolved" in rest
 
 
-def test_overlooked_batches_are_named():
-    rows = [*curve(POWERS, repeats=2, sd=0.02), made(2, 2, 10**5, end=3000)]
-    borders, _ = found(rows)
-    assert borders.overlooked == (2,)
+def test_observed_limits_skip_a_batch_with_a_censored_search():
+    rows = curve(POWERS, repeats=2, sd=0.02)
+    borders, _ = found([*rows, made(POWERS[0], 2, 10**6, end=3000)])
+    assert borders.smallest == POWERS[1]
 
 
 def test_regimes_require_a_single_curve():

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+import shutil
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from shoal.errors import UsageError
+from shoal.report.tables import Column, Table
 from shoal.study.advise.step_time import StepTime
 from shoal.study.advise.steps import StepsPredictor
 
@@ -27,6 +30,9 @@ class Forecast(NamedTuple):
 
     def scale(self, factor: float) -> Forecast:
         return Forecast(*(factor * value for value in self))
+
+    def describe(self, format_value: Callable[[float], str]) -> str:
+        return "{} ({} to {})".format(*map(format_value, self))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,7 +100,7 @@ def advise_workers(
         for w in _list_counts(least, most)
     }
     fastest = min(seconds, key=seconds.__getitem__)
-    workers = _choose(seconds, deadline_seconds, budget, price or 1.0)
+    workers = choose_workers(seconds, deadline_seconds, budget, price or 1.0)
     if deadline_seconds:
         max_workers, reason = workers, "that meets the deadline at the lowest cost"
     elif budget:
@@ -175,19 +181,15 @@ def advise_workers(
 
 def _list_counts(least: int, most: int) -> list[int]:
     """List the worker counts to compare. Large ones are 0.1 % apart, which bounds the memory."""
-    counts = {
-        *range(1, min(most, _EVERY_COUNT) + 1),
-        *(2**i for i in range(most.bit_length())),
-        least,
-        most,
-    }
+    powers = (2**i for i in range(most.bit_length()))
+    counts = {*range(1, min(most, _EVERY_COUNT) + 1), *powers, least, most}
     count = _EVERY_COUNT
     while (count := count + count // 1000) < most:
         counts.add(count)
     return sorted(count for count in counts if count >= least)
 
 
-def _choose(
+def choose_workers(
     seconds: dict[int, float], deadline: float | None, budget: float | None, price: float
 ) -> int:
     cost = {w: w * time / 3600 * price for w, time in seconds.items()}
@@ -235,39 +237,51 @@ def format_duration(seconds: float) -> str:
     return f"{format_number(_round_up(seconds / SECONDS_PER_UNIT[unit]))}{unit}"
 
 
+def list_columns(
+    chosen: object, settings: Sequence[Column[Any]], samples: str
+) -> list[Column[Any]]:
+    """Return the columns that every table of worker counts has. ``samples`` names an attribute."""
+    return [
+        Column("workers", lambda option: f"{'>' if option is chosen else ' '} {option.workers}"),
+        Column(
+            "global batch", lambda option: f"{'*' * option.is_extrapolated}{option.global_batch}"
+        ),
+        *settings,
+        Column("steps", lambda option: option.steps.describe("{:,.0f}".format)),
+        Column("samples", samples, "{:,.0f}"),
+        Column("modeled time", lambda option: option.seconds.describe(format_duration)),
+    ]
+
+
+def format_verdict(
+    headline: str, warnings: Sequence[str], table: Table[Any], notes: Sequence[str]
+) -> list[str]:
+    """Lay out a piece of advice for this terminal."""
+    rows = table.lines(shutil.get_terminal_size().columns)
+    return [headline, *(f"Warning: {warning}" for warning in warnings), "", *rows, "", *notes]
+
+
 def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
-    """Format the options as a table with its legend."""
-    rows: list[dict[str, str]] = []
-    for option in advice.options:
-        row = {
-            "workers": f"{'> ' if option is advice.chosen else ''}{option.workers}",
-            "global batch": f"{'*' if option.is_extrapolated else ''}{option.global_batch}",
-            **{
-                lr_name if n == "lr" else n: format(
-                    option.settings[n], ",.0f" if n.endswith("_steps") else ".3g"
-                )
-                for n in ("lr", "momentum", "beta1", "warmup_steps", "decay_steps")
-                if n in option.settings
-            },
-            "steps": "{:,.0f} ({:,.0f} to {:,.0f})".format(*option.steps),
-            "samples": f"{option.samples.value:,.0f}",
-            "modeled time": "{} ({} to {})".format(*map(format_duration, option.seconds)),
-        }
-        if advice.chosen.worker_hours.value >= 0.1:
-            row["worker-hours"] = "{} ({} to {})".format(*map(format_number, option.worker_hours))
-        else:
-            total = option.worker_hours.scale(3600)
-            row["worker time"] = "{} ({} to {})".format(*map(format_duration, total))
-        if option.cost:
-            costs = (f"{cost:,.2f}" if cost >= 1 else format_number(cost) for cost in option.cost)
-            row["cost"] = "{} ({} to {})".format(*costs)
-        rows.append(row)
+    """Format the headline, the warnings, the table of options and the notes."""
+
+    def setting(name: str) -> Column[WorkerOption]:
+        style = "{:,.0f}" if name.endswith("_steps") else "{:.3g}"
+        return Column(lr_name if name == "lr" else name, lambda o: o.settings.get(name), style, "")
+
+    def format_cost(cost: float) -> str:
+        return f"{cost:,.2f}" if cost >= 1 else format_number(cost)
+
+    names = ("lr", "momentum", "beta1", "warmup_steps", "decay_steps")
+    settings = [setting(name) for name in names if any(name in o.settings for o in advice.options)]
+    columns = list_columns(advice.chosen, settings, "samples.value")
+    if advice.chosen.worker_hours.value >= 0.1:
+        columns.append(Column("worker-hours", lambda o: o.worker_hours.describe(format_number)))
+    else:
+        columns.append(
+            Column("worker time", lambda o: o.worker_hours.scale(3600).describe(format_duration))
+        )
+    if advice.chosen.cost:
+        columns.append(Column("cost", lambda option: option.cost.describe(format_cost)))
     legend = "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."
-    return [*format_table(rows), legend]
-
-
-def format_table(rows: list[dict[str, str]]) -> list[str]:
-    """Align cells under their names, in the order of the fullest row."""
-    rows = [{name: name for row in (max(rows, key=len), *rows) for name in row}, *rows]
-    widths = {name: max(len(row.get(name, "")) for row in rows) for name in rows[0]}
-    return ["  ".join(row.get(n, "").rjust(width) for n, width in widths.items()) for row in rows]
+    table = Table(advice.options, columns, note=legend)
+    return format_verdict(advice.headline, advice.warnings, table, advice.notes)

@@ -18,7 +18,9 @@ from shoal.fleet.init import init
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.optimizer import ManagedOptimizer
+from shoal.report.tables import Column, Table
 from shoal.scaling.schedules import linear_decay
+from shoal.study.advise.advice import format_verdict
 from shoal.study.advise.script import open_branches
 from shoal.study.advise.steps import InconclusiveStudyError
 from shoal.study.rate_search import search_rate
@@ -281,20 +283,25 @@ def probe_run(
 def format_probe(result: ProbeResult) -> list[str]:
     """Format the answer, the branches and the limits of the estimate."""
     reference = result.reference
-    lines = [
+    headline = (
         f"The largest global batch that keeps up is {'at least ' * result.is_lower_bound}"
-        f"{result.global_batch}: --workers {result.workers} at local batch {result.local_batch}.",
-        "",
-        "global batch   steps      samples   peak lr       loss  keeps up",
-    ]
-    for branch in (reference, *result.branches):
-        verdict = "yes" if branch.loss <= reference.loss else "no"
-        lines.append(
-            f"{branch.global_batch:12} {branch.steps:7,} {branch.global_batch * branch.steps:12,} "
-            f"{branch.lr:9.3g} {branch.loss:10.4g}  {'reference' if branch is reference else verdict}"
+        f"{result.global_batch}: --workers {result.workers} at local batch {result.local_batch}."
+    )
+
+    def judge(branch: Branch) -> str:
+        return (
+            "reference" if branch is reference else "yes" if branch.loss <= reference.loss else "no"
         )
-    lines += [
-        "",
+
+    columns: list[Column[Branch]] = [
+        Column("global batch", "global_batch"),
+        Column("steps", "steps", "{:,}"),
+        Column("samples", lambda branch: branch.global_batch * branch.steps, "{:,}"),
+        Column("peak lr", "lr", "{:.3g}"),
+        Column("loss", "loss", "{:.4g}"),
+        Column("keeps up", judge),
+    ]
+    lines = [
         "A batch keeps up if it reaches the reference's training loss with twice the samples.",
         f"The branches start at step {result.step:,} (loss {result.initial_loss:.4g}) and trained "
         f"{result.trained_samples:,} samples in total.",
@@ -303,4 +310,4 @@ def format_probe(result: ProbeResult) -> list[str]:
     ]
     if result.is_lower_bound:
         lines.append("A larger batch needs more --probe-samples, and must fit the training set.")
-    return lines
+    return format_verdict(headline, [], Table([reference, *result.branches], columns), lines)

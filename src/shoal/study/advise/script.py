@@ -105,51 +105,6 @@ def describe_length(script: StudiedScript) -> str:
     )
 
 
-class ScriptBranches:
-    """Trains branches of a checkpoint with the run's own script.
-
-    Only the script knows its loss. So a second process measures a branch's weights: it runs the
-    script's loop at a learning rate of 0, on samples that are the same for all branches.
-    """
-
-    def __init__(
-        self,
-        server: TrialServer,
-        request: TrialRequest,
-        scratch: Path,
-        *,
-        seed: int,
-        loss_steps: int,
-        local_batch: int,
-    ) -> None:
-        self._server = server
-        self._request = request
-        self._state = scratch / "state.pt"
-        self._weights = scratch / "weights.pt"
-        self._seed = seed
-        self._loss_steps = loss_steps
-        self._local_batch = local_batch
-
-    def train(self, global_batch: int, steps: int, lr: float) -> float:
-        """Return the loss on fixed training samples after ``steps`` steps, which may be 0."""
-        if steps:
-            branch = BranchStart(state=self._state, steps=steps, lr=lr)
-            if not math.isfinite(self._run(branch, global_batch, self._weights)):
-                return math.inf
-        weights = self._weights if steps else None
-        branch = BranchStart(state=self._state, steps=self._loss_steps, weights=weights)
-        return self._run(branch, self._local_batch, None)
-
-    def _run(self, branch: BranchStart, batch: int, save: Path | None) -> float:
-        seed = (self._seed + (1 if save else 2)) % 2**63
-        # A trainer must not reach its end, where it saves, nor plan a schedule of a few steps.
-        length = branch.steps + _SPARE_STEPS
-        overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=length, is_trial=True)
-        request = replace(self._request, overrides=overrides, branch=branch)
-        with closing(self._server.start(request)) as trial:
-            return trial.advance(branch.steps, save=save).loss
-
-
 @contextmanager
 def open_branches(
     command: Sequence[str],
@@ -158,8 +113,11 @@ def open_branches(
     loss_steps: int,
     local_batch: int,
 ) -> Iterator[Callable[[int, int, float], float]]:
-    """Yield :meth:`ScriptBranches.train` for a run's command, its ``start`` event and its state.
+    """Yield a function that trains a branch of the checkpoint ``state`` with the run's own script.
 
+    The function maps (global batch, steps, lr) to a loss, and the steps may be 0. ``start`` is the
+    run's start event. Only the script knows its loss. So a second process measures a branch's
+    weights: it runs the script's loop at a learning rate of 0, on the same samples for all branches.
     A loss is the mean over ``loss_steps`` steps of ``local_batch`` samples.
     """
     if not Path(command[0]).is_file():
@@ -178,13 +136,28 @@ def open_branches(
         undoing_writes(request.directory),
         closing(TrialServer({"PYTHONHASHSEED": str(start.get("hash_seed", 0))})) as server,
     ):
-        torch.save(dict(state), Path(scratch, "state.pt"))
-        seed = state["progress"]["seed"]
-        yield ScriptBranches(
-            server,
-            request,
-            Path(scratch),
-            seed=seed,
-            loss_steps=loss_steps,
-            local_batch=local_batch,
-        ).train
+        checkpoint = Path(scratch, "state.pt")
+        weights = Path(scratch, "weights.pt")
+        torch.save(dict(state), checkpoint)
+
+        def run(branch: BranchStart, batch: int, save: Path | None) -> float:
+            seed = (state["progress"]["seed"] + (1 if save else 2)) % 2**63
+            # A trainer must not reach its end, where it saves, nor plan a schedule of a few steps.
+            length = branch.steps + _SPARE_STEPS
+            overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=length, is_trial=True)
+            with closing(
+                server.start(replace(request, overrides=overrides, branch=branch))
+            ) as trial:
+                return trial.advance(branch.steps, save=save).loss
+
+        def train(global_batch: int, steps: int, lr: float) -> float:
+            if steps:
+                branch = BranchStart(state=checkpoint, steps=steps, lr=lr)
+                if not math.isfinite(run(branch, global_batch, weights)):
+                    return math.inf
+            branch = BranchStart(
+                state=checkpoint, steps=loss_steps, weights=weights if steps else None
+            )
+            return run(branch, local_batch, None)
+
+        yield train

@@ -16,7 +16,8 @@ import numpy as np
 import torch
 
 from shoal.errors import UsageError
-from shoal.study.advise.advice import format_duration, format_number, format_table
+from shoal.report.tables import Column, Table
+from shoal.study.advise.advice import format_duration, format_number, format_verdict
 from shoal.study.advise.step_time import parse_link
 from shoal.study.simulation.network import LinkClass
 from shoal.sync.base import Signals
@@ -187,17 +188,18 @@ def _format_rule(option: RuleOption) -> str:
 
 def format_rules(advice: LinkAdvice) -> list[str]:
     """Format the verdict, the table and its conditions."""
-    rows: list[dict[str, str]] = []
-    for option in advice.options:
-        bound = "at least " * option.is_lower_bound
-        row = {"rule": option.rule, "workers": str(option.workers)}
-        if option.period:
-            row["period"] = f"{option.period:,}"
-            row["MB per round"] = format_number(option.round_bytes / 1e6)
-            row["round"] = format_duration(option.round_seconds)
-        row["steps"] = f"{bound}{option.steps:,.0f}"
-        rows.append(row | {"modeled time": bound + format_duration(option.seconds)})
-    return [advice.headline, "", *format_table(rows), "", *advice.notes]
+    columns: list[Column[RuleOption]] = [
+        Column("rule", "rule"),
+        Column("workers", "workers"),
+        Column("period", "period", "{:,}", missing=""),
+        Column("MB per round", lambda o: o.period and o.round_bytes / 1e6, format_number, ""),
+        Column("round", lambda o: o.period and o.round_seconds, format_duration, ""),
+        Column("steps", lambda o: f"{'at least ' * o.is_lower_bound}{o.steps:,.0f}"),
+        Column(
+            "modeled time", lambda o: "at least " * o.is_lower_bound + format_duration(o.seconds)
+        ),
+    ]
+    return format_verdict(advice.headline, [], Table(advice.options, columns), advice.notes)
 
 
 def count_steps_to_common_loss(

@@ -11,14 +11,8 @@ from scipy.stats import t as student
 
 from shoal.errors import ShoalError, UsageError
 from shoal.scaling.measured import interpolate_lr
-from shoal.study.analysis.boundaries import RangeLocation
-from shoal.study.analysis.fit import (
-    CensoredLikelihood,
-    FitPoint,
-    fit_curve,
-    fit_points,
-    least_sigma,
-)
+from shoal.study.analysis.fit import CensoredLikelihood, FitPoint, fit_curve, fit_points
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.optima import effective_lr, fit_effective_lr, learning_rate
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import SearchSummary, cells
@@ -47,7 +41,7 @@ def find_rise(goal: GoalAnalysis, curve: str) -> tuple[int, str] | None:
     last = measured[-1]
     # Every search of the largest batch must be slower than every search of the best one, also at
     # the favorable end of its evaluation interval.
-    points = [point for _, point in fit_points(goal.of(curve), {})[0]]
+    points = fit_points(goal.of(curve), {})[0]
     least = min((p.above for p in points if p.global_batch == last.global_batch), default=0)
     if last is best or least <= _RISE * (best.highest or math.inf):
         return None
@@ -76,11 +70,7 @@ def explain_unusable_curve(study: StudyAnalysis, curve: str) -> str:
             "most runs already meet the goal at their first logged step, so the logs do not say "
             "when they reached it. Import the runs' whole histories, or choose a harder goal."
         )
-    if any(key.curve == curve for key in goal.void) or any(
-        name == curve and edge.place is RangeLocation.BOUNDARY
-        for (name, _), edges in goal.edges.items()
-        for edge in edges
-    ):
+    if curve in {key.curve for key in goal.void} | {name for name, _ in goal.at_boundary}:
         return (
             "an optimum lies at the edge of its range. Run `shoal study recenter STUDY --out "
             "new.toml`, then `shoal study run new.toml`."
@@ -155,9 +145,7 @@ class StepsPredictor:
         points = self._select_points(study)
         reached = [p.global_batch for p in points if not p.is_censored]
         self.smallest, self.largest = min(reached), max(reached)
-        best = CensoredLikelihood(
-            points, train_samples=self.train_samples, least_sigma=least_sigma(points)
-        ).maximise()
+        best = CensoredLikelihood(points, train_samples=self.train_samples).maximise()
         self.s_min, self.b_crit, sigma = map(math.exp, best[:3])
         gradients = np.array([self._gradient(batch) for batch in reached])
         freedom = len(reached) - 2
@@ -182,11 +170,11 @@ class StepsPredictor:
                 f"The measured {rise[1]}, so the fit and the advice end at batch {rise[0]:,}. Tune "
                 "the larger batches further, for example with a warm-up, to see if they can pay."
             )
-        ratios: dict[int, list[float]] = {}
-        for point in points:
-            if not point.is_censored:
-                ratio = math.exp(point.log_steps) / self.predict_steps(point.global_batch)
-                ratios.setdefault(point.global_batch, []).append(ratio)
+        ratios = group_pairs(
+            (point.global_batch, math.exp(point.log_steps) / self.predict_steps(point.global_batch))
+            for point in points
+            if not point.is_censored
+        )
         errors = {b: math.exp(abs(math.log(geometric_mean(r)))) for b, r in ratios.items()}
         worst = max(errors, key=errors.__getitem__)
         fit = study.main.fits[self.curve]
@@ -212,7 +200,7 @@ class StepsPredictor:
     def _select_points(self, study: StudyAnalysis) -> list[FitPoint]:
         goal = study.main
         searches = _select_searches(goal, self.curve)
-        points = [point for _, point in fit_points(searches, goal.edge_limited)[0]]
+        points = fit_points(searches, goal.edge_limited)[0]
         batches = {search.key.global_batch for search in searches}
         reruns = {
             c.global_batch: c.steps

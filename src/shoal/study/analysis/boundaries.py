@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Literal
 
@@ -32,13 +32,12 @@ from shoal.study.analysis.search_summary import (
 )
 from shoal.study.spec import StudySpec
 from shoal.study.trials.records import Curve, SearchKey, Trial
-from shoal.study.trials.space import Integer, Linear, Scale, Space
+from shoal.study.trials.space import Integer, Scale, Space
 
 BEST = 5
 INNER = (0.1, 0.9)
 MOSTLY = 0.5
 FEWEST_BEYOND = 3
-BOUNDARY_EXIT = 3
 DECAYS = ("decay_steps", "learning_rate_decay_steps")
 
 Side = Literal["lower", "upper"]
@@ -67,9 +66,9 @@ class BoundaryCheck:
     """
 
     parameter: str
-    place: RangeLocation
-    side: Side | None
-    median: float
+    place: RangeLocation = RangeLocation.UNKNOWN
+    side: Side | None = None
+    median: float = math.nan
     crossers: int
     is_insensitive: bool | None = None
 
@@ -77,9 +76,8 @@ class BoundaryCheck:
     def words(self) -> str:
         """A short description, such as ``boundary: lr at its upper side``."""
         if self.side is None:
-            return f"{self.parameter} {self.place}" + (
-                " (insensitive)" if self.is_insensitive else ""
-            )
+            remark = " (insensitive)" if self.is_insensitive else ""
+            return f"{self.parameter} {self.place}{remark}"
         return f"{self.place}: {self.parameter} at its {self.side} side"
 
 
@@ -91,24 +89,10 @@ def check_search_boundaries(
     crossers = len(search.best(len(search.trials)))
     found: list[BoundaryCheck] = []
     for axis, parameter in enumerate(parameters):
-        if len(best) < BEST or any(math.isnan(_unit(t, axis)) for t in best):
-            found.append(
-                BoundaryCheck(
-                    parameter=parameter,
-                    place=RangeLocation.UNKNOWN,
-                    side=None,
-                    median=math.nan,
-                    crossers=crossers,
-                )
-            )
-            continue
-        median = float(np.median([t.trial.unit[axis] for t in best]))
-        place, side = _locate([search], axis, median)
-        found.append(
-            BoundaryCheck(
-                parameter=parameter, place=place, side=side, median=median, crossers=crossers
-            )
-        )
+        check = BoundaryCheck(parameter=parameter, crossers=crossers)
+        units = [_unit(trial, axis) for trial in best]
+        is_known = len(units) == BEST and not any(map(math.isnan, units))
+        found.append(_locate(check, [search], axis, units) if is_known else check)
     return found
 
 
@@ -118,16 +102,18 @@ def _unit(trial: TrialSummary, axis: int) -> float:
 
 
 def _locate(
-    searches: Sequence[SearchSummary], axis: int, median: float
-) -> tuple[RangeLocation, Side | None]:
+    check: BoundaryCheck, searches: Sequence[SearchSummary], axis: int, units: Sequence[float]
+) -> BoundaryCheck:
+    """Complete a check with the location of the median of ``units``."""
+    median = float(np.median(units))
     if INNER[0] <= median <= INNER[1]:
-        return RangeLocation.INSIDE, None
+        return replace(check, place=RangeLocation.INSIDE, median=median)
     side: Side = "upper" if median > INNER[1] else "lower"
     drawn = [(_unit(t, axis), t.diverged is not None) for s in searches for t in s.trials]
     beyond = [diverged for u, diverged in drawn if (u > median if side == "upper" else u < median)]
-    if len(beyond) >= FEWEST_BEYOND and sum(beyond) > MOSTLY * len(beyond):
-        return RangeLocation.STABILITY, side
-    return RangeLocation.BOUNDARY, side
+    is_unstable = len(beyond) >= FEWEST_BEYOND and sum(beyond) > MOSTLY * len(beyond)
+    place = RangeLocation.STABILITY if is_unstable else RangeLocation.BOUNDARY
+    return replace(check, place=place, side=side, median=median)
 
 
 def check_boundaries(
@@ -152,31 +138,13 @@ def check_boundaries(
 def _combine_repeats(
     searches: Sequence[SearchSummary], edges: Sequence[BoundaryCheck], axis: int
 ) -> BoundaryCheck:
-    known = [
-        (search, edge)
-        for search, edge in zip(searches, edges, strict=True)
-        if edge.place is not RangeLocation.UNKNOWN
-    ]
-    crossers = sum(edge.crossers for edge in edges)
+    check = BoundaryCheck(parameter=edges[0].parameter, crossers=sum(e.crossers for e in edges))
+    known = [i for i, edge in enumerate(edges) if edge.place is not RangeLocation.UNKNOWN]
     if not known:
-        return BoundaryCheck(
-            parameter=edges[0].parameter,
-            place=RangeLocation.UNKNOWN,
-            side=None,
-            median=math.nan,
-            crossers=crossers,
-        )
-    median = float(np.median([edge.median for _, edge in known]))
-    place, side = _locate([search for search, _ in known], axis, median)
-    best = [t.trial.unit[axis] for search, _ in known for t in search.best(BEST)]
-    return BoundaryCheck(
-        parameter=edges[0].parameter,
-        place=place,
-        side=side,
-        median=median,
-        crossers=crossers,
-        is_insensitive=_is_insensitive(best) if len(best) >= 2 * BEST else None,
-    )
+        return check
+    best = [t.trial.unit[axis] for i in known for t in searches[i].best(BEST)]
+    check = replace(check, is_insensitive=_is_insensitive(best) if len(best) >= 2 * BEST else None)
+    return _locate(check, [searches[i] for i in known], axis, [edges[i].median for i in known])
 
 
 def _is_insensitive(coordinates: Sequence[float]) -> bool:
@@ -204,9 +172,7 @@ def find_boundary_searches(
         reasons = [
             a.words
             for a, b in zip(own, cell, strict=True)
-            if a.place is RangeLocation.BOUNDARY
-            and b.place is RangeLocation.BOUNDARY
-            and a.side == b.side
+            if a.place is b.place is RangeLocation.BOUNDARY and a.side == b.side
         ]
         if reasons:
             limited[search.key] = "; ".join(reasons)
@@ -217,15 +183,14 @@ def find_invalid_searches(
     summaries: Iterable[SearchSummary], parameters: Mapping[str, Sequence[str]]
 ) -> list[SearchKey]:
     """Return the searches whose best decay length is at the lower boundary."""
-    found: list[SearchKey] = []
-    for search in summaries:
-        edges = check_search_boundaries(search, parameters[search.key.curve])
+    return [
+        search.key
+        for search in summaries
         if any(
             e.parameter in DECAYS and e.place is RangeLocation.BOUNDARY and e.side == "lower"
-            for e in edges
-        ):
-            found.append(search.key)
-    return found
+            for e in check_search_boundaries(search, parameters[search.key.curve])
+        )
+    ]
 
 
 def find_invalid_goals(
@@ -252,12 +217,6 @@ def find_invalid_goals(
             [summary_of_curves(key, trials, curves, goal, settings, end=end)], {key.curve: names}
         )
     ]
-
-
-def exit_status(edges: Mapping[tuple[str, int], Sequence[BoundaryCheck]]) -> int:
-    """Return exit code 3 if any optimum is at a boundary, else 0."""
-    flagged = any(e.place is RangeLocation.BOUNDARY for row in edges.values() for e in row)
-    return BOUNDARY_EXIT if flagged else 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -327,8 +286,6 @@ def recenter(
 
 def _decade(scale: Scale) -> float:
     """Return the width of a decade in unit coordinates, or 1 for a linear scale."""
-    if isinstance(scale, (Linear, Integer)) or not hasattr(scale, "decade"):
-        if isinstance(scale, Integer) and scale.log:
-            return 1 / math.log10((scale.max + 1) / scale.min)
-        return 1.0
-    return scale.decade  # type: ignore[union-attr]
+    if isinstance(scale, Integer) and scale.log:
+        return 1 / math.log10((scale.max + 1) / scale.min)
+    return getattr(scale, "decade", 1.0)

@@ -106,15 +106,8 @@ def best_errors(
     found: list[BestError] = []
     for budget in budgets:
         place = int(np.searchsorted(spent, budget, side="right")) - 1
-        found.append(
-            BestError(
-                key=key,
-                metric=metric,
-                unit=unit,
-                budget=budget,
-                value=float(best[place]) if place >= 0 else None,
-            )
-        )
+        value = float(best[place]) if place >= 0 else None
+        found.append(BestError(key=key, metric=metric, unit=unit, budget=budget, value=value))
     return found
 
 
@@ -126,19 +119,13 @@ def choose_budgets(summaries: Sequence[SearchSummary], count: int = 4) -> dict[U
     reached = [s for s in summaries if s.steps]
     if not reached:
         return {"steps": [], "samples": []}
-    ends = {
-        "steps": [(s.steps or 1, s.end) for s in reached],
-        "samples": [
-            ((s.steps or 1) * s.key.global_batch, s.end * s.key.global_batch) for s in reached
-        ],
-    }
     found: dict[Unit, list[int]] = {}
-    for unit, pairs in ends.items():
-        low = min(cost for cost, _ in pairs)
+    for unit in ("steps", "samples"):
+        sizes = np.array([s.key.global_batch if unit == "samples" else 1 for s in reached])
+        low = min(sizes * [s.steps for s in reached])
         # Stop where the shortest search ends, so every batch size has data.
-        high = max(min(end for _, end in pairs), low + 1)
-        points = {round(value) for value in np.geomspace(low, high, count)}
-        found["steps" if unit == "steps" else "samples"] = sorted(points)
+        high = max(min(sizes * [s.end for s in reached]), low + 1)
+        found[unit] = sorted({round(value) for value in np.geomspace(low, high, count)})
     return found
 
 
@@ -149,11 +136,15 @@ class ScatterPoint:
     key: SearchKey
     trial: int
     lr: float
-    one_minus_momentum: float
+    momentum: float
     effective_lr: float
     outcome: Outcome
     steps: int | None
     is_best: bool
+
+    @property
+    def one_minus_momentum(self) -> float:
+        return 1 - self.momentum
 
 
 def scatter(
@@ -174,7 +165,7 @@ def scatter(
                 key=search.key,
                 trial=row.trial.id,
                 lr=learning_rate(parameters),
-                one_minus_momentum=1 - momentum_of(parameters),
+                momentum=momentum_of(parameters),
                 effective_lr=effective_lr(parameters),
                 outcome=Outcome.REACHED if reached else outcome,
                 steps=row.crossing if reached else None,

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 import numpy as np
+from scipy.stats import t as student
 
 from shoal.errors import UsageError
 from shoal.study.analysis.fit import FitEstimate, TradeoffFit
@@ -58,10 +59,10 @@ class RatioComparison:
     """
 
     what: str
-    ratio: float | None
-    interval: ConfidenceInterval | None
-    narrow: ConfidenceInterval | None
-    verdict: RatioVerdict
+    ratio: float | None = None
+    interval: ConfidenceInterval | None = None
+    narrow: ConfidenceInterval | None = None
+    verdict: RatioVerdict = RatioVerdict.NOT_RESOLVED
     is_within_margin: bool = False
     repeats_needed: int | None = None
     note: str = ""
@@ -119,12 +120,15 @@ def compare_steps(
         spread = PooledSpread(max(spread.sd, rounding_sd([*one, *two])), spread.freedom)
     found: list[RatioComparison] = []
     for a, b in ((a, b) for a, b in itertools.product(*places) if a[1] == b[1]):
-        gone = [place[0] for place in (a, b) if place not in groups_one | groups_two]
-        if gone:
+        what = f"S at {a[1]}"
+        if gone := [place[0] for place in (a, b) if place not in groups_one | groups_two]:
             note = f"every search of {' and '.join(gone)} is void or short"
-            found.append(_unresolved(f"S at {a[1]}", note))
-            continue
-        found.append(_compare_cells(a[1], groups_one[a], groups_two[b], spread, censored & {a, b}))
+            found.append(RatioComparison(what=what, note=note))
+        elif missed := sorted(name for name, _ in censored & {a, b}):
+            note = f"{' and '.join(missed)} did not reach the goal in every search"
+            found.append(RatioComparison(what=what, note=note))
+        else:
+            found.append(_compare_logs(what, groups_one[a], groups_two[b], spread))
     return found
 
 
@@ -135,23 +139,15 @@ def _logs(rows: Sequence[SearchSummary]) -> dict[tuple[str, int], list[float]]:
     }
 
 
-def _compare_cells(
-    batch: int,
-    one: Sequence[float],
-    two: Sequence[float],
-    spread: PooledSpread | None,
-    censored: set[tuple[str, int]],
+def _compare_logs(
+    what: str, one: Sequence[float], two: Sequence[float], spread: PooledSpread | None
 ) -> RatioComparison:
-    what = f"S at {batch}"
-    if not one or not two or censored:
-        who = " and ".join(sorted(name for name, _ in censored)) or "one of them"
-        return _unresolved(what, f"{who} did not reach the goal in every search")
     difference = float(np.mean(one) - np.mean(two))
     if spread is None:
-        return _unresolved(what, "no batch was searched twice", ratio=math.exp(difference))
-    sd, freedom = spread
-    error = sd * math.sqrt(1 / len(one) + 1 / len(two))
-    return compare_log_difference(what, difference, error, freedom, sd=sd)
+        note = "no batch was searched twice"
+        return RatioComparison(what=what, ratio=math.exp(difference), note=note)
+    error = spread.sd * math.sqrt(1 / len(one) + 1 / len(two))
+    return compare_log_difference(what, difference, error, spread.freedom, sd=spread.sd)
 
 
 def compare_estimates(
@@ -171,7 +167,7 @@ def compare_estimates(
     difference = math.log(first.value / second.value)
     errors = [_log_error(first, freedom), _log_error(second, freedom)]
     if not all(map(math.isfinite, errors)):
-        return _unresolved(what, "an interval is open", ratio=math.exp(difference))
+        return RatioComparison(what=what, note="an interval is open", ratio=math.exp(difference))
     error = math.hypot(*errors)
     # The standard error scales with 1 / sqrt(repeats); derive the per-search sd from it.
     sd = None if repeats is None else error * math.sqrt(repeats / 2)
@@ -193,8 +189,6 @@ def compare_fits(first: TradeoffFit, second: TradeoffFit) -> list[RatioCompariso
 
 
 def _log_error(estimate: FitEstimate, freedom: int) -> float:
-    from scipy.stats import t as student
-
     low, high = estimate.profile
     if low <= 0 or math.isinf(high):
         return math.inf
@@ -208,8 +202,6 @@ def compare_log_difference(
 
     ``sd`` is the per-search standard deviation, used to estimate the repeats needed.
     """
-    from scipy.stats import t as student
-
     wide = float(student.ppf(0.975, freedom)) * error
     narrow = float(student.ppf(0.95, freedom)) * error
     inside = abs(difference) + narrow < math.log(MARGIN)
@@ -238,8 +230,6 @@ def repeats_needed(difference: float, sd: float) -> int | None:
         >>> repeats_needed(0.0, 0.2) < repeats_needed(0.15, 0.2)
         True
     """
-    from scipy.stats import t as student
-
     repeats = np.arange(2, MOST_REPEATS + 1)
     error = sd * np.sqrt(2 / repeats)
     freedom = 2 * repeats - 2
@@ -247,14 +237,3 @@ def repeats_needed(difference: float, sd: float) -> int | None:
     equals = abs(difference) + student.ppf(0.95, freedom) * error < math.log(MARGIN)
     settled = np.flatnonzero(differs | equals)
     return int(repeats[settled[0]]) if len(settled) else None
-
-
-def _unresolved(what: str, note: str, ratio: float | None = None) -> RatioComparison:
-    return RatioComparison(
-        what=what,
-        ratio=ratio,
-        interval=None,
-        narrow=None,
-        verdict=RatioVerdict.NOT_RESOLVED,
-        note=note,
-    )

@@ -7,8 +7,8 @@ of the curves is compared, through the fitted B_crit.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 
 from shoal.errors import UsageError
 from shoal.study.analysis.compare import (
@@ -31,25 +31,11 @@ class CurveComparison:
     comparisons: tuple[RatioComparison, ...]
     refusals: tuple[str, ...]
 
-    def to_dict(self) -> dict[str, object]:
-        """Convert to JSON values."""
-        return {
-            "one": list(self.one),
-            "two": list(self.two),
-            "comparisons": [
-                {**asdict(found), "verdict": str(found.verdict)} for found in self.comparisons
-            ],
-            "refusals": list(self.refusals),
-        }
-
     def lines(self) -> list[str]:
         """Format as lines of text."""
         names = " against ".join(": ".join(side) for side in (self.one, self.two))
-        return [
-            names,
-            *(f"  {_line(found)}" for found in self.comparisons),
-            *(f"  not compared: {reason}" for reason in self.refusals),
-        ]
+        skipped = [f"  not compared: {reason}" for reason in self.refusals]
+        return [names, *(f"  {_line(found)}" for found in self.comparisons), *skipped]
 
 
 def compare_studies(studies: Mapping[str, StudyAnalysis]) -> list[CurveComparison]:
@@ -60,18 +46,12 @@ def compare_studies(studies: Mapping[str, StudyAnalysis]) -> list[CurveCompariso
     found: list[CurveComparison] = []
     for one, two in itertools.combinations(studies, 2):
         refusals = _check_comparable(studies[one], studies[two])
-        for a, b in _curves(studies[one].main, studies[two].main):
-            found.append(
-                _compare_curves((one, a, studies[one].main), (two, b, studies[two].main), refusals)
-            )
+        first = studies[one].main
+        second = studies[two].main
+        common = [(name, name) for name in first.curves if name in second.curves]
+        for a, b in common or itertools.product(first.curves, second.curves):
+            found.append(_compare_curves((one, a, first), (two, b, second), refusals))
     return found
-
-
-def _curves(one: GoalAnalysis, two: GoalAnalysis) -> Iterator[tuple[str, str]]:
-    common = [name for name in one.curves if name in two.curves]
-    yield from ((name, name) for name in common)
-    if not common:
-        yield from itertools.product(one.curves, two.curves)
 
 
 def _check_comparable(one: StudyAnalysis, two: StudyAnalysis) -> list[str]:

@@ -1,22 +1,17 @@
 """Estimate S_conf, the median steps of a winning setting over fresh seeds.
 
-See :mod:`shoal.study.confirmation` for the motivation. The confidence interval of the median is the
-distribution-free one from order statistics.
+See :mod:`shoal.study.confirmation` for the motivation.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.study.analysis.tables import SearchData
-from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS, median_with_misses
+from shoal.study.confirmation import median_with_misses
 from shoal.study.trials.records import CONFIRM, Goal, Outcome
-
-LEVEL = 0.95
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +21,6 @@ class ConfirmationResult:
     Attributes:
         steps_of_seeds: First crossing per seed, or None for a miss.
         steps: S_conf, the median with misses counted as infinite; None if that is infinite.
-        interval: At least 95 % coverage of the median; None with fewer than 6 seeds.
         search_steps: S of the winning search, the smallest at this curve and batch size.
         repeat: Index of that search.
     """
@@ -35,7 +29,6 @@ class ConfirmationResult:
     global_batch: int
     steps_of_seeds: tuple[int | None, ...]
     steps: float | None
-    interval: ConfidenceInterval | None
     search_steps: int
     repeat: int
 
@@ -45,11 +38,6 @@ class ConfirmationResult:
         if self.steps is None or not self.search_steps:
             return None
         return self.steps / self.search_steps
-
-    @property
-    def has_enough_seeds(self) -> bool:
-        """Whether at least ten seeds were run."""
-        return len(self.steps_of_seeds) >= DEFAULT_CONFIRM_SEEDS
 
 
 def summarize_confirmations(
@@ -88,7 +76,6 @@ def summarize_confirmations(
                 global_batch=data.key.global_batch,
                 steps_of_seeds=steps,
                 steps=median_with_misses(steps),
-                interval=median_interval(steps),
                 search_steps=search.steps,
                 repeat=search.key.repeat,
             )
@@ -106,21 +93,3 @@ def _steps(data: SearchData, place: int, goal: Goal) -> int | None:
     if crossing is None or (diverged is not None and diverged <= crossing):
         return None
     return crossing
-
-
-def median_interval(steps: Sequence[int | None], level: float = LEVEL) -> ConfidenceInterval | None:
-    """Return the narrowest symmetric pair of order statistics that covers the median.
-
-    None in ``steps`` counts as infinite. Returns None if no pair has coverage ``level``, which at
-    95 % means fewer than 6 values.
-    """
-    ordered = sorted(math.inf if s is None else float(s) for s in steps)
-    count = len(ordered)
-    best = None
-    for rank in range(1, count // 2 + 1):
-        tail = sum(math.comb(count, k) for k in range(rank)) / 2**count
-        if 1 - 2 * tail >= level:
-            best = rank
-    if best is None:
-        return None
-    return ConfidenceInterval(ordered[best - 1], ordered[count - best])

@@ -9,19 +9,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.study.analysis.search_summary import (
-    AnalysisSettings,
-    SearchSummary,
-    cells,
-    summary_of_curves,
-)
+from shoal.study.analysis.grouping import group_pairs
+from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, cells, summarise
 from shoal.study.analysis.tables import SearchData
-from shoal.study.trials.records import Goal
+from shoal.study.trials.records import Goal, SearchKey
 
 TRIALS = (10, 20, 50, 100)
 STILL_FALLING = 1.10
@@ -117,56 +113,34 @@ def _search_statistic(search: SearchSummary, count: int) -> tuple[float, bool] |
 class BudgetStep:
     """S of a search from its first ``trials`` feasible trials, or None if unknown."""
 
-    key: str
+    key: SearchKey
     trials: int
     steps: int | None
 
+    @property
+    def cell(self) -> tuple[str, int]:
+        return self.key.curve, self.key.global_batch
+
 
 def budget_sensitivity(
-    data: SearchData,
-    goal: Goal,
-    settings: AnalysisSettings,
-    trials: Sequence[int] = TRIALS,
+    data: SearchData, goal: Goal, settings: AnalysisSettings, trials: Sequence[int] = TRIALS
 ) -> list[BudgetStep]:
     """Recompute S exactly for N, N/2 and each smaller count in ``trials``."""
     most = settings.budget.feasible
     counts = sorted({n for n in trials if n < most} | {max(most // 2, 1), most})
     rows: list[BudgetStep] = []
     for count in counts:
-        if settings.grid is None:
-            complete = [
-                t
-                for t, o in zip(data.trials, data.outcomes, strict=True)
-                if o in ("reached", "not_reached")
-            ][:count]
-            ids = {t.id for t in complete}
-            crossed = [
-                c
-                for t, c in zip(data.trials, data.crossings(goal), strict=True)
-                if t.id in ids and c is not None
-            ]
-            steps = min(crossed, default=None) if len(complete) == count else None
-        else:
-            steps = summary_of_curves(
-                data.key,
-                list(data.trials),
-                list(data.curves),
-                goal,
-                settings,
-                end=None if data.state == "short" else data.end,
-                feasible=count,
-            ).steps
-        rows.append(BudgetStep(key=str(data.key), trials=count, steps=steps))
+        budget = replace(settings.budget, feasible=count)
+        fewer = summarise(data, goal, replace(settings, budget=budget, counts_all_trials=False))
+        rows.append(BudgetStep(key=data.key, trials=count, steps=fewer.steps))
     return rows
 
 
 def still_falls(rows: Iterable[BudgetStep]) -> bool:
     """Return whether the geometric mean of S fell by over 10 % between N/2 and N trials."""
-    by_search: dict[str, dict[int, int | None]] = {}
-    for row in rows:
-        by_search.setdefault(row.key, {})[row.trials] = row.steps
     falls: list[float] = []
-    for steps in by_search.values():
+    for pairs in group_pairs((row.key, (row.trials, row.steps)) for row in rows).values():
+        steps = dict(pairs)
         most = max(steps)
         half = max((n for n in steps if n <= most / 2), default=most)
         before, after = steps[half], steps[most]

@@ -106,11 +106,8 @@ def _describe_uncertainty(
         if fit.left_out:
             some = len(fit.left_out)
             parts.append(f"{some} {'search' if some == 1 else 'searches'} left out")
-    if not all(
-        b.is_resolved_by_batches
-        for b in (found.perfect_to,)
-        if found.smallest < b.value < found.largest
-    ):
+    perfect_to = found.perfect_to
+    if found.smallest < perfect_to.value < found.largest and not perfect_to.is_resolved_by_batches:
         parts.append("measured batches are more than a factor 2 apart there")
     if max(len(c.steps) + len(c.censored_at) for c in cells) < 2:
         parts.append("one search per point gives no estimate of the variance")
@@ -129,8 +126,6 @@ def _interval(border: RegimeLimit, largest: int | None) -> str:
 
 def _searches(cells: Sequence[RepeatedSteps]) -> str:
     counts = sorted({len(c.steps) + len(c.censored_at) for c in cells if c.steps or c.censored_at})
-    if not counts:
-        return "no search"
     many = f"{counts[0]}" if len(counts) == 1 else f"{counts[0]} to {counts[-1]}"
     return f"{many} {'search' if counts[-1] == 1 else 'searches'} per point"
 

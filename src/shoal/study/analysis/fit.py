@@ -27,10 +27,12 @@ from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.optimize import minimize
+from scipy import stats
+from scipy.optimize import brentq, minimize
 from scipy.special import log_ndtr
 
 from shoal.errors import UsageError
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import ConfidenceInterval, pooled_spread
 from shoal.study.analysis.search_summary import SearchSummary
 from shoal.study.trials.records import TABLE_GOAL, SearchKey
@@ -79,11 +81,12 @@ class LikelihoodOptimum(NamedTuple):
 class CensoredLikelihood:
     """The likelihood of a set of searches, with ``least_sigma`` as the lower bound on sigma.
 
-    ``train_samples`` is n, or None for sampling with replacement.
+    By default that bound follows from the grid. ``train_samples`` is n, or None for sampling with
+    replacement.
     """
 
     def __init__(
-        self, points: Sequence[FitPoint], *, train_samples: int | None, least_sigma: float
+        self, points: Sequence[FitPoint], *, train_samples: int | None, least_sigma: float = 0.0
     ) -> None:
         self.batches: Floats = np.array([p.global_batch for p in points], dtype=np.float64)
         inverse = 0.0 if train_samples is None else 1.0 / train_samples
@@ -92,17 +95,7 @@ class CensoredLikelihood:
             self._low: Floats = np.log(np.array([p.above for p in points], dtype=np.float64))
             self._high: Floats = np.log(np.array([p.upto for p in points], dtype=np.float64))
         self._middle: Floats = np.array([p.log_steps for p in points])
-        self._least = math.log(least_sigma)
-
-    def __len__(self) -> int:
-        return len(self.batches)
-
-    @property
-    def bounds(self) -> tuple[float, float]:
-        """The search range of ln B_crit."""
-        return math.log(self.batches.min()) - LOG_SEARCH_MARGIN, math.log(
-            self.batches.max()
-        ) + LOG_SEARCH_MARGIN
+        self._least = math.log(least_sigma or find_least_sigma(points))
 
     def mean(self, log_s_min: float, log_b_crit: float) -> Floats:
         """Return mu for every point."""
@@ -148,7 +141,8 @@ class CensoredLikelihood:
     ) -> LikelihoodOptimum:
         """Run L-BFGS-B over the free parameters."""
         log_s_min, log_b_crit, log_e_min = held
-        low, high = self.bounds
+        low = math.log(self.batches.min()) - LOG_SEARCH_MARGIN
+        high = math.log(self.batches.max()) + LOG_SEARCH_MARGIN
 
         def placed(x: Floats) -> tuple[float, float, Floats]:
             # Returns a = ln S_min, b = ln B_crit and the Jacobian d(a, b)/dx.
@@ -315,7 +309,7 @@ def fit_curve(
     if len({(s.key.curve, s.goal) for s in rows}) > 1:
         raise UsageError("Cannot fit several curves or goals at once. Fit each separately.")
     points, left_out = fit_points(rows, edge_limited or {})
-    batches = sorted({p.global_batch for _, p in points if not p.is_censored})
+    batches = sorted({p.global_batch for p in points if not p.is_censored})
     if len(batches) < 3:
         return None
     if train_samples is not None and batches[-1] > train_samples:
@@ -323,14 +317,40 @@ def fit_curve(
             f"train_samples is {train_samples}, but a batch of {batches[-1]} was measured. Pass "
             "the size of the training set, or omit it for sampling with replacement."
         )
-    return _fit(rows[0].key.curve, points, batches, left_out, train_samples, resamples, seed)
+    likelihood = CensoredLikelihood(points, train_samples=train_samples)
+    best = likelihood.maximise()
+    drawn = _bootstrap(points, best, train_samples, resamples, seed)
+
+    def estimate(name: str) -> FitEstimate:
+        value = math.exp(getattr(best, f"log_{name}"))
+        profile = _profile(likelihood, best, name, value)
+        return FitEstimate(value=value, profile=profile, bootstrap=_percentiles(drawn, name))
+
+    reached = [p for p in points if not p.is_censored]
+    mean = {p.global_batch: m for p, m in zip(points, likelihood.mean(*best[:2]), strict=True)}
+    residuals = np.array([p.log_steps - mean[p.global_batch] for p in reached])
+    return TradeoffFit(
+        curve=rows[0].key.curve,
+        refusal=refusal(math.exp(best.log_b_crit), batches),
+        s_min=estimate("s_min"),
+        e_min=estimate("e_min"),
+        b_crit=estimate("b_crit"),
+        sigma=math.exp(best.log_sigma),
+        rms=float(np.sqrt(np.mean(residuals**2))),
+        lack_of_fit=_lack_of_fit(points, mean),
+        batches=tuple(batches),
+        searches=len(points),
+        censored=len(points) - len(reached),
+        left_out=left_out,
+        train_samples=train_samples,
+    )
 
 
 def fit_points(
     rows: Sequence[SearchSummary], edge_limited: Mapping[SearchKey, str]
-) -> tuple[list[tuple[SearchKey, FitPoint]], dict[str, str]]:
+) -> tuple[list[FitPoint], dict[str, str]]:
     """Return the points to fit, and the reason for each excluded search."""
-    points: list[tuple[SearchKey, FitPoint]] = []
+    points: list[FitPoint] = []
     left_out: dict[str, str] = {}
     for row in rows:
         if row.is_short:
@@ -340,64 +360,15 @@ def fit_points(
         elif row.steps is not None and row.steps > 0:
             # A narrow interval has the likelihood of an exact value, up to a constant.
             previous = row.steps * (1 - 1e-5) if row.goal == TABLE_GOAL else row.previous
-            points.append((row.key, FitPoint(row.key.global_batch, previous, row.steps)))
+            points.append(FitPoint(row.key.global_batch, previous, row.steps))
         elif row.is_censored:
             above = float(row.censored_at)
-            points.append((row.key, FitPoint(row.key.global_batch, above, math.inf)))
+            points.append(FitPoint(row.key.global_batch, above, math.inf))
         else:
             left_out[str(row.key)] = (
                 "nothing was measured yet" if row.steps is None else "met at step 0"
             )
     return points, left_out
-
-
-def _fit(
-    curve: str,
-    keyed: Sequence[tuple[SearchKey, FitPoint]],
-    batches: Sequence[int],
-    left_out: Mapping[str, str],
-    train_samples: int | None,
-    resamples: int,
-    seed: int,
-) -> TradeoffFit:
-    points = [point for _, point in keyed]
-    likelihood = CensoredLikelihood(
-        points, train_samples=train_samples, least_sigma=least_sigma(points)
-    )
-    best = likelihood.maximise()
-    drawn = _bootstrap(points, best, train_samples, resamples, seed)
-    threshold = profile_threshold(len(points))
-    value = {
-        "s_min": math.exp(best.log_s_min),
-        "b_crit": math.exp(best.log_b_crit),
-        "e_min": math.exp(best.log_e_min),
-    }
-    estimates = {
-        name: FitEstimate(
-            value=value[name],
-            profile=_profile(likelihood, best, name, value[name], threshold),
-            bootstrap=_percentiles(drawn, name),
-        )
-        for name in value
-    }
-    reached = [p for p in points if not p.is_censored]
-    mean = {p.global_batch: m for p, m in zip(points, likelihood.mean(*best[:2]), strict=True)}
-    residuals = np.array([p.log_steps - mean[p.global_batch] for p in reached])
-    return TradeoffFit(
-        curve=curve,
-        refusal=refusal(value["b_crit"], batches),
-        s_min=estimates["s_min"],
-        e_min=estimates["e_min"],
-        b_crit=estimates["b_crit"],
-        sigma=math.exp(best.log_sigma),
-        rms=float(np.sqrt(np.mean(residuals**2))),
-        lack_of_fit=_lack_of_fit(points, mean),
-        batches=tuple(batches),
-        searches=len(points),
-        censored=len(points) - len(reached),
-        left_out=dict(left_out),
-        train_samples=train_samples,
-    )
 
 
 def refusal(b_crit: float, batches: Sequence[int]) -> str:
@@ -416,7 +387,7 @@ def refusal(b_crit: float, batches: Sequence[int]) -> str:
     return ""
 
 
-def least_sigma(points: Sequence[FitPoint]) -> float:
+def find_least_sigma(points: Sequence[FitPoint]) -> float:
     """Return the lower bound on sigma: a quarter of the median grid spacing, at least 0.1 %."""
     widths = [math.log(p.upto / p.above) for p in points if not p.is_censored and p.above > 0]
     return max(0.25 * float(np.median(widths)), 1e-3) if widths else 1e-2
@@ -424,20 +395,15 @@ def least_sigma(points: Sequence[FitPoint]) -> float:
 
 def profile_threshold(count: int, level: float = LEVEL) -> float:
     """Return the drop in twice the log-likelihood that bounds a profile interval."""
-    from scipy.stats import t as student
-
     freedom = max(count - 2, 1)
-    quantile = float(student.ppf(0.5 + level / 2, freedom))
+    quantile = float(stats.t.ppf(0.5 + level / 2, freedom))
     return count * math.log1p(quantile**2 / freedom)
 
 
 def _profile(
-    likelihood: CensoredLikelihood,
-    best: LikelihoodOptimum,
-    name: str,
-    value: float,
-    threshold: float,
+    likelihood: CensoredLikelihood, best: LikelihoodOptimum, name: str, value: float
 ) -> ConfidenceInterval:
+    threshold = profile_threshold(len(likelihood.batches))
 
     def likelihood_drop(log_value: float) -> float:
         held = likelihood.maximise(start=best, **{name: math.exp(log_value)})
@@ -454,8 +420,6 @@ def _crossing(
     likelihood_drop: Callable[[float], float], centre: float, side: int, *, default: float
 ) -> float:
     """Find the root on one side of the optimum; return ``default`` if it is over e^8 away."""
-    from scipy.optimize import brentq
-
     inside, stride = centre, 0.05
     while abs(inside - centre) < 8.0:
         outside = inside + side * stride
@@ -474,9 +438,7 @@ def _bootstrap(
     seed: int,
 ) -> list[LikelihoodOptimum]:
     """Refit after resampling the searches within each batch size."""
-    groups: dict[int, list[FitPoint]] = {}
-    for point in points:
-        groups.setdefault(point.global_batch, []).append(point)
+    groups = group_pairs((point.global_batch, point) for point in points)
     if min(map(len, groups.values())) < 2:
         return []
     random = np.random.default_rng(seed)
@@ -490,7 +452,7 @@ def _bootstrap(
         if all(p.is_censored for p in again):
             continue
         again_likelihood = CensoredLikelihood(
-            again, train_samples=train_samples, least_sigma=least_sigma(points)
+            again, train_samples=train_samples, least_sigma=find_least_sigma(points)
         )
         found.append(again_likelihood.maximise(start=best))
     return found
@@ -506,11 +468,7 @@ def _percentiles(drawn: Sequence[LikelihoodOptimum], name: str) -> ConfidenceInt
 
 def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackOfFit | None:
     """Run the F test over the batch sizes that have no censored search."""
-    from scipy.stats import f as fisher
-
-    groups: dict[int, list[FitPoint]] = {}
-    for point in points:
-        groups.setdefault(point.global_batch, []).append(point)
+    groups = group_pairs((point.global_batch, point) for point in points)
     whole = {
         b: [p.log_steps for p in g] for b, g in groups.items() if not any(p.is_censored for p in g)
     }
@@ -519,8 +477,5 @@ def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackO
         return None
     squares = sum(len(v) * (float(np.mean(v)) - mean[b]) ** 2 for b, v in whole.items())
     ratio = squares / (len(whole) - 2) / spread.sd**2
-    return LackOfFit(
-        ratio=float(ratio),
-        p_value=float(fisher.sf(ratio, len(whole) - 2, spread.freedom)),
-        spread=spread.sd,
-    )
+    p_value = float(stats.f.sf(ratio, len(whole) - 2, spread.freedom))
+    return LackOfFit(ratio=float(ratio), p_value=p_value, spread=spread.sd)

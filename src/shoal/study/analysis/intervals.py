@@ -48,8 +48,6 @@ class RepeatedSteps:
         centre: Geometric mean, or the median if any search is censored.
         interval: Confidence interval of the geometric mean.
         highest: Largest S; infinite if any search is censored.
-        why_not: Why there is no interval, if so.
-        is_pooled: The interval uses the sd pooled over batch sizes.
     """
 
     curve: str
@@ -61,8 +59,10 @@ class RepeatedSteps:
     interval: ConfidenceInterval | None
     lowest: float | None
     highest: float | None
-    why_not: str
-    is_pooled: bool
+
+    @property
+    def place(self) -> tuple[str, int]:
+        return self.curve, self.global_batch
 
 
 def mean_interval(
@@ -107,10 +107,7 @@ def rounding_sd(summaries: Iterable[SearchSummary]) -> float:
 
 
 def repeated_steps(
-    summaries: Iterable[SearchSummary],
-    *,
-    level: float = 0.95,
-    void: Iterable[object] = (),
+    summaries: Iterable[SearchSummary], *, void: Iterable[object] = ()
 ) -> list[RepeatedSteps]:
     """Summarize S for each curve and batch size, excluding ``void`` searches.
 
@@ -134,35 +131,23 @@ def repeated_steps(
         curve: pooled_spread(values for (c, _), values in logs.items() if c == curve)
         for curve in {place[0] for place in grouped}
     }
-    return [_cell(place, rows, spreads[place[0]], level, left) for place, rows in grouped.items()]
+    return [_cell(place, rows, spreads[place[0]], left) for place, rows in grouped.items()]
 
 
 def _cell(
     place: tuple[str, int],
     rows: Sequence[SearchSummary],
     spread: PooledSpread | None,
-    level: float,
     left: set[object],
 ) -> RepeatedSteps:
     counted = [s for s in rows if not s.is_short and s.key not in left]
     steps = tuple(s.steps for s in counted if s.steps is not None)
     censored = tuple(s.censored_at for s in counted if s.is_censored)
     logs = [math.log(max(s, 1)) for s in steps]
-    interval, why_not, is_pooled = None, "", False
-    if censored:
-        why_not = f"{len(censored)} of {len(censored) + len(steps)} searches did not reach the goal"
-    elif len(steps) < 2:
-        why_not = "one search alone has no interval" if steps else "no search reached the goal"
-    elif len(steps) == 2 and (spread is None or spread.freedom < 2):
-        why_not = "two searches, and no other batch to pool the spread with"
-    else:
-        is_pooled = len(steps) == 2
-        interval = mean_interval(
-            logs,
-            level=level,
-            pooled=spread if is_pooled else None,
-            least_sd=rounding_sd(counted),
-        )
+    pooled = spread if len(steps) == 2 and spread and spread.freedom >= 2 else None
+    interval = (
+        None if censored else mean_interval(logs, pooled=pooled, least_sd=rounding_sd(counted))
+    )
     clean = bool(steps) and not censored
     return RepeatedSteps(
         curve=place[0],
@@ -174,8 +159,6 @@ def _cell(
         interval=interval,
         lowest=float(min(steps)) if steps else None,
         highest=math.inf if censored else (float(max(steps)) if steps else None),
-        why_not=why_not,
-        is_pooled=is_pooled,
     )
 
 

@@ -16,8 +16,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from shoal.errors import UsageError
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, cells
 from shoal.study.trials.curve_spec import SCRIPT
@@ -31,7 +33,6 @@ class BatchOptimum:
 
     Attributes:
         winners: The winning parameters of each search that reached the goal.
-        effective_lr_spread: The sd of ln ``effective_lr``; NaN for one trial.
         momentum: 1 minus the geometric mean of 1 - momentum.
         trials: Number of trials averaged.
     """
@@ -40,10 +41,13 @@ class BatchOptimum:
     global_batch: int
     winners: tuple[Mapping[str, float], ...]
     effective_lr: float
-    effective_lr_spread: float
     lr: float
     momentum: float
     trials: int
+
+    @property
+    def one_minus_momentum(self) -> float:
+        return 1 - self.momentum
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,42 +103,40 @@ def find_optima(summaries: Iterable[SearchSummary]) -> list[BatchOptimum]:
         if not best:
             continue
         settings = [trial.trial.parameters for trial in best]
-        effective = np.log([effective_lr(p) for p in settings])
         found.append(
             BatchOptimum(
                 curve=curve,
                 global_batch=batch,
                 winners=tuple(s.winner.trial.parameters for s in searches if s.winner is not None),
-                effective_lr=math.exp(float(np.mean(effective))),
-                effective_lr_spread=float(np.std(effective, ddof=1)) if len(best) > 1 else math.nan,
-                lr=math.exp(float(np.mean(np.log([learning_rate(p) for p in settings])))),
-                momentum=1
-                - math.exp(float(np.mean([math.log1p(-momentum_of(p)) for p in settings]))),
+                effective_lr=_exp_mean(np.log([effective_lr(p) for p in settings])),
+                lr=_exp_mean(np.log([learning_rate(p) for p in settings])),
+                momentum=1 - _exp_mean([math.log1p(-momentum_of(p)) for p in settings]),
                 trials=len(best),
             )
         )
     return found
 
 
+def _exp_mean(logs: ArrayLike) -> float:
+    return math.exp(np.mean(np.asarray(logs)))
+
+
 def best_of(searches: Sequence[SearchSummary], count: int = BEST) -> list[TrialSummary]:
     """Return the earliest-crossing trials of all repeats. Ties go by repeat, then id."""
-    ranked = [
-        (trial.crossing, search.key.repeat, trial.trial.id, trial)
-        for search in searches
-        for trial in search.best(count)
-    ]
-    return [row[3] for row in sorted(ranked, key=lambda row: row[:3])[:count]]
+    by_repeat = sorted(searches, key=lambda search: search.key.repeat)
+    best = [trial for search in by_repeat for trial in search.best(count)]
+    return sorted(best, key=lambda trial: trial.crossing or 0)[:count]
 
 
 def fit_exponents(
     summaries: Iterable[SearchSummary], *, largest: float = math.inf
 ) -> dict[str, list[ScalingExponent]]:
     """Fit each curve's exponents by least squares over its winners up to batch ``largest``."""
-    rows: dict[str, list[tuple[int, Mapping[str, float]]]] = {}
-    for search in summaries:
-        if search.winner is not None and search.key.global_batch <= largest:
-            place = (search.key.global_batch, search.winner.trial.parameters)
-            rows.setdefault(search.key.curve, []).append(place)
+    rows = group_pairs(
+        (s.key.curve, (s.key.global_batch, s.winner.trial.parameters))
+        for s in summaries
+        if s.winner is not None and s.key.global_batch <= largest
+    )
     found: dict[str, list[ScalingExponent]] = {}
     for curve, winners in sorted(rows.items()):
         batches = [batch for batch, _ in winners]
@@ -192,15 +194,8 @@ class EffectiveLr:
 
     def at(self, global_batch: float) -> float:
         """Interpolate on log-log axes. The value is constant outside the knots."""
-        return math.exp(
-            float(
-                np.interp(math.log(global_batch), np.log(self.global_batches), np.log(self.values))
-            )
-        )
-
-    def lr(self, global_batch: float, momentum: float = 0.0) -> float:
-        """Return the learning rate for a momentum in [0, 1)."""
-        return self.at(global_batch) * (1 - momentum)
+        knots = np.log(self.global_batches)
+        return math.exp(np.interp(math.log(global_batch), knots, np.log(self.values)))
 
 
 def fit_effective_lr(points: Sequence[BatchOptimum]) -> EffectiveLr:

@@ -46,7 +46,7 @@ class RegimeLimit:
 
 @dataclass(frozen=True, kw_only=True)
 class ScalingRegimes:
-    """The scaling regimes of one curve.
+    """The scaling regimes of one curve. The observed ones skip batches where a search missed.
 
     Attributes:
         perfect_to: Fitted B_ps.
@@ -54,7 +54,6 @@ class ScalingRegimes:
         nothing_beyond: Fitted B_max.
         observed_perfect_to: Observed B_ps; None without measurements.
         observed_least_from: Observed B_max; None if S is still falling.
-        overlooked: Batch sizes excluded from the observed limits because a search missed the goal.
     """
 
     curve: str
@@ -65,7 +64,6 @@ class ScalingRegimes:
     nothing_beyond: RegimeLimit | None
     observed_perfect_to: int | None
     observed_least_from: int | None
-    overlooked: tuple[int, ...]
 
 
 def find_regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> ScalingRegimes:
@@ -80,19 +78,16 @@ def find_regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> Sca
     }
     batches = list(known)
     compared = known if len(known) > 1 else {}
-    borders: tuple[RegimeLimit | None, RegimeLimit | None, RegimeLimit | None] = (None, None, None)
-    if fit is not None and fit.is_usable:
-        borders = _fitted(fit)
+    limits = _fitted(fit) if fit is not None and fit.is_usable else (None, None, None)
     return ScalingRegimes(
         curve=ordered[0].curve,
         smallest=batches[0] if batches else ordered[0].global_batch,
         largest=batches[-1] if batches else ordered[-1].global_batch,
-        perfect_to=borders[0],
-        worth_to=borders[1],
-        nothing_beyond=borders[2],
+        perfect_to=limits[0],
+        worth_to=limits[1],
+        nothing_beyond=limits[2],
         observed_perfect_to=observed_perfect_to(compared),
         observed_least_from=observed_least_from(compared),
-        overlooked=tuple(c.global_batch for c in ordered if c.global_batch not in known),
     )
 
 
@@ -122,9 +117,7 @@ def _fitted(fit: TradeoffFit) -> tuple[RegimeLimit, RegimeLimit, RegimeLimit]:
 def _is_dense(batches: Sequence[int], place: float) -> bool:
     below = [b for b in batches if b <= place]
     above = [b for b in batches if b > place]
-    if not below or not above:
-        return False
-    return above[0] <= 2 * below[-1] * (1 + 1e-9)
+    return bool(below and above) and above[0] <= 2 * below[-1]
 
 
 def observed_perfect_to(steps: Mapping[int, float]) -> int | None:

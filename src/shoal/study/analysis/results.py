@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import astuple, dataclass
+from functools import cached_property, partial
 
 from shoal.errors import UsageError
-from shoal.study.analysis import budgets as budgets_
-from shoal.study.analysis.boundaries import (
-    BoundaryCheck,
-    check_boundaries,
-    check_search_boundaries,
-    exit_status,
-    find_boundary_searches,
-    find_invalid_searches,
-)
-from shoal.study.analysis.budgets import BestError, BudgetAudit, ScatterPoint, Unit
+from shoal.study.analysis import boundaries, budgets
+from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
+from shoal.study.analysis.budgets import BestError, BudgetAudit
 from shoal.study.analysis.compare import RatioComparison, compare_fits, compare_steps
 from shoal.study.analysis.confirmation import ConfirmationResult, summarize_confirmations
-from shoal.study.analysis.curve_table import CurveRow, curve_table
+from shoal.study.analysis.curve_table import CurveRow, build_row
 from shoal.study.analysis.expected_best import (
     BudgetStep,
     ExpectedBest,
@@ -29,6 +23,7 @@ from shoal.study.analysis.expected_best import (
 )
 from shoal.study.analysis.finding import describe_regimes
 from shoal.study.analysis.fit import RESAMPLES, TradeoffFit, fit_curve
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import RepeatedSteps, repeated_steps
 from shoal.study.analysis.optima import BatchOptimum, ScalingExponent, find_optima, fit_exponents
 from shoal.study.analysis.regimes import ScalingRegimes, find_regimes
@@ -48,9 +43,6 @@ class GoalAnalysis:
         edge_limited: Searches with an optimum at a boundary, with reasons.
         void: Searches whose S is determined by the range of the decay length.
         findings: Two summary sentences per curve.
-        exponents: Fitted over all batch sizes.
-        rising: Exponents fitted up to B_crit, for curves with a usable fit.
-        comparisons: Keyed by pairs of curves.
     """
 
     goal: Goal
@@ -63,12 +55,7 @@ class GoalAnalysis:
     fits: Mapping[str, TradeoffFit | None]
     regimes: Mapping[str, ScalingRegimes]
     findings: Mapping[str, tuple[str, str]]
-    optima: tuple[BatchOptimum, ...]
-    exponents: Mapping[str, Sequence[ScalingExponent]]
-    rising: Mapping[str, Sequence[ScalingExponent]]
-    expected: tuple[ExpectedBest, ...]
     confirmed: tuple[ConfirmationResult, ...]
-    comparisons: Mapping[tuple[str, str], Sequence[RatioComparison]]
 
     def of(self, curve: str) -> list[SearchSummary]:
         """Return the searches of a curve."""
@@ -86,6 +73,55 @@ class GoalAnalysis:
     def curves(self) -> list[str]:
         """The sorted curve names."""
         return sorted({s.key.curve for s in self.summaries})
+
+    @property
+    def usable_fits(self) -> dict[str, TradeoffFit]:
+        """The fits that resolve B_crit."""
+        return {curve: fit for curve, fit in self.fits.items() if fit and fit.is_usable}
+
+    @property
+    def at_boundary(self) -> list[tuple[str, int]]:
+        """Where an optimum lies at the boundary of its range."""
+        flagged = RangeLocation.BOUNDARY
+        return [at for at, edges in self.edges.items() if any(e.place is flagged for e in edges)]
+
+    @cached_property
+    def _tuned(self) -> list[SearchSummary]:
+        """The searches that are not void, of the curves whose trials all have learning rates."""
+        sound = [s for s in self.summaries if s.key not in self.void]
+        untuned = {s.key.curve for s in sound if not s.has_learning_rates}
+        return [s for s in sound if s.key.curve not in untuned]
+
+    @cached_property
+    def optima(self) -> tuple[BatchOptimum, ...]:
+        return tuple(find_optima(self._tuned))
+
+    @cached_property
+    def exponents(self) -> dict[str, list[ScalingExponent]]:
+        """The exponents fitted over all batch sizes."""
+        return fit_exponents(self._tuned)
+
+    @cached_property
+    def rising(self) -> dict[str, list[ScalingExponent]]:
+        """The exponents fitted up to a usable B_crit, beyond which the best rate levels off."""
+        limits = {curve: fit.b_crit.value for curve, fit in self.usable_fits.items()}
+        return fit_exponents(
+            s for s in self._tuned if s.key.global_batch <= limits.get(s.key.curve, 0)
+        )
+
+    @cached_property
+    def expected(self) -> tuple[ExpectedBest, ...]:
+        return tuple(expected_best(s for s in self.summaries if s.key not in self.void))
+
+    @cached_property
+    def comparisons(self) -> dict[tuple[str, str], list[RatioComparison]]:
+        """The comparisons of each pair of curves."""
+        found: dict[tuple[str, str], list[RatioComparison]] = {}
+        for one, two in itertools.combinations(self.curves, 2):
+            found[one, two] = compare_steps(self.of(one), self.of(two), void=self.void)
+            if (first := self.fits[one]) and (second := self.fits[two]):
+                found[one, two] += compare_fits(first, second)
+        return found
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +145,6 @@ class StudyAnalysis:
     still_falls: tuple[tuple[str, int], ...]
     best_errors: tuple[BestError, ...]
     audits: tuple[BudgetAudit, ...] = ()
-    scatter: tuple[ScatterPoint, ...] = ()
     validation: tuple[ValidationNoise, ...] = ()
     curve_noise: tuple[CurveNoise, ...] = ()
 
@@ -121,7 +156,7 @@ class StudyAnalysis:
     @property
     def exit_status(self) -> int:
         """3 if an optimum lies at the boundary of its range, else 0."""
-        return exit_status(self.main.edges)
+        return 3 if self.main.at_boundary else 0
 
 
 def settings_of(spec: StudySpec, *, train_samples: int | None) -> AnalysisSettings:
@@ -170,18 +205,23 @@ def analyse(
         {data.key: tables.samples(data.key) for data in searches},
         settings,
     )
+    by_cell = group_pairs((step.cell, step) for step in sensitivity)
+    finished = [
+        s
+        for s in first.summaries
+        if not s.is_short and (settings.grid is None or tables[s.key].end is not None)
+    ]
     return StudyAnalysis(
         name=name,
         settings=settings,
         goals=tuple(goals),
         parameters={curve: tuple(values) for curve, values in names.items()},
         sensitivity=tuple(sensitivity),
-        still_falls=tuple(_find_still_falling(sensitivity, first)),
-        best_errors=tuple(_best_errors(tables, settings, first)),
-        audits=tuple(_audits(tables, settings, first)),
-        scatter=tuple(
-            p for s in first.summaries if s.has_learning_rates for p in budgets_.scatter(s)
-        ),
+        still_falls=tuple(cell for cell, steps in by_cell.items() if still_falls(steps)),
+        best_errors=tuple(_best_errors(tables, settings, first, finished)),
+        audits=tuple(map(budgets.audit, finished))
+        if settings.budget.full and settings.grid
+        else (),
         validation=tuple(noises),
         curve_noise=tuple(curve_noise),
     )
@@ -195,124 +235,51 @@ def _analyse_goal(
     confirmations: Sequence[SearchData],
     resamples: int,
 ) -> GoalAnalysis:
-    limited = find_boundary_searches(summaries, parameters)
-    voided = find_invalid_searches(summaries, parameters)
+    limited = boundaries.find_boundary_searches(summaries, parameters)
+    voided = boundaries.find_invalid_searches(summaries, parameters)
     reasons = limited | dict.fromkeys(voided, "void: the decay's length is at its lower edge")
-    sound = [s for s in summaries if s.key not in set(voided)]
-    untuned = {s.key.curve for s in sound if not s.has_learning_rates}
-    tuned = [s for s in sound if s.key.curve not in untuned]
-    found = summarize_confirmations(confirmations, goal, sound)
+    sound = [s for s in summaries if s.key not in voided]
+    confirmed = summarize_confirmations(confirmations, goal, sound)
+    reruns = {(c.curve, c.global_batch, c.repeat): c.steps for c in confirmed}
     cells = repeated_steps(summaries, void=voided)
-    curves = sorted({s.key.curve for s in summaries})
-    fits = {
-        curve: fit_curve(
-            [s for s in summaries if s.key.curve == curve],
-            edge_limited=reasons,
-            train_samples=settings.train_samples,
-            resamples=resamples,
-        )
-        for curve in curves
-    }
-    of = {curve: [c for c in cells if c.curve == curve] for curve in curves}
-    borders = {curve: find_regimes(fits[curve], of[curve]) for curve in curves}
-    single = {s.key: check_search_boundaries(s, parameters[s.key.curve]) for s in summaries}
+    by_curve = group_pairs((cell.curve, cell) for cell in cells)
+    fit = partial(
+        fit_curve, edge_limited=reasons, train_samples=settings.train_samples, resamples=resamples
+    )
+    fits = {curve: fit(s for s in summaries if s.key.curve == curve) for curve in by_curve}
+    regimes = {curve: find_regimes(fits[curve], own) for curve, own in by_curve.items()}
+    rows: list[CurveRow] = []
+    for s in sorted(summaries, key=lambda s: s.key):
+        edges = boundaries.check_search_boundaries(s, parameters[s.key.curve])
+        rows.append(build_row(s, edges, s.key in voided, reruns.get(astuple(s.key))))
     return GoalAnalysis(
         goal=goal,
         summaries=tuple(summaries),
-        rows=tuple(curve_table(summaries, edges=single, void=voided, confirmations=found)),
+        rows=tuple(rows),
         cells=tuple(cells),
-        edges=check_boundaries(summaries, parameters),
+        edges=boundaries.check_boundaries(summaries, parameters),
         edge_limited=limited,
         void=tuple(voided),
         fits=fits,
-        regimes=borders,
-        findings={
-            curve: describe_regimes(borders[curve], fits[curve], of[curve]) for curve in curves
-        },
-        optima=tuple(find_optima(tuned)),
-        exponents=fit_exponents(tuned),
-        rising=_find_rising(tuned, fits),
-        expected=tuple(expected_best(sound)),
-        confirmed=tuple(found),
-        comparisons=_comparisons(summaries, fits, curves, voided),
+        regimes=regimes,
+        findings={c: describe_regimes(regimes[c], fits[c], own) for c, own in by_curve.items()},
+        confirmed=tuple(confirmed),
     )
 
 
-def _find_rising(
-    summaries: Sequence[SearchSummary], fits: Mapping[str, TradeoffFit | None]
-) -> dict[str, list[ScalingExponent]]:
-    """Fit exponents up to B_crit, beyond which the best learning rate levels off."""
-    found: dict[str, list[ScalingExponent]] = {}
-    for curve, fit in fits.items():
-        if fit is not None and fit.is_usable:
-            own = [s for s in summaries if s.key.curve == curve]
-            found |= fit_exponents(own, largest=fit.b_crit.value)
-    return found
-
-
-def _comparisons(
-    summaries: Sequence[SearchSummary],
-    fits: Mapping[str, TradeoffFit | None],
-    curves: Sequence[str],
-    voided: Sequence[SearchKey],
-) -> dict[tuple[str, str], list[RatioComparison]]:
-    found: dict[tuple[str, str], list[RatioComparison]] = {}
-    for one, two in itertools.combinations(curves, 2):
-        rows = compare_steps(
-            [s for s in summaries if s.key.curve == one],
-            [s for s in summaries if s.key.curve == two],
-            void=voided,
-        )
-        first, second = fits[one], fits[two]
-        if first is not None and second is not None:
-            rows += compare_fits(first, second)
-        found[(one, two)] = rows
-    return found
-
-
-def _find_still_falling(
-    sensitivity: Sequence[BudgetStep], analysis: GoalAnalysis
-) -> list[tuple[str, int]]:
-    by_key = {str(s.key): (s.key.curve, s.key.global_batch) for s in analysis.summaries}
-    by_cell: dict[tuple[str, int], list[BudgetStep]] = {}
-    for step in sensitivity:
-        by_cell.setdefault(by_key[step.key], []).append(step)
-    return [place for place, rows in by_cell.items() if still_falls(rows)]
-
-
-def _audits(
-    tables: StudyTables, settings: AnalysisSettings, analysis: GoalAnalysis
-) -> list[BudgetAudit]:
-    if not settings.budget.full or settings.grid is None:
-        return []
-    finished = [s for s in analysis.summaries if tables[s.key].end is not None and not s.is_short]
-    return [budgets_.audit(search) for search in finished]
-
-
 def _best_errors(
-    tables: StudyTables, settings: AnalysisSettings, analysis: GoalAnalysis
-) -> list[BestError]:
-    if analysis.goal == TABLE_GOAL or (settings.grid is not None and not settings.budget.full):
-        return []
-    metric = analysis.goal.metric
-    usual: dict[Unit, list[int]] = budgets_.choose_budgets(analysis.summaries)
-    found: list[BestError] = []
-    for summary in analysis.summaries:
-        if summary.is_short:
-            continue
-        data = tables[summary.key]
-        if data.end is None and settings.grid is not None:
-            continue
-        members = budgets_.select_stable_trials(data, settings)
-        column = tables.metric(summary.key, metric)
-        for unit, budgets in usual.items():
-            found += budgets_.best_errors(
-                column,
-                summary.key,
-                metric,
-                members,
-                budgets,
-                unit,
-                larger_is_better=analysis.goal.larger_is_better,
-            )
-    return found
+    tables: StudyTables,
+    settings: AnalysisSettings,
+    analysis: GoalAnalysis,
+    finished: Sequence[SearchSummary],
+) -> Iterator[BestError]:
+    goal = analysis.goal
+    if goal == TABLE_GOAL or not settings.has_whole_curves:
+        return
+    find_best = partial(budgets.best_errors, larger_is_better=goal.larger_is_better)
+    usual = budgets.choose_budgets(analysis.summaries)
+    for key in (summary.key for summary in finished):
+        members = budgets.select_stable_trials(tables[key], settings)
+        column = tables.metric(key, goal.metric)
+        for unit, limits in usual.items():
+            yield from find_best(column, key, goal.metric, members, limits, unit)

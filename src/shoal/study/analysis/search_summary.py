@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from shoal.errors import UsageError
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.steps_to_result import (
     NEVER,
     GoalStatus,
@@ -16,15 +16,7 @@ from shoal.study.analysis.steps_to_result import (
     steps_to_result,
 )
 from shoal.study.analysis.tables import SearchData
-from shoal.study.trials.records import (
-    CONFIRM,
-    Budget,
-    Curve,
-    Goal,
-    Outcome,
-    SearchKey,
-    Trial,
-)
+from shoal.study.trials.records import CONFIRM, Budget, Curve, Goal, Outcome, SearchKey, Trial
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,6 +42,11 @@ class AnalysisSettings:
             raise UsageError("The analysis needs at least one goal.")
         if self.train_samples is not None and self.train_samples < 1:
             raise UsageError(f"train_samples must be at least 1, got {self.train_samples}.")
+
+    @property
+    def has_whole_curves(self) -> bool:
+        """Whether trials went on training after the goal, as imported ones did."""
+        return self.grid is None or self.budget.full
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -161,14 +158,8 @@ def summarise(data: SearchData, goal: Goal, settings: AnalysisSettings) -> Searc
         raise UsageError(f"{data.key} has no trials yet.")
     if settings.grid is None:
         return _summarise_imported(data, goal, settings)
-    return summary_of_curves(
-        data.key,
-        list(data.trials),
-        list(data.curves),
-        goal,
-        settings,
-        end=None if data.state == "short" else data.end,
-    )
+    end = None if data.state == "short" else data.end
+    return summary_of_curves(data.key, data.trials, data.curves, goal, settings, end=end)
 
 
 def summary_of_curves(
@@ -179,42 +170,24 @@ def summary_of_curves(
     settings: AnalysisSettings,
     *,
     end: int | None,
-    feasible: int | None = None,
 ) -> SearchSummary:
-    """Summarize trials on a common grid, optionally with a different N.
+    """Summarize trials on a common grid.
 
     ``trials`` and ``curves`` are in id order. ``end`` is None for an unfinished or short search.
     """
     assert settings.grid is not None
     budget = settings.budget
-    needed = budget.feasible if feasible is None else feasible
     last = budget.steps if end is None else min(end, budget.steps)
     grid = settings.grid[: bisect_right(settings.grid, last)]
     placed = [Curve() for _ in range(trials[-1].id + 1)]
     for trial, curve in zip(trials, curves, strict=True):
         placed[trial.id] = curve
     # Count future draws too: a finished search may have been extended since.
-    draws = max(budget.draws, len(placed), needed)
-    result = steps_to_result(placed, goal, feasible=needed, grid=grid, draws=draws)
+    draws = max(budget.draws, len(placed), budget.feasible)
+    result = steps_to_result(placed, goal, feasible=budget.feasible, grid=grid, draws=draws)
     # Unfinished curves are only comparable up to the last step they have in common.
     censored = result.reach in (GoalStatus.NOT_REACHED, GoalStatus.UNFINISHED)
     stop = max(result.end, 0) if censored else grid[-1]
-    return SearchSummary(
-        key=key,
-        result=result,
-        feasible=needed,
-        end=stop,
-        trials=_trials(trials, curves, goal, result, stop),
-    )
-
-
-def _trials(
-    trials: Sequence[Trial],
-    curves: Sequence[Curve],
-    goal: Goal,
-    result: StepsToResult,
-    stop: int,
-) -> tuple[TrialSummary, ...]:
     at = result.steps if result.steps is not None else stop
     rows: list[TrialSummary] = []
     for trial, curve in zip(trials, curves, strict=True):
@@ -228,7 +201,9 @@ def _trials(
                 is_feasible=trial.id < result.draws and mark.infeasible_from > at,
             )
         )
-    return tuple(rows)
+    return SearchSummary(
+        key=key, result=result, feasible=budget.feasible, end=stop, trials=tuple(rows)
+    )
 
 
 def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings) -> SearchSummary:
@@ -238,81 +213,38 @@ def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings
     and breaks ties by lowest id.
     """
     feasible = settings.budget.feasible
-    complete = {Outcome.REACHED, Outcome.NOT_REACHED}
-    chosen: set[int] = set()
-    for trial, outcome in zip(data.trials, data.outcomes, strict=True):
-        if outcome in complete and (settings.counts_all_trials or len(chosen) < feasible):
-            chosen.add(trial.id)
-    rows = []
-    best: tuple[float, int] = (math.inf, -1)
-    before: dict[int, int | None] = {}
-    for trial, curve in zip(data.trials, data.curves, strict=True):
-        crossing = curve.crossing(goal)
-        if trial.id in chosen and crossing is not None:
-            best = min(best, (crossing, trial.id))
-            steps = [
-                e.step for e in curve.evaluations if e.step < crossing and goal.metric in e.metrics
-            ]
-            before[trial.id] = steps[-1] if steps else None
-        rows.append(
-            TrialSummary(
-                trial=trial,
-                crossing=crossing,
-                diverged=curve.diverged_at,
-                last=max(curve.step, 0),
-                is_feasible=trial.id in chosen,
-            )
+    complete = (Outcome.REACHED, Outcome.NOT_REACHED)
+    places = [place for place, outcome in enumerate(data.outcomes) if outcome in complete]
+    chosen = {
+        data.trials[place].id: [
+            e.step for e in data.curves[place].evaluations if goal.metric in e.metrics
+        ]
+        for place in places[: None if settings.counts_all_trials else feasible]
+    }
+    rows = tuple(
+        TrialSummary(
+            trial=trial,
+            crossing=curve.crossing(goal),
+            diverged=curve.diverged_at,
+            last=max(curve.step, 0),
+            is_feasible=trial.id in chosen,
         )
-    ends = [
-        max((e.step for e in c.evaluations if goal.metric in e.metrics), default=0)
-        for t, c in zip(data.trials, data.curves, strict=True)
-        if t.id in chosen
-    ]
-    end = min(ends, default=0)
-    short = len(chosen) < feasible
-    result = _imported_result(goal, best, before, end=end, chosen=chosen, short=short)
-    return SearchSummary(
-        key=data.key, result=result, feasible=feasible, end=end, trials=tuple(rows)
+        for trial, curve in zip(data.trials, data.curves, strict=True)
     )
-
-
-def _imported_result(
-    goal: Goal,
-    best: tuple[float, int],
-    before: dict[int, int | None],
-    *,
-    end: int,
-    chosen: set[int],
-    short: bool,
-) -> StepsToResult:
+    end = min((max(measured, default=0) for measured in chosen.values()), default=0)
+    reach = GoalStatus.SHORT if len(chosen) < feasible else GoalStatus.NOT_REACHED
     draws = max(chosen, default=-1) + 1
-    if short:
-        return StepsToResult(
-            goal=goal, reach=GoalStatus.SHORT, end=end, draws=draws, feasible=len(chosen)
-        )
-    if not math.isfinite(best[0]):
-        return StepsToResult(
-            goal=goal, reach=GoalStatus.NOT_REACHED, end=end, draws=draws, feasible=len(chosen)
-        )
-    steps = int(best[0])
-    return StepsToResult(
-        goal=goal,
-        reach=GoalStatus.REACHED,
-        steps=steps,
-        previous=before[best[1]],
-        winner=best[1],
-        crossing=steps,
-        end=max(end, steps),
-        draws=draws,
-        feasible=len(chosen),
-    )
+    result = StepsToResult(goal=goal, reach=reach, end=end, draws=draws, feasible=len(chosen))
+    crossed = [(t.crossing, t.trial.id) for t in rows if t.is_feasible and t.crossing is not None]
+    if crossed and reach is not GoalStatus.SHORT:
+        steps, winner = min(crossed)
+        previous = max((step for step in chosen[winner] if step < steps), default=None)
+        found = {"steps": steps, "previous": previous, "winner": winner, "crossing": steps}
+        result = replace(result, reach=GoalStatus.REACHED, end=max(end, steps), **found)
+    return SearchSummary(key=data.key, result=result, feasible=feasible, end=end, trials=rows)
 
 
-def cells(
-    summaries: Iterable[SearchSummary],
-) -> dict[tuple[str, int], list[SearchSummary]]:
+def cells(summaries: Iterable[SearchSummary]) -> dict[tuple[str, int], list[SearchSummary]]:
     """Group summaries by (curve, global batch), in sorted order."""
-    found: dict[tuple[str, int], list[SearchSummary]] = {}
-    for summary in sorted(summaries, key=lambda s: s.key):
-        found.setdefault((summary.key.curve, summary.key.global_batch), []).append(summary)
-    return found
+    ordered = sorted(summaries, key=lambda s: s.key)
+    return group_pairs(((s.key.curve, s.key.global_batch), s) for s in ordered)

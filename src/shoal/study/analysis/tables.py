@@ -14,11 +14,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from shoal.errors import UsageError
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.storage import store
 from shoal.study.storage.statements import sql_string
 from shoal.study.storage.store import fetch_arrays
@@ -204,16 +205,9 @@ def _read_search_records(connection: duckdb.DuckDBPyConnection) -> dict[str, Sea
     return {search: SearchRecord(state, end, draws or 0) for search, state, end, draws in found}
 
 
-def _samples(
-    connection: duckdb.DuckDBPyConnection,
-) -> dict[str, list[tuple[int, int, str, int, str]]]:
-    by_search: dict[str, list[tuple[int, int, str, int, str]]] = {}
-    for search, *rest in connection.execute(
-        'SELECT search, trial, step, metric, "count", bits FROM samples '
-        "ORDER BY search, trial, step, metric"
-    ).fetchall():
-        by_search.setdefault(search, []).append(tuple(rest))
-    return by_search
+def _samples(connection: duckdb.DuckDBPyConnection) -> dict[str, list[Any]]:
+    query = 'SELECT search, trial, step, metric, "count", bits FROM samples ORDER BY 1, 2, 3, 4'
+    return group_pairs((row[0], row[1:]) for row in connection.execute(query).fetchall())
 
 
 def _wide_query(metrics: Sequence[str]) -> str:
@@ -384,9 +378,7 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
             outcomes=[row.outcome for row in rows],
             engines=[row.engine for row in rows],
             attempts=[row.attempt for row in rows],
-            end=ending.end if ending else None,
-            state=ending.state if ending else None,
-            draws=ending.draws if ending else len(rows),
+            **(ending._asdict() if ending else {"draws": len(rows)}),
         )
 
     spec: dict[str, object] = {}

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary
 from shoal.study.analysis.steps_to_result import NEVER, FeasiblePrefix, TrialEvents
@@ -113,10 +114,7 @@ def _resampled(
 ) -> np.ndarray:
     """Return S for each resample; infinite if the goal was missed."""
     goal, end = summary.goal, summary.end
-    by_trial: dict[int, list[SampleOutcomes]] = {}
-    for outcome in sorted(samples, key=lambda s: (s.trial, s.step)):
-        if outcome.step <= end:
-            by_trial.setdefault(outcome.trial, []).append(outcome)
+    by_trial = group_pairs((outcome.trial, outcome) for outcome in samples if outcome.step <= end)
     crossings = np.full((len(drawn), data.trials[-1].id + 1), NEVER)
     diverged = np.full(data.trials[-1].id + 1, NEVER)
     for trial, curve in zip(data.trials, data.curves, strict=True):

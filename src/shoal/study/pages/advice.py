@@ -5,22 +5,18 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from dataclasses import asdict
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError
 from shoal.report.html import PageFigure
-from shoal.report.plotting import BEST, FAINT, INK, create_panels, label_axes, set_log_axis
+from shoal.report.panels import Axis, Chart, Panel
+from shoal.report.plotting import BEST, FAINT, INK
 from shoal.study.advise.advice import Advice, advise_workers
 from shoal.study.advise.step_time import StepTime
 from shoal.study.advise.steps import select_curve
-from shoal.study.analysis.curve_table import flat_row
 from shoal.study.analysis.results import StudyAnalysis
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+from shoal.study.pages.text import describe_chart
 
 _INPUTS = "figures/advice.json"
 
@@ -58,30 +54,20 @@ def plot_saved_advice(directory: Path, study: StudyAnalysis) -> list[PageFigure]
 
 def plot_advice(advice: Advice) -> PageFigure:
     """Plot time and worker-hours with their intervals."""
-    return PageFigure(
-        name="advice",
-        title=f"How many workers pay: {advice.curve}",
-        caption=f"{advice.headline} The local batch is {advice.local_batch}. The dashed line "
-        "is the advice. Open markers are extrapolated." + "".join(f" {w}" for w in advice.warnings),
-        draw=partial(_draw, advice),
-        rows=[flat_row(option) for option in advice.options],
-    )
-
-
-def _draw(advice: Advice, width: float) -> Figure:
-    figure, axes = create_panels(width, 2, across=2, height=3.2)
-    workers = [float(option.workers) for option in advice.options]
+    workers = [option.workers for option in advice.options]
     faces = ["white" if option.is_extrapolated else INK for option in advice.options]
-    for ax, name in zip(axes, ("seconds", "worker_hours"), strict=True):
+    # A short log axis would get ticks between whole numbers.
+    x = Axis("workers", log=2, ticks=workers if len(workers) < 3 else None)
+    panels: list[Panel] = []
+    for name in ("seconds", "worker_hours"):
+        panel = Panel(x, Axis(f"{name.replace('_', '-')} to the goal", limits=(0, None)))
         value, low, high = zip(*(getattr(option, name) for option in advice.options), strict=True)
-        ax.fill_between(workers, low, high, color=FAINT)
-        ax.plot(workers, value, color=INK, linewidth=1.1)
-        ax.scatter(workers, value, c=faces, edgecolors=INK, zorder=3)
-        ax.axvline(advice.workers, color=BEST, linestyle="--")
-        ax.set_ylim(bottom=0)
-        set_log_axis(ax, "x", workers)
-        if len(workers) < 3:  # A short log axis would get ticks between whole numbers.
-            ax.set_xticks(workers, [f"{count:g}" for count in workers])
-            ax.set_xticks([], minor=True)
-        label_axes(ax, "workers", f"{name.replace('_', '-')} to the goal")
-    return figure
+        panel.add("fill_between", workers, low, high, color=FAINT)
+        panel.plot(zip(workers, value, strict=True), color=INK, lw=1.1)
+        panel.add("scatter", workers, value, c=faces, edgecolors=INK, zorder=3)
+        panel.add("axvline", advice.workers, color=BEST, ls="--")
+        panels.append(panel)
+    words = vars(advice) | {"warnings": "".join(f" {warning}" for warning in advice.warnings)}
+    return describe_chart(
+        "advice", Chart(panels, 3.2, across=2), map(vars, advice.options), **words
+    )

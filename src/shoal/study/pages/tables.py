@@ -4,345 +4,210 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
+from statistics import geometric_mean
+from typing import Any
 
-from shoal.report.html import (
-    PageTable,
-)
+from shoal.report.tables import MISSING, Column, Table
 from shoal.report.text import format_count, format_number
-from shoal.study.analysis.boundaries import RangeLocation
+from shoal.study.analysis.boundaries import BoundaryCheck
+from shoal.study.analysis.compare import RatioComparison
 from shoal.study.analysis.confirmation import ConfirmationResult
 from shoal.study.analysis.finding import number
-from shoal.study.analysis.fit import FitEstimate, TradeoffFit
-from shoal.study.analysis.intervals import ConfidenceInterval
+from shoal.study.analysis.fit import FitEstimate, LackOfFit
+from shoal.study.analysis.grouping import group_pairs
+from shoal.study.analysis.intervals import RepeatedSteps
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.regimes import RegimeLimit
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
+from shoal.study.pages.text import describe_table
+
+_format_ratio = partial(format_number, digits=3)
 
 
-def tabulate_steps(goal: GoalAnalysis) -> PageTable:
+def tabulate_steps(goal: GoalAnalysis) -> Table[RepeatedSteps]:
     confirmed = {(c.curve, c.global_batch): c for c in goal.confirmed}
     void = {(key.curve, key.global_batch, key.repeat) for key in goal.void}
-    rows: list[list[str]] = []
-    for entry in goal.cells:
-        place = (entry.curve, entry.global_batch)
-        found = [r for r in goal.rows if (r.curve, r.global_batch) == place]
-        valid = [r for r in found if (r.curve, r.global_batch, r.repeat) not in void]
-        again = confirmed.get(place)
-        flags = sorted({flag for r in found for flag in r.flags})
-        rows.append(
-            [
-                entry.curve,
-                f"{entry.global_batch:,}",
-                _centre(entry.centre, entry.censored_at),
-                _format_interval(entry.interval),
-                _range(entry.lowest, entry.highest, entry.censored_at),
-                f"{len(entry.steps)} of {len(valid)}",
-                _confirmed(again),
-                format_number(again.ratio, 3) if again and again.ratio is not None else "–",
-                _format_geometric_mean([r.steps_every_second for r in valid]),
-                _format_geometric_mean([r.steps_confirmed_by_two for r in valid]),
-                "; ".join(flags) or "–",
-            ]
-        )
-    return PageTable(
-        id="steps",
-        title="Steps to the goal",
-        head=[
-            "Curve",
-            "Batch",
-            "S",
-            "95 % interval",
-            "Range",
-            "Reached",
-            "S_conf",
-            "S_conf / best S",
-            "On every 2nd point",
-            "Two in a row",
-            "Flags",
-        ],
-        rows=rows,
-        note=(
-            "S is the best of many trials, so it is optimistic. To predict training time use "
-            "S_conf, the median over reruns of the best setting with new seeds. S_conf is "
-            "undefined if half of the reruns miss the goal. S also depends on the evaluation "
-            "grid: two columns show S with every second evaluation, and S when two consecutive "
-            "evaluations must meet the goal (geometric means over repeats)."
-        ),
-    )
+    searches = group_pairs(((row.curve, row.global_batch), row) for row in goal.rows)
 
+    def valid(cell: RepeatedSteps, name: str) -> list[Any]:
+        rows = searches[cell.place]
+        return [getattr(row, name) for row in rows if (*cell.place, row.repeat) not in void]
 
-def _confirmed(again: ConfirmationResult | None) -> str:
-    if again is None:
-        return "–"
-    if again.steps is not None:
-        return format_count(again.steps)
-    seeds = again.steps_of_seeds
-    return f"{seeds.count(None)} of {len(seeds)} missed"
+    def flags(cell: RepeatedSteps) -> list[str] | None:
+        return sorted({flag for row in searches[cell.place] for flag in row.flags}) or None
 
+    def ratio(cell: RepeatedSteps) -> float | None:
+        return confirmed[cell.place].ratio if cell.place in confirmed else None
 
-def _centre(value: float | None, censored: Sequence[int]) -> str:
-    if value is not None:
-        return format_count(value)
-    return f"> {format_count(min(censored))}" if censored else "–"
-
-
-def _format_interval(interval: ConfidenceInterval | None) -> str:
-    return f"{format_count(interval.low)} to {format_count(interval.high)}" if interval else "–"
-
-
-def _range(low: float | None, high: float | None, censored: Sequence[int]) -> str:
-    if low is None or high is None:
-        return "–"
-    return f"{format_count(low)} to " + (
-        format_count(high) if math.isfinite(high) else f"> {format_count(min(censored))}"
-    )
-
-
-def _format_geometric_mean(values: Sequence[int | None]) -> str:
-    known = [value for value in values if value]
-    if not known or len(known) < len(values):
-        return "–"
-    return format_count(math.exp(sum(map(math.log, known)) / len(known)))
-
-
-def tabulate_late_divergence(study: StudyAnalysis) -> PageTable:
-    """Compare S with and without the trials that diverge later."""
-    return PageTable(
-        id="audit",
-        title="Trials that diverge after S",
-        head=[
-            "Search",
-            "S, feasible at S",
-            "S, feasible over the budget",
-            "Trials that never diverge",
-        ],
-        rows=[
-            [
-                str(entry.key),
-                format_count(entry.steps or math.nan),
-                format_count(entry.steps_of_lasting or math.nan),
-                f"{entry.lasting} of {study.settings.budget.feasible}",
-            ]
-            for entry in study.audits
-        ],
-        note=(
-            "S counts trials that have not diverged by step S. Over the whole budget, a trial "
-            "that diverges later is replaced by the next one that does not."
-        ),
-    )
-
-
-def tabulate_fits(goal: GoalAnalysis) -> PageTable:
-    rows: list[list[str]] = []
-    reasons: list[str] = []
-    for curve in goal.curves:
-        fit, found = goal.fits[curve], goal.regimes[curve]
-        if fit is None:
-            reasons.append(f"{curve}: fewer than three batches reached the goal.")
-            rows.append([curve, *["–"] * 10])
-            continue
-        if fit.refusal:
-            reasons.append(f"{curve}: {fit.refusal}.")
-        reasons += [f"Left out: {key} ({why})." for key, why in fit.left_out.items()]
-        rows.append(
-            [
-                curve,
-                *(_estimate(e) for e in (fit.s_min, fit.e_min, fit.b_crit)),
-                _border(found.perfect_to),
-                _border(found.worth_to),
-                _border(found.nothing_beyond),
-                format_count(found.observed_perfect_to or math.nan),
-                format_count(found.observed_least_from or math.nan),
-                f"{fit.sigma:.2f}",
-                _format_lack_of_fit(fit),
-            ]
-        )
-    return PageTable(
-        id="fit",
-        title="Trade-off fit",
-        head=[
-            "Curve",
-            "S_min",
-            "E_min (samples)",
-            "B_crit",
-            "Perfect to",
-            "Diminishing to",
-            "No gain beyond",
-            "Observed: perfect to",
-            "Observed: minimum from",
-            "Spread of ln S",
-            "Lack of fit",
-        ],
-        rows=rows,
-        note=" ".join(
-            [
-                f"{_format_formula(goal)} Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % "
-                "more samples than at the smallest batch). Diminishing returns extend to 2 "
-                "B_crit (the last doubling that saves a quarter of the steps). Beyond 10 "
-                "B_crit, steps are within 10 % of their minimum. Parentheses give 95 % profile "
-                "intervals. The observed columns use no fit, so noise can change them by "
-                "factors of two or more.",
-                *reasons,
-            ]
-        ),
-    )
-
-
-def _format_formula(goal: GoalAnalysis) -> str:
-    """Return the fitted formula, with the finite-dataset correction if it was used."""
-    samples = next((fit.train_samples for fit in goal.fits.values() if fit is not None), None)
-    if samples is None:
-        return "S = S_min (1 + B_crit/B)."
-    return f"S = S_min (1 + B_crit (1/B - 1/n)), n = {samples:,} training samples."
-
-
-def _estimate(estimate: FitEstimate) -> str:
-    low, high = estimate.profile
-    upper = number(high) if math.isfinite(high) else "…"
-    return f"{number(estimate.value)}\n({number(low)} to {upper})"
-
-
-def _border(border: RegimeLimit | None) -> str:
-    if border is None:
-        return "not resolved"
-    if math.isinf(border.value):
-        return "> largest batch"
-    low, high = border.interval
-    return (
-        f"{number(border.value)}\n({number(low)} to {number(high) if math.isfinite(high) else '…'})"
-    )
-
-
-def _format_lack_of_fit(fit: TradeoffFit) -> str:
-    if fit.lack_of_fit is None:
-        return "–"
-    word = "evident" if fit.lack_of_fit.is_evident else "none seen"
-    return f"{word}\n(p = {fit.lack_of_fit.p_value:.2g})"
-
-
-def tabulate_comparisons(goal: GoalAnalysis) -> PageTable:
-    rows: list[list[str]] = []
-    for (one, two), found in goal.comparisons.items():
-        for entry in found:
-            verdict = str(entry.verdict)
-            if entry.repeats_needed:
-                verdict += f" (needs {entry.repeats_needed} repeats)"
-            if entry.note:
-                verdict += f": {entry.note}"
-            between = entry.interval
-            rows.append(
-                [
-                    f"{one} / {two}",
-                    entry.what,
-                    format_number(entry.ratio, 3) if entry.ratio is not None else "–",
-                    f"{between.low:.2f} to {between.high:.2f}" if between else "–",
-                    verdict,
-                ]
-            )
-    return PageTable(
-        id="comparison",
-        title="Comparison of curves",
-        head=["Curves", "Quantity", "Ratio", "95 % interval", "Verdict"],
-        rows=rows,
-        note=(
-            "Different: the 95 % interval excludes 1. Equivalent: the 90 % interval is within 1/1.25 to 1.25. "
-            "One comparison in twenty is called different by chance."
-        ),
-    )
-
-
-def tabulate_validation_noise(study: StudyAnalysis) -> PageTable:
-    """Tabulate the effect of resampling the validation set on S."""
-    return PageTable(
-        id="validation",
-        title="Validation set noise",
-        head=[
-            "Curve",
-            "Samples",
-            "Common shift (sd of ln S)",
-            "Residual between searches",
-            "Searches",
-        ],
-        rows=[
-            [n.curve, f"{n.samples:,}", f"{n.common:.2f}", f"{n.between:.2f}", str(n.searches)]
-            for n in study.curve_noise
-        ],
-        note=(
-            "The validation set is resampled with replacement, using the same draw for all "
-            "searches. A common shift does not change the scaling regimes. Four times as many "
-            "validation samples halve both values."
-        ),
-    )
-
-
-def tabulate_noise_scales(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> PageTable:
-    rows: list[list[str]] = []
-    for curve, scale in scales.items():
-        fit = goal.fits.get(curve)
-        usable = fit is not None and fit.is_usable
-        verdict = "no usable B_crit to compare with"
-        if fit is not None and usable:
-            verdict = (
-                "within a factor of 10"
-                if scale.predicts(fit.b_crit.value)
-                else "not within a factor of 10"
-            )
-        rows.append(
-            [
-                curve,
-                number(scale.value) if math.isfinite(scale.value) else "–",
-                f"{format_number(scale.interval.low, 2)} to {format_number(scale.interval.high, 2)}",
-                number(fit.b_crit.value) if fit is not None and usable else "–",
-                str(scale.measurements),
-                verdict,
-            ]
-        )
-    return PageTable(
-        id="noise-scale",
-        title="The gradient noise scale",
-        head=["Curve", "B_simple", "95 % interval", "B_crit", "Measurements", "Verdict"],
-        rows=rows,
-        note=(
-            "B_simple is the trace of the gradient covariance divided by the squared gradient "
-            "norm, averaged over equal intervals of log loss along a search's best trial. It "
-            "predicts B_crit to an order of magnitude at best, and is only a proxy with "
-            "momentum."
-        ),
-    )
-
-
-def tabulate_ranges(goal: GoalAnalysis) -> PageTable:
-    rows = [
-        [
-            curve,
-            f"{batch:,}",
-            edge.parameter,
-            edge.words
-            if edge.place in (RangeLocation.BOUNDARY, RangeLocation.STABILITY)
-            else str(edge.place),
-            f"{edge.median:.2f}" if math.isfinite(edge.median) else "–",
-            {None: "–", True: "yes", False: "no"}[edge.is_insensitive],
-            str(edge.crossers),
-        ]
-        for (curve, batch), edges in goal.edges.items()
-        for edge in edges
+    columns: list[Column[RepeatedSteps]] = [
+        Column("Curve", "curve"),
+        Column("Batch", "global_batch", "{:,}"),
+        Column("S", lambda c: _format_steps(c.centre, c)),
+        Column("95 % interval", "interval", lambda ends: " to ".join(map(format_count, ends))),
+        Column("Range", lambda c: c if c.steps else None, _format_range),
+        Column("Reached", lambda c: f"{len(c.steps)} of {len(valid(c, 'steps'))}"),
+        Column("S_conf", lambda c: confirmed.get(c.place), _format_confirmed),
+        Column("S_conf / best S", ratio, _format_ratio),
+        Column("On every 2nd point", lambda c: valid(c, "steps_every_second"), _format_mean),
+        Column("Two in a row", lambda c: valid(c, "steps_confirmed_by_two"), _format_mean),
+        Column("Flags", flags, "; ".join),
     ]
-    return PageTable(
-        id="edges",
-        title="Search ranges",
-        head=[
-            "Curve",
-            "Batch",
-            "Parameter",
-            "Position",
-            "Median of the best",
-            "Insensitive",
-            "Trials at goal",
-        ],
-        rows=rows,
-        note=(
-            "The median position of the five best trials in the search range (0 to 1). At a "
-            "boundary, a better setting may lie outside the range. Use shoal study recenter to "
-            "get a new range."
+    return describe_table("steps", goal.cells, columns)
+
+
+def _format_confirmed(again: ConfirmationResult) -> str:
+    seeds = again.steps_of_seeds
+    missed = f"{seeds.count(None)} of {len(seeds)} missed"
+    return missed if again.steps is None else format_count(again.steps)
+
+
+def _format_steps(value: float | None, cell: RepeatedSteps) -> str:
+    """Format steps, or else their lower bound."""
+    if value is not None and math.isfinite(value):
+        return format_count(value)
+    return f"> {format_count(min(cell.censored_at))}" if cell.censored_at else MISSING
+
+
+def _format_range(cell: RepeatedSteps) -> str:
+    return f"{_format_steps(cell.lowest, cell)} to {_format_steps(cell.highest, cell)}"
+
+
+def _format_mean(values: Sequence[Any]) -> str:
+    return format_count(geometric_mean(values)) if values and all(values) else MISSING
+
+
+def tabulate_late_divergence(study: StudyAnalysis) -> Table[Any]:
+    """Compare S with and without the trials that diverge later."""
+    columns: list[Column[Any]] = [
+        Column("Search", "key"),
+        Column("S, feasible at S", lambda audit: audit.steps or None, "{:,}"),
+        Column("S, feasible over the budget", lambda audit: audit.steps_of_lasting or None, "{:,}"),
+        Column("Trials that never diverge", "lasting", f"{{}} of {study.settings.budget.feasible}"),
+    ]
+    return describe_table("audit", study.audits, columns)
+
+
+def tabulate_fits(goal: GoalAnalysis) -> Table[str]:
+    def of_fit(name: str) -> Any:
+        return lambda curve: goal.fits[curve] and getattr(goal.fits[curve], name)
+
+    def of_regimes(name: str) -> Any:
+        return lambda curve: goal.fits[curve] and getattr(goal.regimes[curve], name)
+
+    def limit(name: str) -> Any:
+        return lambda curve: goal.fits[curve] and _format_limit(getattr(goal.regimes[curve], name))
+
+    columns: list[Column[str]] = [
+        Column("Curve", str),
+        Column("S_min", of_fit("s_min"), _format_estimate),
+        Column("E_min (samples)", of_fit("e_min"), _format_estimate),
+        Column("B_crit", of_fit("b_crit"), _format_estimate),
+        Column("Perfect to", limit("perfect_to")),
+        Column("Diminishing to", limit("worth_to")),
+        Column("No gain beyond", limit("nothing_beyond")),
+        Column("Observed: perfect to", of_regimes("observed_perfect_to"), "{:,}"),
+        Column("Observed: minimum from", of_regimes("observed_least_from"), "{:,}"),
+        Column("Spread of ln S", of_fit("sigma"), "{:.2f}"),
+        Column("Lack of fit", of_fit("lack_of_fit"), _format_lack_of_fit),
+    ]
+    formula = "(1 + B_crit/B)"
+    reasons: list[str] = []
+    for curve, fit in goal.fits.items():
+        if fit is None:
+            reasons.append(f" {curve}: fewer than three batches reached the goal.")
+            continue
+        if fit.train_samples is not None:
+            formula = f"(1 + B_crit (1/B - 1/n)), n = {fit.train_samples:,} training samples"
+        reasons += [f" {curve}: {fit.refusal}."] if fit.refusal else []
+        reasons += [f" Left out: {key} ({why})." for key, why in fit.left_out.items()]
+    return describe_table("fit", goal.curves, columns, formula=formula, reasons="".join(reasons))
+
+
+def _format_with_interval(value: float, low: float, high: float) -> str:
+    return f"{number(value)}\n({number(low)} to {number(high) if math.isfinite(high) else '…'})"
+
+
+def _format_estimate(estimate: FitEstimate) -> str:
+    return _format_with_interval(estimate.value, *estimate.profile)
+
+
+def _format_limit(limit: RegimeLimit | None) -> str:
+    if limit is None or math.isinf(limit.value):
+        return "> largest batch" if limit else "not resolved"
+    return _format_with_interval(limit.value, *limit.interval)
+
+
+def _format_lack_of_fit(test: LackOfFit) -> str:
+    return f"{'evident' if test.is_evident else 'none seen'}\n(p = {test.p_value:.2g})"
+
+
+def tabulate_comparisons(goal: GoalAnalysis) -> Table[Any]:
+    def verdict(found: RatioComparison) -> str:
+        needs = f" (needs {found.repeats_needed} repeats)" if found.repeats_needed else ""
+        return f"{found.verdict}{needs}{found.note and f': {found.note}'}"
+
+    columns: list[Column[Any]] = [
+        Column("Curves", lambda row: row[0], " / ".join),
+        Column("Quantity", lambda row: row[1].what),
+        Column("Ratio", lambda row: row[1].ratio, _format_ratio),
+        Column("95 % interval", lambda row: row[1].interval, "{0.low:.2f} to {0.high:.2f}"),
+        Column("Verdict", lambda row: row[1], verdict),
+    ]
+    rows = [(curves, found) for curves, each in goal.comparisons.items() for found in each]
+    return describe_table("comparison", rows, columns)
+
+
+def tabulate_validation_noise(study: StudyAnalysis) -> Table[Any]:
+    """Tabulate the effect of resampling the validation set on S."""
+    columns: list[Column[Any]] = [
+        Column("Curve", "curve"),
+        Column("Samples", "samples", "{:,}"),
+        Column("Common shift (sd of ln S)", "common", "{:.2f}"),
+        Column("Residual between searches", "between", "{:.2f}"),
+        Column("Searches", "searches"),
+    ]
+    return describe_table("validation", study.curve_noise, columns)
+
+
+def tabulate_noise_scales(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> Table[str]:
+    b_crit = {curve: fit.b_crit.value for curve, fit in goal.usable_fits.items()}
+
+    def verdict(curve: str) -> str:
+        if curve not in b_crit:
+            return "no usable B_crit to compare with"
+        return f"{'' if scales[curve].predicts(b_crit[curve]) else 'not '}within a factor of 10"
+
+    def interval(curve: str) -> str:
+        return " to ".join(format_number(end, 2) for end in scales[curve].interval)
+
+    values = {curve: scale.value for curve, scale in scales.items() if math.isfinite(scale.value)}
+    columns: list[Column[str]] = [
+        Column("Curve", str),
+        Column("B_simple", values.get, number),
+        Column("95 % interval", interval),
+        Column("B_crit", b_crit.get, number),
+        Column("Measurements", lambda curve: scales[curve].measurements),
+        Column("Verdict", verdict),
+    ]
+    return describe_table("noise-scale", scales, columns)
+
+
+def tabulate_ranges(goal: GoalAnalysis) -> Table[Any]:
+    columns: list[Column[tuple[str, int, BoundaryCheck]]] = [
+        Column("Curve", lambda row: row[0]),
+        Column("Batch", lambda row: row[1], "{:,}"),
+        Column("Parameter", lambda row: row[2].parameter),
+        Column("Position", lambda row: row[2].words if row[2].side else row[2].place),
+        Column("Median of the best", lambda row: row[2].median, _format_median),
+        Column(
+            "Insensitive", lambda row: row[2].is_insensitive, lambda yes: "yes" if yes else "no"
         ),
-    )
+        Column("Trials at goal", lambda row: row[2].crossers),
+    ]
+    rows = [(*place, edge) for place, edges in goal.edges.items() for edge in edges]
+    return describe_table("edges", rows, columns)
+
+
+def _format_median(median: float) -> str:
+    return f"{median:.2f}" if math.isfinite(median) else MISSING
