@@ -250,23 +250,16 @@ COLUMNS = tuple(column.name for column in fields(StepColumns))
 
 
 @dataclass(frozen=True, kw_only=True)
-class ActiveSpan:
-    """Consecutive committed steps in which one worker took part."""
-
-    first_step: int
-    last_step: int
-    first_samples: float
-    last_samples: float
-
-
-@dataclass(frozen=True, kw_only=True)
 class WorkerActivity:
-    """One worker's contribution to a run. ``samples`` is None if unknown."""
+    """One worker's contribution to a run. ``samples`` is None if unknown.
+
+    ``spells`` are the intervals of the run's samples in which it took part in every step.
+    """
 
     name: str
     steps: int
     samples: int | None
-    spells: tuple[ActiveSpan, ...]
+    spells: tuple[tuple[float, float], ...]
     came: str
     went: str
 
@@ -376,7 +369,7 @@ def _count_worker_samples(rows: Sequence[Row], micro_batch: int) -> int:
     return total
 
 
-def _find_spans(rows: Sequence[Row]) -> tuple[ActiveSpan, ...]:
+def _find_spans(rows: Sequence[Row]) -> tuple[tuple[float, float], ...]:
     spans: list[list[Row]] = []
     for row in rows:
         if not spans or to_float(row.get("step")) > to_float(spans[-1][-1].get("step")) + 1:
@@ -385,17 +378,12 @@ def _find_spans(rows: Sequence[Row]) -> tuple[ActiveSpan, ...]:
     return tuple(_make_span(span) for span in spans)
 
 
-def _make_span(rows: Sequence[Row]) -> ActiveSpan:
-    first, last = rows[0], rows[-1]
+def _make_span(rows: Sequence[Row]) -> tuple[float, float]:
+    first = rows[0]
     size = to_float(first.get("to")) - to_float(first.get("from"))
     size = size if math.isfinite(size) else to_float(first.get("global_batch"))
     begin = to_float(first.get("samples")) - size
-    return ActiveSpan(
-        first_step=int(np.nan_to_num(to_float(first.get("step")))),
-        last_step=int(np.nan_to_num(to_float(last.get("step")))),
-        first_samples=float(np.nan_to_num(begin)),
-        last_samples=float(np.nan_to_num(to_float(last.get("samples")))),
-    )
+    return float(np.nan_to_num(begin)), float(np.nan_to_num(to_float(rows[-1].get("samples"))))
 
 
 def count_samples(chain: Sequence[Row]) -> dict[str, int]:

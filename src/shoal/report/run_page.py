@@ -7,7 +7,6 @@ import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import cast
 
 import numpy as np
 
@@ -65,9 +64,7 @@ def write_run_page(
         csv_every=_csv_every(run),
         events=Table([row for row in run.events if row["kind"] != "checkpoint"], _EVENT_COLUMNS),
         noise=format_noise(run.noise_scale) if run.noise_scale else [],
-        comparison=_comparison(run.summary),
-        accounts=_list_sample_counts(run),
-        rounds=_rounds(run),
+        leaders=Counter(str(row.get("leader")) for row in run.rounds if row["kind"] == "round"),
         sample_range=sample_range(run),
         config=_config(run.config),
     )
@@ -129,50 +126,6 @@ _EVENT_COLUMNS: list[Column[Row]] = [
     Column("Ramp ends at step", _read("ramp_end_step"), format_count),
     Column("No progress for", _read("seconds_without_progress"), format_duration),
 ]
-
-
-def _comparison(summary: Row) -> list[tuple[str, str]]:
-    """List this run's accuracy and its baselines, if the summary has any."""
-    rows = (
-        ("this run", "accuracy"),
-        ("a fixed number of workers", "accuracy_static"),
-        ("learning rate scaled without a ramp", "accuracy_linear_at_once"),
-    )
-    found = [(name, to_float(summary.get(key))) for name, key in rows]
-    shown = [(name, format_number(value, 4)) for name, value in found if math.isfinite(value)]
-    return shown if len(shown) > 1 else []
-
-
-def _list_sample_counts(run: RunData) -> list[tuple[str, str]]:
-    rows = [("expected", to_float(run.summary.get("samples_expected")))]
-    rows += [(key, float(run.counts[key])) for key in ("used", "repeated", "missed") if run.counts]
-    rows += [("restarts of survivors", to_float(run.summary.get("restarts_of_survivors")))]
-    return [(name, format_count(value)) for name, value in rows if math.isfinite(value)]
-
-
-def _rounds(run: RunData) -> list[tuple[str, str]]:
-    """Summarize sync rounds. All-reduce has none."""
-    totals = [row for row in run.rounds if row["kind"] == "rounds"]
-    if not totals:
-        return []
-    held = [row for row in run.rounds if row["kind"] == "round"]
-    last = totals[-1]
-    found = [("rule", str(last.get("rule"))), ("trigger", str(last.get("trigger")))]
-    if held:
-        found.append(("rounds written", format_count(len(held))))
-        leaders = Counter(str(row.get("leader")) for row in held)
-        name, most = leaders.most_common(1)[0]
-        found.append(("led most", f"{name}, {100 * most / len(held):.0f} % of rounds"))
-    payload = format_count(to_float(last.get("payload_bytes")))
-    found.append(("theoretical payload", f"{payload} bytes"))
-    for kind in ("replaced", "refused", "lost_round", "lock_in"):
-        if several := sum(row["kind"] == kind for row in run.rounds):
-            found.append((kind.replace("_", " "), format_count(several)))
-    for row in totals:
-        seconds = cast("Mapping[str, object]", row.get("seconds_by_phase") or {})
-        phases = (f"{to_float(seconds.get(phase, 0)):.2f} s" for phase in ("quorum", "exchange"))
-        found.append((f"{row.get('worker')} wait, communication", ", ".join(phases)))
-    return found
 
 
 def _config(config: Row) -> list[tuple[str, list[tuple[str, str]]]]:

@@ -91,17 +91,17 @@ class Table(Generic[ItemT]):
     def lines(self, width: int | None = 80) -> list[str]:
         """Render the title, the table and the note for a terminal of ``width`` columns.
 
-        No value is cut. If the table is too wide, the column titles wrap. If it still is, the
-        columns continue in further blocks, which repeat the first column.
+        No value is cut. If the table is too wide, column titles wrap, the widest first. If it still
+        is, the columns continue in further blocks, which repeat the first column.
         """
         rows = [[escape_controls(cell.replace("\n", " ")) for cell in row] for row in self.rows]
         cells = [[row[i] for row in rows] for i in range(len(self.columns))]
         titles = [[escape_controls(title)] for title in self.head]
         widths = [max(map(len, title + own)) for title, own in zip(titles, cells, strict=True)]
-        if width is not None and sum(widths) + len(_GAP) * (len(widths) - 1) > width:
-            for i, (title,) in enumerate(titles):
-                widths[i] = max(map(len, ["-", *title.split(), *cells[i]]))
-                titles[i] = textwrap.wrap(title, widths[i]) or [""]
+        for i in sorted(range(len(widths)), key=lambda i: -widths[i]):
+            if width is not None and sum(widths) + len(_GAP) * (len(widths) - 1) > width:
+                widths[i] = max(map(len, ["-", *titles[i][0].split(), *cells[i]]))
+                titles[i] = textwrap.wrap(titles[i][0], widths[i]) or [""]
         blocks = [[0]]
         for i in range(1, len(widths)):
             used = sum(widths[k] + len(_GAP) for k in blocks[-1])

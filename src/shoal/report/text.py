@@ -38,11 +38,13 @@ def format_elapsed(seconds: float) -> str:
 
 
 FILTERS = {
+    "to_float": to_float,
+    "number": lambda value: format_number(to_float(value)),
     "as_list": as_list,
     "integer": lambda value: format_count(to_float(value)),
     "elapsed": format_elapsed,
 }
-"""The Jinja filters of all pages. ``integer`` shows a dash for anything but a finite number."""
+"""The Jinja filters of all pages. Those for numbers show a dash for anything but a finite one."""
 
 
 def final_score(run: RunData) -> tuple[str, float] | None:

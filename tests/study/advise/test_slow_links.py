@@ -50,7 +50,8 @@ def test_verdict_and_period(link, verdict, period):
     periods = {option.rule: option.period for option in advice.options}
     assert periods.pop("sparse_loco") <= period
     assert list(periods.values()) == [None, 1, period, period]
-    assert "at least 408" in format_rules(advice)[5]
+    (row,) = (line for line in format_rules(advice) if line.startswith("sparse_loco"))
+    assert "at least 408" in row
 
 
 def test_two_runs_give_the_fastest_period():

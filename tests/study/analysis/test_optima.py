@@ -8,8 +8,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from shoal.errors import UsageError
 from shoal.study.analysis.optima import (
@@ -18,7 +16,6 @@ from shoal.study.analysis.optima import (
     find_optima,
     fit_effective_lr,
     fit_exponents,
-    isotonic,
     rule,
 )
 from shoal.study.analysis.search_summary import summarise
@@ -103,14 +100,6 @@ def test_interpolation_is_log_log_and_never_falls():
 def test_a_scripts_factor_may_fall_under_its_own_scaling_rule(factors):
     points = [replace(point(4**i, factor), curve="script") for i, factor in enumerate(factors)]
     assert fit_effective_lr(points).values == pytest.approx(factors)
-
-
-@given(st.lists(st.floats(-5, 5), min_size=1, max_size=12))
-def test_isotonic_is_the_nearest_rising_sequence(values):
-    from scipy.optimize import isotonic_regression
-
-    found = isotonic(values, [1.0] * len(values))
-    np.testing.assert_allclose(found, isotonic_regression(values).x, atol=1e-9)
 
 
 def test_rules_start_at_the_smallest_batch():

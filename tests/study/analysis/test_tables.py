@@ -73,7 +73,6 @@ def test_rows_round_trip(tmp_path):
         )
     ]
     assert tables.curves() == ["sgd"]
-    assert tables.batches("sgd") == [8]
     assert tables.repeats("sgd", 8) == [tables[KEY]]
 
 

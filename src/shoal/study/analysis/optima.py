@@ -17,6 +17,8 @@ from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import ArrayLike
+from scipy.optimize import isotonic_regression
+from scipy.stats import t as student
 
 from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
@@ -153,8 +155,6 @@ def fit_exponents(
 
 
 def _exponent(parameter: str, batches: Sequence[int], logs: Sequence[float]) -> ScalingExponent:
-    from scipy.stats import t as student
-
     x, y = np.log(np.asarray(batches, dtype=np.float64)), np.asarray(logs, dtype=np.float64)
     centred = x - x.mean()
     squares = float(centred @ centred)
@@ -209,30 +209,10 @@ def fit_effective_lr(points: Sequence[BatchOptimum]) -> EffectiveLr:
     ordered = sorted(points, key=lambda p: p.global_batch)
     optima = [math.log(p.effective_lr) for p in ordered]
     weights = [float(p.trials) for p in ordered]
-    fits = [isotonic(optima, weights)]
-    if ordered[0].curve == SCRIPT:
-        fits.append(isotonic(optima[::-1], weights[::-1])[::-1])
+    directions = (True, False) if ordered[0].curve == SCRIPT else (True,)
+    fits = [isotonic_regression(optima, weights=weights, increasing=up).x for up in directions]
     logs = min(fits, key=lambda fit: math.dist(fit, optima))
     return EffectiveLr(
         global_batches=tuple(p.global_batch for p in ordered),
         values=tuple(math.exp(v) for v in logs),
     )
-
-
-def isotonic(values: Sequence[float], weights: Sequence[float]) -> list[float]:
-    """Compute a weighted isotonic regression by pooling adjacent violators.
-
-    Example:
-        >>> isotonic([1.0, 3.0, 2.0], [1.0, 1.0, 1.0])
-        [1.0, 2.5, 2.5]
-    """
-    blocks: list[tuple[float, float, int]] = []
-    for value, weight in zip(values, weights, strict=True):
-        block = (value, weight, 1)
-        while blocks and blocks[-1][0] > block[0]:
-            before = blocks.pop()
-            total = before[1] + block[1]
-            mean = (before[0] * before[1] + block[0] * block[1]) / total
-            block = (mean, total, before[2] + block[2])
-        blocks.append(block)
-    return [mean for mean, _, count in blocks for _ in range(count)]

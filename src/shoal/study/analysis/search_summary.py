@@ -74,13 +74,6 @@ class TrialSummary:
             self.diverged is None or self.crossing < self.diverged
         )
 
-    @property
-    def outcome(self) -> Outcome:
-        """The outcome at the horizon."""
-        if self.has_crossed:
-            return Outcome.REACHED
-        return Outcome.NOT_REACHED if self.diverged is None else Outcome.DIVERGED
-
 
 @dataclass(frozen=True, kw_only=True)
 class SearchSummary:

@@ -320,10 +320,6 @@ class StudyTables:
         """Return the sorted curve names."""
         return sorted({key.curve for key in self.searches})
 
-    def batches(self, curve: str) -> list[int]:
-        """Return a curve's global batch sizes in ascending order."""
-        return sorted({key.global_batch for key in self.searches if key.curve == curve})
-
     def repeats(self, curve: str, global_batch: int) -> list[SearchData]:
         """Return the searches of one curve and batch size."""
         return [
