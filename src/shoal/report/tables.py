@@ -71,7 +71,9 @@ class Table(Generic[ItemT]):
         **words: str,
     ) -> Table[Sequence[Any]]:
         """Build a table from rows of values. ``words`` are its title, note and id."""
-        columns = [Column(name, itemgetter(i), format, missing) for i, name in enumerate(head)]
+        columns: list[Column[Any]] = [
+            Column(name, itemgetter(i), format, missing) for i, name in enumerate(head)
+        ]
         return Table(list(rows), columns, **words)
 
     @property

@@ -54,7 +54,7 @@ class SampleOutcomes(NamedTuple):
 class SearchRecord(NamedTuple):
     """The most recently recorded state of a search."""
 
-    state: str
+    state: str | None
     end: int | None
     draws: int
 
@@ -366,7 +366,7 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
     def search(key: SearchKey) -> SearchData:
         places = study_arrays.keys[key]
         rows = [study_arrays.rows[place] for place in places]
-        ending = study_arrays.endings.get(str(key))
+        ending = study_arrays.endings.get(str(key), SearchRecord(None, None, len(rows)))
         return SearchData(
             key=key,
             trials=[row.trial for row in rows],
@@ -374,7 +374,7 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
             outcomes=[row.outcome for row in rows],
             engines=[row.engine for row in rows],
             attempts=[row.attempt for row in rows],
-            **(ending._asdict() if ending else {"draws": len(rows)}),
+            **ending._asdict(),
         )
 
     spec: dict[str, object] = {}

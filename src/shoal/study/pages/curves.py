@@ -122,7 +122,7 @@ def plot_goals(study: StudyAnalysis) -> list[PageFigure]:
         return []
     styles = assign_styles([goal.goal for goal in study.goals])
     panels = [Panel(BATCH, _STEPS, curve) for curve in study.main.curves]
-    rows: list[dict[str, object]] = []
+    rows: list[Mapping[str, object]] = []
     for goal in study.goals:
         value = goal.goal.value
         for panel in panels:
@@ -140,7 +140,7 @@ def plot_overlays(study: StudyAnalysis) -> list[PageFigure]:
     panel = Panel(BATCH, _STEPS)
     for curve, style in assign_styles(goal.curves).items():
         _add_steps(panel, goal.cells_of(curve), style, curve)
-    rows: list[dict[str, object]] = []
+    rows: list[Mapping[str, object]] = []
     for cell in goal.cells:
         low, high = cell.interval or (cell.lowest, cell.highest)
         rows += [
@@ -161,7 +161,7 @@ def plot_normalized(goals: Mapping[str, GoalAnalysis]) -> PageFigure:
         if (level := _min_samples(goal, curve)) is not None
     }
     panel = Panel(BATCH, Axis("S / minimum samples", log=2))
-    rows: list[dict[str, object]] = []
+    rows: list[Mapping[str, object]] = []
     for label, style in assign_styles(entries).items():
         goal, curve, level = entries[label]
         _add_steps(panel, goal.cells_of(curve), style, label, level)
@@ -180,7 +180,7 @@ def plot_samples(study: StudyAnalysis) -> PageFigure:
     goal = study.main
     samples = Axis("samples to the goal, B × S", log=2)
     panel = Panel(_STEPS, samples, empty="no search reached the goal")
-    rows: list[dict[str, object]] = []
+    rows: list[Mapping[str, object]] = []
     for curve, style in assign_styles(goal.curves).items():
         won = {s.key: s.steps or 0 for s in goal.winners_of(curve)}
         rows += [

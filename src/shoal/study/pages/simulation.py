@@ -186,7 +186,7 @@ def _label_workers(run: SimulatedRun, most: int) -> dict[int, str]:
 
 def _plot_idle_time(runs: Runs) -> PageFigure:
     panels: list[Panel] = []
-    rows: list[dict[str, object]] = []
+    rows: list[Mapping[str, object]] = []
     for name, run in runs.items():
         x = Axis("worker", ticks=_label_workers(run, 8))
         y = Axis("" if panels else "fraction of time", limits=(0, 1))
@@ -209,7 +209,7 @@ def _plot_idle_time(runs: Runs) -> PageFigure:
 
 def _plot_membership(runs: Runs) -> PageFigure:
     panels: list[Panel] = []
-    rows: list[dict[str, object]] = []
+    rows: list[Mapping[str, object]] = []
     for name, run in runs.items():
         places = {w.worker: place for place, w in enumerate(run.workers[:_MAX_BARS])}
         x = Axis("virtual seconds", limits=(0, max(run.virtual_seconds, 1e-9) * 1.01))
