@@ -123,7 +123,7 @@ _EVENT_COLUMNS: list[Column[Row]] = [
     Column("Names", lambda row: row.get("names") or row.get("worker") or None, _format_names),
     Column("Global batch", _read("global_batch"), format_count),
     Column("Learning rate", _format_lr),
-    Column("Ramp ends at step", _read("ramp_end_step"), format_count),
+    Column("Ramp ends", _read("ramp_end_step"), format_count),
     Column("No progress for", _read("seconds_without_progress"), format_duration),
 ]
 
