@@ -8,8 +8,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from shoal.errors import UsageError
 from shoal.study.analysis.optima import (
@@ -18,7 +16,6 @@ from shoal.study.analysis.optima import (
     find_optima,
     fit_effective_lr,
     fit_exponents,
-    isotonic,
     rule,
 )
 from shoal.study.analysis.search_summary import summarise
@@ -82,7 +79,6 @@ def point(batch: int, value: float, trials: int = 5) -> BatchOptimum:
         global_batch=batch,
         winners=(),
         effective_lr=value,
-        effective_lr_spread=0.1,
         lr=value,
         momentum=0.0,
         trials=trials,
@@ -94,7 +90,6 @@ def test_interpolation_is_log_log_and_never_falls():
     assert curve.at(2) == pytest.approx(0.1 * (math.sqrt(0.12) / 0.1) ** 0.5)
     assert curve.at(4) == pytest.approx(math.sqrt(0.4 * 0.3)) == curve.at(16)
     assert curve.at(0.5) == pytest.approx(0.1) and curve.at(1000) == pytest.approx(0.9)
-    assert curve.lr(64, momentum=0.9) == pytest.approx(0.09)
     values = [curve.at(b) for b in np.geomspace(0.5, 200, 60)]
     assert all(a <= b + 1e-12 for a, b in itertools.pairwise(values))
     with pytest.raises(UsageError):
@@ -105,14 +100,6 @@ def test_interpolation_is_log_log_and_never_falls():
 def test_a_scripts_factor_may_fall_under_its_own_scaling_rule(factors):
     points = [replace(point(4**i, factor), curve="script") for i, factor in enumerate(factors)]
     assert fit_effective_lr(points).values == pytest.approx(factors)
-
-
-@given(st.lists(st.floats(-5, 5), min_size=1, max_size=12))
-def test_isotonic_is_the_nearest_rising_sequence(values):
-    from scipy.optimize import isotonic_regression
-
-    found = isotonic(values, [1.0] * len(values))
-    np.testing.assert_allclose(found, isotonic_regression(values).x, atol=1e-9)
 
 
 def test_rules_start_at_the_smallest_batch():
