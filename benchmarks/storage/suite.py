@@ -1,12 +1,9 @@
-"""Study storage (``python -m benchmarks ledger``): archive import, analysis and concurrent writers.
+"""Study storage (``python -m benchmarks ledger``): archive import and concurrent writers.
 
 - ``archive_import``: import the whole archive with the default number of processes.
 - ``archive_import_one``: import each workload in one process, against pandas reading the same
   files.
 - ``archive_size``: bytes on disk, against the original files.
-- ``archive_analysis``: from loaded data, compute steps to result over the first 100 (or 50)
-  COMPLETE trials of each search, and the best value under eight budgets. Both sides must agree.
-- ``archive_load``, ``archive_memory``: shoal's load time and peak memory. The limit is 2 GiB.
 - ``writers``: rows lost when four runners each write 5,000 evaluations per second and a reader
   polls.
 
@@ -31,15 +28,13 @@ import numpy as np
 
 from benchmarks.pairing import Row, measured, paired
 from benchmarks.storage import pandas_baseline
-from benchmarks.storage.analysis_worker import build_archive
-from benchmarks.storage.archive_tables import budgets, goals, key, trials_asked, write_tables
 from shoal._support.journal import JournalTail
 from shoal.study.analysis.tables import read_study
 from shoal.study.storage.archive import import_archive
 from shoal.study.storage.compaction import compact
-from shoal.testing.synthetic_archive import SyntheticArchive
+from shoal.testing.synthetic_archive import released_archive, small_archive
 
-GROUPS = ("import", "analysis", "writers")
+GROUPS = ("import", "writers")
 
 WRITERS = 4
 RATE = 5_000
@@ -53,9 +48,8 @@ def run(groups: Sequence[str], *, quick: bool) -> list[dict[str, object]]:
         if group in groups:
             print(f"ledger: {group} ...", file=sys.stderr, flush=True)
             with tempfile.TemporaryDirectory(prefix="shoal-bench-") as name:
-                rows += {"import": import_rows, "analysis": analysis_rows, "writers": writer_rows}[
-                    group
-                ](Path(name), quick)
+                measure = {"import": import_rows, "writers": writer_rows}[group]
+                rows += measure(Path(name), quick)
     return [row.as_dict() for row in rows]
 
 
@@ -64,7 +58,8 @@ def import_rows(directory: Path, quick: bool) -> list[Row]:
     free = shutil.disk_usage(directory).free
     if not quick and free < DISK_BYTES:
         sys.exit(f"{directory} has {free >> 30} GB left; the full archive needs {DISK_BYTES >> 30}")
-    archive, files = build_archive(quick), directory / "archive"
+    archive = small_archive() if quick else released_archive()
+    files = directory / "archive"
     values = archive.write(files)
     started = time.perf_counter()
     report = import_archive(files, directory / "all")
@@ -117,89 +112,6 @@ def import_row(costs: Sequence[tuple[float, float]]) -> Row:
 
 def _size(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.rglob("*") if path.is_file())
-
-
-def analysis_rows(directory: Path, quick: bool) -> list[Row]:
-    """Time both analyses alternately on loaded data and check that they agree."""
-    archive = build_archive(quick)
-    values = write_tables(archive, directory)
-    repeats = 5
-    command = [sys.executable, "-m", "benchmarks.storage.analysis_worker", str(directory)]
-    command += ["quick" if quick else "full", str(repeats)]
-    ours: list[float] = []
-    theirs: list[float] = []
-    answers: dict[str, object] = {}
-    tables = peer_tables(archive) if find_spec("pandas") is not None else None
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
-        assert process.stdin is not None and process.stdout is not None
-        try:
-            loaded = json.loads(process.stdout.readline())
-            for number in range(2 * repeats):
-                if number % 4 in (0, 3):  # ours, theirs, theirs, ours
-                    process.stdin.write("\n")
-                    process.stdin.flush()
-                    ours.append(json.loads(process.stdout.readline())["seconds"])
-                elif tables is not None:
-                    started = time.perf_counter()
-                    answers = peer_answers(tables, archive)
-                    theirs.append(time.perf_counter() - started)
-            last = json.loads(process.stdout.readline())
-        finally:
-            process.kill()
-    searches = len(archive)
-    summary = f"{searches} searches and {8 * searches} budgets from {values} values"
-    if theirs:
-        assert answers == last["answers"], describe_differences(answers, last["answers"])
-        row = paired("archive_analysis", "seconds", ours, theirs, peer="pandas", note=summary)
-    else:
-        row = measured("archive_analysis", "seconds", ours, note=f"{summary}; {NO_PEER}")
-    memory_note = f"of which arrays {last['bytes']}; limit {2 << 30}"
-    return [
-        row,
-        measured("archive_load", "seconds", [loaded["load"]], note=summary),
-        measured("archive_memory", "bytes", [last["peak"]], note=memory_note),
-    ]
-
-
-def peer_tables(archive: SyntheticArchive) -> dict[str, tuple[list[int], pandas_baseline.Table]]:
-    """Build the pandas tables without going through files."""
-    found: dict[str, tuple[list[int], pandas_baseline.Table]] = {}
-    for search in archive.searches():
-        trial = np.repeat(search.ids, search.rows)
-        table = pandas_baseline.from_arrays(trial, search.step, search.values)
-        found[search.path] = (search.ids[search.status == "COMPLETE"].tolist(), table)
-    return found
-
-
-def peer_answers(
-    tables: dict[str, tuple[list[int], pandas_baseline.Table]], archive: SyntheticArchive
-) -> dict[str, object]:
-    """Run the analysis with pandas."""
-    found: dict[str, object] = {}
-    wanted, asked = goals(archive), trials_asked(archive)
-    by_steps, by_samples = budgets(archive)
-    for workload in archive.workloads:
-        goal, count = wanted[key(workload)], asked[key(workload)]
-        for batch in workload.counts:
-            path = f"{workload.path}/{batch}"
-            table = pandas_baseline.first_complete(*tables[path], count)
-            larger = goal.larger_is_better
-            answer = pandas_baseline.steps_to_result(table, goal.metric, goal.value, larger)
-            found[f"{path} steps"] = None if answer is None else list(answer)
-            for kind, unit, given in (("step", 1, by_steps), ("sample", batch, by_samples)):
-                for budget in given[key(workload)]:
-                    best = pandas_baseline.best_error(table, goal.metric, budget // unit, larger)
-                    found[f"{path} {kind} {budget}"] = best
-    return found
-
-
-def describe_differences(theirs: dict[str, object], ours: dict[str, object]) -> str:
-    """Describe the first results on which the two sides disagree."""
-    keys = sorted(theirs.keys() | ours.keys())
-    different = [k for k in keys if theirs.get(k, "none") != ours.get(k, "none")]
-    return "; ".join(f"{k}: {ours.get(k)} and {theirs.get(k)}" for k in different[:3])
 
 
 def writer_rows(directory: Path, quick: bool) -> list[Row]:

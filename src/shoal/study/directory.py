@@ -124,17 +124,19 @@ class StudyDirectory:
         return self.engines / f"{curve}-b{global_batch}{place and '.'}{place}.json"
 
 
+def list_numbered(directory: Path, prefix: str, suffix: str) -> list[tuple[int, Path]]:
+    """List the files named ``prefix``, a number and ``suffix``, the highest number first.
+
+    Processes that may overlap write files with different numbers, and the highest one counts.
+    """
+    paths = directory.glob(f"{prefix}*{suffix}")
+    found = ((path.name[len(prefix) : -len(suffix)], path) for path in paths)
+    return sorted(((int(text), path) for text, path in found if text.isdecimal()), reverse=True)
+
+
 def _newest(directory: Path, stem: str) -> dict[str, object] | None:
-    found = []
-    for path in directory.glob(f"{stem}.*.json"):
-        number = path.name.split(".")[1]
-        if number.isdecimal():
-            found.append((int(number), path))
-    for _, path in sorted(found, reverse=True):
-        content = _read(path)
-        if content is not None:
-            return content
-    return None
+    contents = (_read(path) for _, path in list_numbered(directory, f"{stem}.", ".json"))
+    return next((content for content in contents if content is not None), None)
 
 
 def _read(path: Path) -> dict[str, object] | None:

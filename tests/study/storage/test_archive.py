@@ -1,4 +1,4 @@
-"""Importing and querying synthetic archives, including damaged ones."""
+"""Importing and reading synthetic archives, including damaged ones."""
 
 import json
 import math
@@ -13,7 +13,7 @@ import pytest
 
 from shoal.errors import ShoalError, UsageError
 from shoal.study.archive.imported import archived_studies, read_archive
-from shoal.study.storage import import_worker, queries
+from shoal.study.storage import import_worker
 from shoal.study.storage.archive import import_archive
 from shoal.study.trials.records import Goal, Outcome, SearchKey
 from shoal.testing.synthetic_archive import (
@@ -65,13 +65,17 @@ def truth(archive, first_n_complete=None):
     return {search.path: search.result(first_n_complete) for search in archive.searches()}
 
 
-def answers(rows):
-    return {
-        f"{row.search.study}/{row.search.curve}/{row.search.global_batch}": None
-        if row.steps is None
-        else (row.steps, row.trial)
-        for row in rows
-    }
+def answers(directory, archive, first_n_complete=None):
+    """Return the steps and the winner of each imported search, among its COMPLETE trials."""
+    found = {}
+    for study in archived_studies(directory):
+        for data in read_archive(directory, study):
+            goal = goals(archive)[study, data.key.curve]
+            rows = zip(data.crossings(goal), data.trials, data.outcomes, strict=True)
+            complete = [(step, trial.id) for step, trial, outcome in rows if outcome is None]
+            crossed = [pair for pair in complete[:first_n_complete] if pair[0] is not None]
+            found[f"{study}/{data.key.curve}/{data.key.global_batch}"] = min(crossed, default=None)
+    return found
 
 
 def test_import_counts(archive, imported):
@@ -86,13 +90,9 @@ def test_import_counts(archive, imported):
 @pytest.mark.parametrize("first_n_complete", [None, 5])
 def test_steps_to_result_match_the_ground_truth(archive, imported, first_n_complete):
     """Strict crossings, ties to the lowest id, only COMPLETE trials, in the order of numbers."""
-    columns = queries.load_columns(imported[0])
-    found = queries.steps_to_result(columns, goals(archive), first_n_complete=first_n_complete)
     expected = truth(archive, first_n_complete)
-    assert answers(found) == expected
+    assert answers(imported[0], archive, first_n_complete) == expected
     assert sum(answer is None for answer in expected.values()) in range(1, 20)
-    if first_n_complete is not None:
-        assert {row.trials for row in found} == {first_n_complete}
 
 
 def test_synthetic_archive_exercises_edge_cases(archive):
@@ -163,82 +163,6 @@ def test_views_work_without_shoal(archive, imported):
             assert expected in got[study, curve, int(batch)], by_goal[study, curve]
 
 
-def test_best_errors_match_brute_force(archive, imported):
-    columns = queries.load_columns(imported[0], ["val/cross_entropy_error"])
-    assert list(columns.metrics) == ["val/cross_entropy_error"]
-    step_budgets, sample_budgets = (0, 700, 10**5), (10**4, 10**6, 10**8)
-    by_steps = queries.best_error(
-        columns, "val/cross_entropy_error", step_budgets=step_budgets, first_n_complete=9
-    )
-    by_samples = queries.best_error(
-        columns, "val/cross_entropy_error", sample_budgets=sample_budgets
-    )
-    expected = []
-    for budgets, in_samples, first in ((step_budgets, False, 9), (sample_budgets, True, None)):
-        for search in archive.searches():
-            values = search.values["val/cross_entropy_error"]
-            trial = np.repeat(search.ids, search.rows)
-            taken = np.isin(trial, search.ids[search.status == "COMPLETE"][:first])
-            cost = search.step * (search.global_batch if in_samples else 1)
-            for budget in budgets:
-                rows = [
-                    (values[i], trial[i], search.step[i])
-                    for i in np.flatnonzero(taken & (cost <= budget))
-                ]
-                expected.append((search.path, budget, *min(rows)))
-    got = [
-        (
-            f"{row.search.study}/{row.search.curve}/{row.search.global_batch}",
-            row.budget,
-            row.value,
-            row.trial,
-            row.step,
-        )
-        for row in by_steps + by_samples
-    ]
-    assert sorted(got) == sorted(expected)
-
-
-def test_a_budget_before_anything_was_measured_has_no_value(imported):
-    columns = queries.load_columns(imported[0], ["val/average_precision"])
-    rows = queries.best_error(columns, "val/average_precision", step_budgets={(CNN, "sgd"): [100]})
-    assert len(rows) == 8
-    assert all(math.isnan(row.value) and row.trial is None and row.step is None for row in rows)
-    with pytest.raises(UsageError, match="not both"):
-        queries.best_error(columns, "val/average_precision")
-    with pytest.raises(UsageError, match="archive has test/"):
-        queries.load_columns(imported[0], ["val/accuracy"])
-
-
-def test_label_smoothing_slices(archive, imported):
-    """The parameter filter applies after selecting the first N COMPLETE trials."""
-    columns = queries.load_columns(imported[0], [ERROR])
-    key = ("imagenet/resnet_50", "nesterov_momentum")
-    goal = {key: goals(archive)[key]}
-    seen = set()
-    for smoothing in (0.0, 0.01, 0.1):
-        found = queries.steps_to_result(
-            columns, goal, first_n_complete=10, where={"label_smoothing": smoothing}
-        )
-        for row, search in zip(
-            found,
-            (s for s in archive.searches() if s.path.startswith("imagenet/")),
-            strict=True,
-        ):
-            complete = np.flatnonzero(search.status == "COMPLETE")[:10]
-            slice_ = [i for i in complete if search.parameters["label_smoothing"][i] == smoothing]
-            crossed = [
-                (int(search.crossing[i]), int(search.ids[i]))
-                for i in slice_
-                if search.crossing[i] >= 0
-            ]
-            expected = min(crossed, default=(None, None))
-            assert (row.steps, row.trial) == expected
-            assert row.trials == len(slice_)
-            seen.add(row.steps)
-    assert len(seen) > 10
-
-
 def test_imported_archive_loads_as_a_study(archive, imported):
     names = archived_studies(imported[0])
     assert names == sorted({w.path.rpartition("/")[0] for w in archive.workloads})
@@ -276,11 +200,9 @@ def test_imported_archive_loads_as_a_study(archive, imported):
             assert (curve.diverged_at is not None) == (expected is Outcome.DIVERGED)
     column = tables.metric(SearchKey(curve="momentum", global_batch=512, repeat=0), ERROR)
     np.testing.assert_array_equal(column.value, search.values[ERROR])
-    first = read_archive(imported[0], CNN, first_n_complete=5)
     key = SearchKey(curve="momentum", global_batch=512, repeat=0)
-    complete = search.ids[search.status == "COMPLETE"]
-    assert [trial.id for trial in first[key].trials] == complete[:5].tolist()
-    assert first[key].outcomes == [None] * 5
+    without_goal = read_archive(imported[0], CNN)[key].outcomes
+    assert [outcome is None for outcome in without_goal] == (search.status == "COMPLETE").tolist()
     with pytest.raises(UsageError, match="archive has the studies imagenet"):
         read_archive(imported[0])
 
@@ -409,8 +331,7 @@ def test_a_search_without_study_json_has_the_names_of_its_path(archive, director
     report = import_archive(source, tmp_path / "out")
     assert [problem.path for problem in report.problems] == [f"{source / path}/study.json"]
     assert archived_studies(tmp_path / "out") == ["mnist_subsets/mnist_6875/fc_1024"]
-    found = queries.steps_to_result(queries.load_columns(tmp_path / "out"), goals(archive))
-    assert answers(found) == {path: truth(archive)[path]}
+    assert answers(tmp_path / "out", archive) == {path: truth(archive)[path]}
 
 
 def test_nothing_to_import(tmp_path, imported, directory):
@@ -426,7 +347,7 @@ def test_nothing_to_import(tmp_path, imported, directory):
     with pytest.raises(UsageError, match="interrupted"):
         import_archive(directory, tmp_path / "half")
     with pytest.raises(UsageError, match="shoal study import"):
-        queries.load_columns(tmp_path)
+        read_archive(tmp_path)
 
 
 def test_an_import_that_fails_leaves_nothing(directory, tmp_path, monkeypatch):
@@ -442,14 +363,14 @@ def test_search_can_span_several_parts(directory, tmp_path, monkeypatch):
     monkeypatch.setattr(import_worker, "BATCH_BYTES", 5000)
     with duckdb.connect() as connection:
         expected = all_rows(connection, tmp_path / "out" / "tables" / "evaluations-*.parquet")
-        share = import_worker.ShardImporter(tmp_path, tmp_path)
+        share = import_worker.ShardImporter(tmp_path, connection, tmp_path)
         place = 0
         for optimizer in ("momentum", "nesterov_momentum", "sgd"):
             for batch in sorted(2**i for i in range(1, 16, 2)):
                 path = tmp_path / "a" / CNN / optimizer / str(batch)
                 share.search(0, path, list(range(1, 21)), place)
                 place += 20
-        share.close()
+        share.flush()
         parts = list(tmp_path.glob("evaluations-*.parquet"))
         assert len(parts) > 50
         assert all_rows(connection, tmp_path / "evaluations-*.parquet") == expected
@@ -483,7 +404,8 @@ def test_metric_name_may_contain_a_comma(directory, tmp_path):
     source = copy_of(directory, tmp_path / "a", f"{CNN}/sgd/8")
     (source / CNN / "sgd/8/1/measurements.csv").write_text('step,"val/a,b"\n0,0.5\n')
     assert import_archive(source, tmp_path / "out", processes=1).problems == []
-    assert queries.load_columns(tmp_path / "out").metrics["val/a,b"][0] == 0.5
+    (data,) = read_archive(tmp_path / "out")
+    assert data.curves[0].evaluations[0].metrics["val/a,b"].value == 0.5
 
 
 def test_subsets_with_the_same_name_in_study_json_stay_separate(directory, tmp_path):
@@ -491,5 +413,5 @@ def test_subsets_with_the_same_name_in_study_json_stay_separate(directory, tmp_p
     for study in studies:
         shutil.copytree(directory / CNN / "sgd/8", tmp_path / "a" / study / "sgd/8")
     report = import_archive(tmp_path / "a", tmp_path / "out", processes=1)
-    assert [search.study for search in queries.load_columns(tmp_path / "out").searches] == studies
+    assert archived_studies(tmp_path / "out") == studies
     assert ["dataset 'mnist'" in problem.reason for problem in report.problems] == [True, True]

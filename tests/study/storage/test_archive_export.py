@@ -23,7 +23,6 @@ from shoal.study.analysis.tables import read_study
 from shoal.study.archive.export import export
 from shoal.study.archive.imported import analyse_archive, read_archive
 from shoal.study.run import run_study
-from shoal.study.storage import queries
 from shoal.study.storage.archive import import_archive
 from shoal.study.storage.plain_csv import export_csv, import_csv
 from shoal.study.storage.study_writer import StudyWriter
@@ -456,7 +455,7 @@ def test_csv_export_escapes_formulas_and_import_restores_the_names(tmp_path):
     for name in ("evaluations", "trials", "searches"):
         assert "\n'=1+1,'-A1,8," in (tmp_path / "csv" / f"{name}.csv").read_text().replace('"', "")
     assert import_csv(tmp_path / "csv", tmp_path / "out").problems == []
-    assert queries.load_columns(tmp_path / "out").searches == [("=1+1", "-A1", 8, 0, 1)]
+    assert [(data.key, data.end) for data in read_archive(tmp_path / "out", "=1+1")] == [(key, 1)]
 
 
 def test_rows_of_only_separators_are_skipped(tmp_path):

@@ -13,7 +13,7 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import read_study
-from shoal.study.storage import compaction, statements, store
+from shoal.study.storage import compaction, statements
 from shoal.study.storage.compaction import compact
 from shoal.study.storage.study_writer import StudyWriter
 from tests.study.storage.small_study import (
@@ -63,7 +63,7 @@ def test_rows_read_twice_count_once(tmp_path):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
     compact(tmp_path)
-    path = store.manifest_path(tmp_path, 1)
+    path = tmp_path / "tables" / "manifest.1.json"
     content = json.loads(path.read_text())
     content["covered"] = {}
     path.write_text(json.dumps(content))
@@ -181,7 +181,8 @@ def test_killed_compactions_lose_nothing(tmp_path):
     code = textwrap.dedent("""
         import sys
         from shoal.study.storage import compaction, store
-        store.connect(store.Path("."))  # so that the kill hits the compaction and not the imports
+        with store.open_database():  # so that the kill hits the compaction and not the imports
+            pass
         print("ready", flush=True)
         while True:
             print(compaction.compact(sys.argv[1]).number, flush=True)

@@ -13,6 +13,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
@@ -60,26 +61,18 @@ def export(
             )
     several = len({key.repeat for key in searches}) > 1
     optimizers = _optimizers(study)
-    written = 0
     for data in map(study.__getitem__, searches):
-        group = Path(f"repeat_{data.key.repeat}") if several else Path()
+        group = f"repeat_{data.key.repeat}" if several else ""
+        batch = data.key.global_batch
         optimizer = optimizers[data.key.curve]
-        place = (
-            directory
-            / group
-            / dataset
-            / model
-            / safe_filename(optimizer)
-            / str(data.key.global_batch)
-        )
+        place = Path(directory, group, dataset, model, safe_filename(optimizer), str(batch))
         place.mkdir(parents=True)
-        steps = _train_steps(study.spec, data)
-        facts = _study_json(study.spec, data, steps, dataset, model, optimizer)
+        facts = {"batch_size": batch, "dataset": dataset, "model": model, "optimizer": optimizer}
+        facts |= _describe_search(study.spec, data)
         (place / "study.json").write_text(json.dumps(facts, indent=2))
         for i, trial in enumerate(data.trials):
-            _write_trial(place / str(trial.id), data, i, steps, facts)
-            written += 1
-    return written
+            _write_trial(place / str(trial.id), data, i, facts)
+    return sum(len(study[key].trials) for key in searches)
 
 
 def _as_name(value: object) -> str:
@@ -88,54 +81,27 @@ def _as_name(value: object) -> str:
     return re.sub(r"[^A-Za-z0-9_.-]+", "_", name).strip("._") or "unnamed"
 
 
-def _curve_facts(spec: Mapping[str, object], curve: str) -> Mapping[str, object]:
-    curves = spec.get("curves")
-    facts = curves.get(curve) if isinstance(curves, Mapping) else None
-    return facts if isinstance(facts, Mapping) else {}
-
-
 def _optimizers(study: StudyTables) -> dict[str, str]:
     """Name each curve's directory after its optimizer, or after the curve if that is ambiguous."""
+    curves: Any = study.spec.get("curves", {})
     names = {
-        curve: released_optimizer(str(_curve_facts(study.spec, curve).get("optimizer", curve)))
+        curve: released_optimizer(str(curves.get(curve, {}).get("optimizer", curve)))
         for curve in study.curves()
     }
     taken = list(names.values())
     return {c: name if taken.count(name) == 1 else c for c, name in names.items()}
 
 
-def _train_steps(spec: Mapping[str, object], data: SearchData) -> int:
-    if data.end is not None:
-        return data.end
-    budget = spec.get("budget")
-    if isinstance(budget, Mapping) and "max_steps" in budget:
-        return int(budget["max_steps"])
-    return max((curve.step for curve in data.curves), default=0)
-
-
-def _study_json(
-    spec: Mapping[str, object],
-    data: SearchData,
-    steps: int,
-    dataset: str,
-    model: str,
-    optimizer: str,
-) -> dict[str, object]:
-    facts = _curve_facts(spec, data.key.curve)
-    space = facts.get("space", {})
-    others = facts.get("space_at", {})
-    if isinstance(others, Mapping):
-        space = others.get(str(data.key.global_batch), space)
-    budget = spec.get("budget")
-    full = bool(budget.get("full")) if isinstance(budget, Mapping) else False
+def _describe_search(spec: Mapping[str, Any], data: SearchData) -> dict[str, Any]:
+    """Return the keys of a search's ``study.json`` that follow its names. ``spec`` may be empty."""
+    budget = spec.get("budget", {})
+    curve = spec.get("curves", {}).get(data.key.curve, {})
+    space = curve.get("space_at", {}).get(str(data.key.global_batch), curve.get("space", {}))
+    last = max((trained.step for trained in data.curves), default=0)
     return {
-        "batch_size": data.key.global_batch,
-        "dataset": dataset,
-        "model": model,
-        "optimizer": optimizer,
-        "early_stopping": not full,
-        "train_steps": steps,
-        "parameter_configs": parameter_configs(space) if isinstance(space, Mapping) else {},
+        "early_stopping": not budget.get("full"),
+        "train_steps": budget.get("max_steps", last) if data.end is None else data.end,
+        "parameter_configs": parameter_configs(space),
         EXTENSION_KEY: {
             "group": "",
             "curve": data.key.curve,
@@ -147,8 +113,7 @@ def _study_json(
     }
 
 
-def _status(data: SearchData, i: int, steps: int) -> str:
-    curve, outcome = data.curves[i], data.outcomes[i]
+def _status(curve: Curve, outcome: str | None, steps: int) -> str:
     if outcome == "diverged" or curve.diverged_at is not None:
         return INFEASIBLE
     if outcome in ("crashed", "preempted") or curve.step < steps:
@@ -156,9 +121,7 @@ def _status(data: SearchData, i: int, steps: int) -> str:
     return COMPLETE
 
 
-def _write_trial(
-    place: Path, data: SearchData, i: int, steps: int, facts: Mapping[str, object]
-) -> None:
+def _write_trial(place: Path, data: SearchData, i: int, facts: Mapping[str, Any]) -> None:
     place.mkdir()
     trial, curve, outcome = data.trials[i], data.curves[i], data.outcomes[i]
     ours = {
@@ -172,7 +135,7 @@ def _write_trial(
     }
     metadata = {
         "trial_id": trial.id,
-        "status": _status(data, i, steps),
+        "status": _status(curve, outcome, facts["train_steps"]),
         "steps": max(curve.step, 0),
         "parameters": released_parameters(trial.parameters),
         "_internal_study_name": "/".join(str(facts[k]) for k in ("dataset", "model", "optimizer")),

@@ -13,11 +13,10 @@ import contextlib
 import json
 import math
 import os
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -28,7 +27,6 @@ from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.tables import (
     ABSENT,
     SearchData,
-    SearchRecord,
     StudyArrays,
     StudyTables,
     TrialRow,
@@ -36,11 +34,20 @@ from shoal.study.analysis.tables import (
     fill_nulls,
     with_non_finite,
 )
-from shoal.study.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, parse_space
-from shoal.study.storage.archive_views import KIND, list_metrics, open_archive
+from shoal.study.storage.archive import KIND, list_metrics, open_archive
+from shoal.study.storage.archive_layout import INCOMPLETE, INFEASIBLE, parse_space
 from shoal.study.storage.statements import sql_identifier, sql_string
 from shoal.study.storage.store import fetch_arrays
-from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
+from shoal.study.trials.records import (
+    CONFIRM,
+    TABLE_GOAL,
+    Budget,
+    Curve,
+    Goal,
+    Outcome,
+    SearchKey,
+    Trial,
+)
 from shoal.study.trials.space import SCALES
 
 if TYPE_CHECKING:
@@ -59,7 +66,6 @@ def read_archive(
     study: str | None = None,
     *,
     goal: Goal | None = None,
-    first_n_complete: int | None = None,
 ) -> StudyTables:
     """Read one study from an imported archive.
 
@@ -69,125 +75,102 @@ def read_archive(
     Args:
         study: May be None if the archive has only one.
         goal: Determines the outcome of COMPLETE trials, which otherwise have none.
-        first_n_complete: Keep only this many COMPLETE trials per search.
 
     Raises:
         UsageError: The archive or the study does not exist.
     """
+    names = archived_studies(directory)
+    if study is None and len(names) == 1:
+        study = names[0]
+    if study is None or study not in names:
+        some = ", ".join(names[:8]) + (", ..." if len(names) > 8 else "")
+        raise UsageError(
+            f"The archive has the studies {some}. Select one with --study (currently "
+            f"{study or 'not given'})."
+        )
     with open_archive(directory) as connection:
-        found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
-        names = [name for (name,) in found]
-        if study is None and len(names) == 1:
-            study = names[0]
-        if study is None or study not in names:
-            some = ", ".join(names[:8]) + (", ..." if len(names) > 8 else "")
-            raise UsageError(
-                f"The archive has the studies {some}. Select one with --study (currently "
-                f"{study or 'not given'})."
-            )
         facts, endings = _searches(connection, study)
-        rows, places, diverged_at = _trials(connection, study, facts, first_n_complete)
-        names = list_metrics(Path(directory) / "tables")
-        study_arrays = _arrays(connection, names, rows, places, diverged_at)
-    study_arrays.endings.update(endings)
+        rows, diverged_at = _trials(connection, study, facts)
+        arrays = _arrays(connection, list_metrics(Path(directory) / "tables"), rows, diverged_at)
+
+    def judge(row: TrialRow, curve: Curve) -> Outcome | None:
+        if row.outcome is not None or goal is None:
+            return row.outcome
+        return Outcome.NOT_REACHED if curve.crossing(goal) is None else Outcome.REACHED
 
     def search(key: SearchKey) -> SearchData:
-        places = study_arrays.keys[key]
-        rows = [study_arrays.rows[place] for place in places]
-        curves = [study_arrays.curve(place) for place in places]
-        ended: list[Outcome | None] = []
-        for row, curve in zip(rows, curves, strict=True):
-            if row.outcome is None and goal is not None:
-                reached = curve.crossing(goal) is not None
-                ended.append(Outcome.REACHED if reached else Outcome.NOT_REACHED)
-            else:
-                ended.append(row.outcome)
-        ending = study_arrays.endings[str(key)]
+        own = [rows[place] for place in arrays.keys[key]]
+        curves = [arrays.curve(place) for place in arrays.keys[key]]
         return SearchData(
             key=key,
-            trials=[row.trial for row in rows],
+            trials=[row.trial for row in own],
             curves=curves,
-            outcomes=ended,
-            engines=[row.engine for row in rows],
-            attempts=[row.attempt for row in rows],
-            end=ending.end,
-            state=ending.state,
-            draws=ending.draws,
+            outcomes=list(map(judge, own, curves)),
+            engines=[row.engine for row in own],
+            attempts=[row.attempt for row in own],
+            **endings[key],
         )
 
+    spec = {"name": study, "curves": facts}
     return StudyTables(
-        spec={"name": study, "curves": facts},
-        searches=sorted(study_arrays.keys),
-        load=search,
-        load_metric=study_arrays.metric,
+        spec=spec, searches=sorted(arrays.keys), load=search, load_metric=arrays.metric
     )
 
 
-Facts = dict[str, dict[str, object]]
+Facts = dict[str, dict[str, Any]]
+"""The ``curves`` of a canonical spec."""
 
 
 def _searches(
     connection: duckdb.DuckDBPyConnection, study: str
-) -> tuple[Facts, dict[str, SearchRecord]]:
+) -> tuple[Facts, dict[SearchKey, dict[str, Any]]]:
     facts: Facts = {}
-    endings: dict[str, SearchRecord] = {}
+    endings: dict[SearchKey, dict[str, Any]] = {}
     for curve, batch, repeat, optimizer, steps, configs, extra, draws in connection.execute(
         "SELECT curve, global_batch, repeat, optimizer, train_steps, parameter_configs, extra, "
         "(SELECT count(*) FROM trial_rows t WHERE t.search = s.search) FROM searches s "
         f"WHERE study = {sql_string(study)} ORDER BY curve, global_batch, repeat"
     ).fetchall():
         entry = facts.setdefault(curve, {"optimizer": optimizer, "space_at": {}})
-        at = entry["space_at"]
-        assert isinstance(at, dict)
-        at[str(batch)] = parse_space(configs)
+        entry["space_at"][str(batch)] = parse_space(configs)
         ours = json.loads(extra) if extra else {"end": steps or None, "state": "done"}
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
-        endings[str(key)] = SearchRecord(ours["state"], ours["end"], ours.get("draws", draws))
+        endings[key] = {
+            "state": ours["state"],
+            "end": ours["end"],
+            "draws": ours.get("draws", draws),
+        }
     return facts, endings
 
 
 def _trials(
-    connection: duckdb.DuckDBPyConnection, study: str, facts: Facts, first_n_complete: int | None
-) -> tuple[list[TrialRow], list[int], dict[int, list[int] | None]]:
-    """Return the trials, their row numbers, and their divergence steps (None if unknown)."""
+    connection: duckdb.DuckDBPyConnection, study: str, facts: Facts
+) -> tuple[list[TrialRow], dict[int, list[int] | None]]:
+    """Return the trials, and in the same order their divergence steps (None if unknown) by place."""
     rows: list[TrialRow] = []
-    places: list[int] = []
     diverged_at: dict[int, list[int] | None] = {}
-    complete: Counter[SearchKey] = Counter()
     for curve, batch, repeat, number, status, names, values, extra, place in connection.execute(
         "SELECT s.curve, s.global_batch, s.repeat, t.trial, t.status, map_keys(t.parameters), "
         "map_values(t.parameters), t.extra, t.place FROM trial_rows t JOIN searches s USING (search) "
         f"WHERE s.study = {sql_string(study)} ORDER BY s.curve, s.global_batch, s.repeat, t.trial"
     ).fetchall():
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
-        if first_n_complete is not None:
-            if status != COMPLETE or complete[key] >= first_n_complete:
-                continue
-            complete[key] += 1
         ours = json.loads(extra) if extra else {}
         parameters = dict(zip(names, values, strict=True))
-        space = facts[curve]["space_at"]
-        assert isinstance(space, dict)
+        space = facts[curve]["space_at"][str(batch)]
         trial = Trial(
             search=key,
             id=number,
-            unit=tuple(ours["unit"]) if ours else _unit(space[str(batch)], parameters),
+            unit=tuple(ours["unit"]) if ours else _unit(space, parameters),
             parameters=parameters,
             seed=ours.get("seed", 0),
             address=ours.get("address", ""),
         )
         outcome = ours["outcome"] if ours else _OUTCOMES.get(status)
-        rows.append(
-            TrialRow(
-                trial,
-                ours.get("attempt", ""),
-                ours.get("engine", ""),
-                None if outcome is None else Outcome(outcome),
-            )
-        )
-        places.append(place)
+        ended = None if outcome is None else Outcome(outcome)
+        rows.append(TrialRow(trial, ours.get("attempt", ""), ours.get("engine", ""), ended))
         diverged_at[place] = ours["diverged_at"] if ours else None if status == INFEASIBLE else []
-    return rows, places, diverged_at
+    return rows, diverged_at
 
 
 _OUTCOMES = {INFEASIBLE: "diverged", INCOMPLETE: "preempted"}
@@ -211,9 +194,9 @@ def _arrays(
     connection: duckdb.DuckDBPyConnection,
     names: list[str],
     rows: list[TrialRow],
-    places: list[int],
     diverged_at: Mapping[int, list[int] | None],
 ) -> StudyArrays:
+    places = list(diverged_at)
     keys: dict[SearchKey, range] = {}
     for i, row in enumerate(rows):
         key = row.trial.search
@@ -331,8 +314,7 @@ def _complete(data: SearchData) -> int:
 
 def _parameters(tables: StudyTables) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
-    curves = tables.spec.get("curves", {})
-    assert isinstance(curves, Mapping)
+    curves: Any = tables.spec["curves"]
     for curve in tables.curves():
         spaces = curves[curve]["space_at"]
         orders = {tuple(space) for space in spaces.values()}
@@ -363,7 +345,7 @@ def _split(
                 replace(
                     data,
                     key=key,
-                    trials=[_with_search_key(data.trials[i], key) for i in chosen],
+                    trials=[replace(data.trials[i], search=key) for i in chosen],
                     curves=[data.curves[i] for i in chosen],
                     outcomes=[data.outcomes[i] for i in chosen],
                     engines=(),
@@ -372,7 +354,3 @@ def _split(
                 )
             )
     return StudyTables.of(found, tables.spec), names
-
-
-def _with_search_key(trial: Trial, key: SearchKey) -> Trial:
-    return replace(trial, search=key)

@@ -1,7 +1,15 @@
-"""Import an archive of measurements as Parquet tables.
+"""Import an archive of measurements as Parquet tables, and open them with a study's schema.
 
 Missing columns, INCOMPLETE trials and ``train_steps = 0`` are accepted. Broken files are reported
 and skipped. See :mod:`shoal.study.storage.archive_layout` for the format.
+
+Every importer writes the same tables. ``columns.toml`` lists the columns of ``searches.parquet``
+and ``trials.parquet``.
+
+``evaluations-*.parquet`` has one row per evaluation, sorted by ``place`` (the trial's index in the
+archive) and step. Each metric has the columns ``split/name`` and ``split/name kind``. The kind is
+NULL for a finite or missing value, ``>=`` for a lower bound, or ``nan``, ``inf`` or ``-inf`` with a
+NULL value.
 """
 
 from __future__ import annotations
@@ -12,18 +20,36 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
-from shoal.study.storage import archive_views
-from shoal.study.storage.archive_layout import ImportProblem, SearchFolder, find_searches
-from shoal.study.storage.statements import read_parts
-from shoal.study.storage.store import connect, write_parquet, write_rows
+from shoal.study.storage.archive_layout import (
+    ImportProblem,
+    SearchFolder,
+    describe_first,
+    find_searches,
+)
+from shoal.study.storage.statements import (
+    COLUMNS,
+    read_parts,
+    read_resource,
+    sql_identifier,
+    sql_list,
+    sql_string,
+    sql_types,
+)
+from shoal.study.storage.store import list_columns, open_database, write_parquet
 
+if TYPE_CHECKING:
+    import duckdb
+
+KIND = " kind"
+_WORKER_MODULE = "shoal.study.storage.import_worker"
 _SHARDS_PER_PROCESS = 4
 _MIN_SHARD_TRIALS = 5000  # trials; for fewer, starting a process takes longer than reading them
 
@@ -58,34 +84,38 @@ def import_archive(
     if not directory.is_dir():
         raise UsageError(f"Cannot import {directory}: no such directory. Pass an unpacked archive.")
     folders, problems = find_searches(directory)
-    with stage_tables(out) as tables, tempfile.TemporaryDirectory() as name:
-        answers = _read_all(folders, tables, Path(name), processes)
-        for answer in answers:
+    with stage_tables(out) as tables, open_database() as (connection, scratch):
+        counts: Counter[str] = Counter()
+        for answer in _read_all(folders, tables, scratch, processes):
             problems += [ImportProblem(*problem) for problem in answer["problems"]]
-        report = ImportReport(
-            searches=len(folders),
-            trials=sum(answer["trials"] for answer in answers),
-            evaluations=sum(answer["evaluations"] for answer in answers),
-            values=sum(answer["values"] for answer in answers),
-            problems=sorted(problems),
+            counts.update(answer["counts"])
+        problems.sort()
+        parts = sorted(tables.glob("trials-*.parquet"))
+        if not parts:
+            raise UsageError(
+                f"The archive has no readable trial{describe_first(problems)}. Restore its files or pass "
+                "another directory."
+            )
+        query = f"{read_parts([str(part) for part in parts])} ORDER BY place"
+        write_parquet(connection, query, tables / "trials.parquet")
+        for part in parts:
+            part.unlink()
+        columns = COLUMNS["archive"]["searches"].keys() - {"search"}
+        rows = (
+            {"search": number} | {name: getattr(folder, name) for name in columns}
+            for number, folder in enumerate(folders)
         )
-        _write_searches(folders, tables, Path(name))
-        _write_trials(tables, Path(name), report.problems)
+        write_table(connection, "searches", rows, tables / "searches.parquet")
+        report = ImportReport(searches=len(folders), **counts, problems=problems)
         finish_import(tables, report)
     return report
 
 
 def finish_import(tables: Path, report: ImportReport) -> None:
     """Write ``views.sql`` and ``import.json``."""
-    (tables / "views.sql").write_text(archive_views.build_views_sql(tables), encoding="utf-8")
-    facts = {
-        "searches": report.searches,
-        "trials": report.trials,
-        "evaluations": report.evaluations,
-        "values": report.values,
-        "problems": [problem._asdict() for problem in report.problems],
-    }
-    write_json(tables / "import.json", facts, indent=1)
+    (tables / "views.sql").write_text(_build_views_sql(tables), encoding="utf-8")
+    problems = [problem._asdict() for problem in report.problems]
+    write_json(tables / "import.json", vars(report) | {"problems": problems}, indent=1)
 
 
 @contextlib.contextmanager
@@ -118,26 +148,17 @@ def _read_all(
     target = max(
         total // (processes * _SHARDS_PER_PROCESS), min(total // processes, _MIN_SHARD_TRIALS), 1
     )
-    shards: list[list[dict[str, object]]] = [[]]
-    place = taken = 0
+    # Each entry holds the arguments of ShardImporter.search.
+    shards: list[list[tuple[int, str, list[int], int]]] = []
+    place = 0
     for number, folder in enumerate(folders):
-        if taken >= target:
+        if not shards or place - shards[-1][0][-1] >= target:
             shards.append([])
-            taken = 0
-        search = {
-            "number": number,
-            "path": str(folder.path),
-            "trials": folder.trials,
-            "first_place": place,
-        }
-        shards[-1].append(search)
+        shards[-1].append((number, str(folder.path), folder.trials, place))
         place += len(folder.trials)
-        taken += len(folder.trials)
-    tasks: list[Path] = []
-    for i, shard in enumerate(shards):
-        task = temporary / f"{i}.json"
+    tasks = [temporary / f"{i}.json" for i in range(len(shards))]
+    for task, shard in zip(tasks, shards, strict=True):
         task.write_text(json.dumps({"parent": os.getpid(), "out": str(tables), "searches": shard}))
-        tasks.append(task)
     _run(tasks, processes)
     return [json.loads(task.with_suffix(".answer").read_text()) for task in tasks]
 
@@ -147,50 +168,83 @@ def _run(tasks: list[Path], processes: int) -> None:
     try:
         while waiting or running:
             while waiting and len(running) < processes:
-                command = [
-                    sys.executable,
-                    "-m",
-                    "shoal.study.storage.import_worker",
-                    str(waiting.pop()),
-                ]
+                command = [sys.executable, "-m", _WORKER_MODULE, str(waiting.pop())]
                 running.append(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
             first = running.pop(0)
             _, detail = first.communicate()
             if first.returncode != 0:
-                last = (
-                    detail.strip().splitlines()[-1]
-                    if detail.strip()
-                    else f"exit {first.returncode}"
-                )
-                raise ShoalError(f"An import process failed: {last}")
+                lines = detail.strip().splitlines() or [f"exit {first.returncode}"]
+                raise ShoalError(f"An import process failed: {lines[-1]}")
     finally:
         for process in running:
             process.kill()
             process.communicate()
 
 
-def _write_searches(folders: Sequence[SearchFolder], tables: Path, temporary: Path) -> None:
-    rows: list[dict[str, object]] = []
-    for number, folder in enumerate(folders):
-        facts = {
-            name: getattr(folder, name) for name in archive_views.SEARCH_COLUMNS if name != "search"
-        }
-        rows.append({"search": number, **facts})
-    with connect(temporary) as connection:
-        write_rows(
-            connection, rows, archive_views.SEARCH_COLUMNS, "search", tables / "searches.parquet"
-        )
+def write_table(
+    connection: duckdb.DuckDBPyConnection,
+    table: str,
+    rows: Iterable[Mapping[str, object]],
+    path: Path,
+) -> None:
+    """Write rows of the table "searches" or "trials" to a Parquet file. Missing keys become NULL."""
+    lines = path.with_suffix(".jsonl")
+    lines.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    types = sql_types(COLUMNS["archive"][table])
+    source = f"read_json({sql_string(str(lines))}, format = 'newline_delimited', columns = {types})"
+    write_parquet(connection, f"SELECT * FROM {source} ORDER BY 1", path)
+    lines.unlink()
 
 
-def _write_trials(tables: Path, temporary: Path, problems: Sequence[ImportProblem]) -> None:
-    parts = sorted(tables.glob("trials-*.parquet"))
-    if not parts:
-        detail = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
+def select_metric(name: str, value: str, kind: str) -> str:
+    """Select a metric's two stored columns. ``kind`` is the SQL for a finite or missing ``value``."""
+    return (
+        f"CASE WHEN isfinite({value}) THEN {value} END AS {sql_identifier(name)}, "
+        f"CASE WHEN isnan({value}) THEN 'nan' WHEN isinf({value}) THEN CAST({value} AS VARCHAR) "
+        f"ELSE {kind} END AS {sql_identifier(name + KIND)}"
+    )
+
+
+def _list_parts(tables: Path) -> list[str]:
+    """List the evaluation files in trial order."""
+    return sorted(path.name for path in tables.glob("evaluations-*.parquet"))
+
+
+def list_metrics(tables: Path) -> list[str]:
+    """List the archive's metrics in sorted order."""
+    files = [str(tables / name) for name in _list_parts(tables)]
+    if not files:
+        return []
+    with open_database() as (connection, _):
+        names = list_columns(connection, read_parts(files))
+    return sorted(n for n in names if "/" in n and not n.endswith(KIND))
+
+
+@contextlib.contextmanager
+def open_archive(directory: str | os.PathLike[str]) -> Iterator[duckdb.DuckDBPyConnection]:
+    """Yield a DuckDB connection with the views of an imported archive, or raise ``UsageError``."""
+    tables = Path(directory) / "tables"
+    if not (tables / "searches.parquet").exists():
         raise UsageError(
-            f"The archive has no readable trial{detail}. Restore its files or pass another directory."
+            f"{directory} has no tables/searches.parquet. Create it with `shoal study import`."
         )
-    query = f"{read_parts([str(part) for part in parts])} ORDER BY place"
-    with connect(temporary) as connection:
-        write_parquet(connection, query, tables / "trials.parquet")
-    for part in parts:
-        part.unlink()
+    with open_database() as (connection, _):
+        connection.execute(_build_views_sql(tables, prefix=f"{tables}/"))
+        yield connection
+
+
+def _build_views_sql(tables: Path, prefix: str = "") -> str:
+    """Return SQL that creates the views. Without a path ``prefix`` it must run in ``tables/``."""
+    view = COLUMNS["archive"]["evaluations"]
+    metrics = [
+        view["one_metric"].format(
+            name=sql_string(name), value=sql_identifier(name), kind=sql_identifier(name + KIND)
+        )
+        for name in list_metrics(tables)
+    ]
+    return read_resource("archive_views.sql").format(
+        searches=sql_string(f"{prefix}searches.parquet"),
+        trials=sql_string(f"{prefix}trials.parquet"),
+        parts=sql_list([prefix + name for name in _list_parts(tables)]),
+        metrics="\nUNION ALL\n".join(metrics) or view["no_metric"],
+    )

@@ -15,10 +15,10 @@ import io
 import json
 import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from shoal.errors import UsageError
 
@@ -34,11 +34,7 @@ _PARAMETERS: dict[str, str] = {
 }
 _RELEASED_PARAMETERS: dict[str, str] = {ours: theirs for theirs, ours in _PARAMETERS.items()}
 _OPTIMIZERS = {"heavy_ball": "momentum", "nesterov": "nesterov_momentum"}
-_SCALES = {
-    "linear": "LINEAR_SCALE",
-    "log": "LOG_SCALE",
-    "reverse_log": "REVERSE_LOG_SCALE",
-}
+_SCALES = {name: f"{name.upper()}_SCALE" for name in ("linear", "log", "reverse_log")}
 _OUR_SCALES = {theirs: ours for ours, theirs in _SCALES.items()}
 
 
@@ -47,6 +43,11 @@ class ImportProblem(NamedTuple):
 
     path: str
     reason: str
+
+
+def describe_first(problems: Sequence[ImportProblem]) -> str:
+    """Return the first problem, if any, as a clause to append to an error."""
+    return f"; {problems[0].path}: {problems[0].reason}" if problems else ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -83,14 +84,11 @@ class SearchFolder:
 
 def find_searches(directory: Path) -> tuple[list[SearchFolder], list[ImportProblem]]:
     """Find all BATCH directories, sorted by study, curve and batch. Raise ``UsageError`` if none."""
-    found: list[SearchFolder] = []
     problems: list[ImportProblem] = []
-    for path in _batch_directories(directory, problems):
-        folder = _search_folder(directory, path, problems)
-        if folder is not None:
-            found.append(folder)
+    paths = _batch_directories(directory, problems)
+    found = [folder for path in paths if (folder := _search_folder(directory, path, problems))]
     if not found:
-        detail = f"; {problems[0].path}: {problems[0].reason}" if problems else ""
+        detail = describe_first(problems)
         raise UsageError(
             f"{directory} contains no [group/]dataset/model/optimizer/BATCH/study.json{detail}. "
             "Pass the directory that contains the datasets."
@@ -123,23 +121,31 @@ def _search_folder(root: Path, path: Path, problems: list[ImportProblem]) -> Sea
     if not path.name.isdecimal():
         problems.append(ImportProblem(str(path), "the name is not a batch size; skipped"))
         return None
-    content = _study_json(path / "study.json", problems)
+
+    def report(reason: str) -> None:
+        problems.append(ImportProblem(str(path / "study.json"), reason))
+
+    try:
+        content = json.loads(check_json_size(path / "study.json").read_bytes())
+        if not isinstance(content, dict):
+            raise ValueError(f"holds a {type(content).__name__}")
+    except (OSError, ValueError, RecursionError) as error:
+        report(f"{describe_error(error)}; names taken from the path")
+        content = {}
     # Prefer the path, like the paper's loader: subsets of a dataset may share a name in study.json.
     names = dict(zip(("optimizer", "model", "dataset"), reversed(parts[:-1]), strict=False))
     facts: dict[str, str] = {}
     for name in ("dataset", "model", "optimizer"):
         value = names.get(name, content.get(name))
         if content.get(name, value) != value:
-            reason = f"{name} {content[name]!r} differs from the directory name; using {value!r}"
-            problems.append(ImportProblem(str(path / "study.json"), reason))
+            report(f"{name} {content[name]!r} differs from the directory name; using {value!r}")
         if not isinstance(value, str):
-            problems.append(ImportProblem(str(path / "study.json"), f"no {name}; search skipped"))
+            report(f"no {name}; search skipped")
             return None
         facts[name] = value
     batch = content.get("batch_size", int(path.name))
     if batch != int(path.name):
-        reason = f"batch_size {batch} differs from the directory name; using {path.name}"
-        problems.append(ImportProblem(str(path / "study.json"), reason))
+        report(f"batch_size {batch} differs from the directory name; using {path.name}")
     ours = content.get(EXTENSION_KEY)
     ours = ours if isinstance(ours, dict) else {}
     train_steps, stopping = content.get("train_steps"), content.get("early_stopping")
@@ -174,19 +180,6 @@ def check_json_size(path: Path) -> Path:
     return path
 
 
-def _study_json(path: Path, problems: list[ImportProblem]) -> dict[str, object]:
-    try:
-        content = json.loads(check_json_size(path).read_bytes())
-        if not isinstance(content, dict):
-            raise ValueError(f"holds a {type(content).__name__}")
-    except (OSError, ValueError, RecursionError) as error:
-        problems.append(
-            ImportProblem(str(path), f"{describe_error(error)}; names taken from the path")
-        )
-        return {}
-    return content
-
-
 def _trial_ids(path: Path, problems: list[ImportProblem]) -> list[int]:
     ids: list[int] = []
     for entry in sorted(path.iterdir()):
@@ -199,21 +192,11 @@ def _trial_ids(path: Path, problems: list[ImportProblem]) -> list[int]:
     return sorted(ids)
 
 
-class TrialMetadata(NamedTuple):
-    """A parsed ``metadata.json``, with shoal's parameter names.
+def read_metadata(content: bytes, trial: int, warn: Callable[[str], None]) -> dict[str, Any]:
+    """Parse a ``metadata.json`` into a row of the table of trials, or raise ``ValueError``.
 
-    ``extra`` is the ``_shoal`` object as JSON. It and ``warning`` may be empty.
+    The row has shoal's parameter names. Its ``extra`` is the ``_shoal`` object as JSON, or empty.
     """
-
-    status: str
-    steps: int | None
-    parameters: dict[str, float]
-    extra: str
-    warning: str
-
-
-def read_metadata(content: bytes, trial: int) -> TrialMetadata:
-    """Parse a ``metadata.json``, or raise ``ValueError``."""
     found = json.loads(content)
     if not isinstance(found, dict):
         raise ValueError(f"expected an object, got a {type(found).__name__}")
@@ -224,20 +207,17 @@ def read_metadata(content: bytes, trial: int) -> TrialMetadata:
     if not isinstance(parameters, dict):
         raise ValueError("parameters must be an object")
     steps = found.get("steps")
-    number = found.get("trial_id", trial)
-    warning = (
-        ""
-        if number == trial
-        else f"trial_id {number} differs from the directory name; using {trial}"
-    )
     ours = found.get(EXTENSION_KEY)
-    return TrialMetadata(
-        str(status),
-        int(steps) if isinstance(steps, int | float) and math.isfinite(steps) else None,
-        {_PARAMETERS.get(str(n), str(n)): float(value) for n, value in parameters.items()},
-        json.dumps(ours) if isinstance(ours, dict) else "",
-        warning,
-    )
+    row = {
+        "trial": trial,
+        "status": status,
+        "steps": int(steps) if isinstance(steps, int | float) and math.isfinite(steps) else None,
+        "parameters": {_PARAMETERS.get(n, n): float(value) for n, value in parameters.items()},
+        "extra": json.dumps(ours) if isinstance(ours, dict) else "",
+    }
+    if (number := found.get("trial_id", trial)) != trial:
+        warn(f"trial_id {number} differs from the directory name; using {trial}")
+    return row
 
 
 def released_parameters(parameters: Mapping[str, float]) -> dict[str, float]:
@@ -290,14 +270,13 @@ CUT_OFF = "the last line has no newline and may be cut off; line skipped"
 
 
 class MeasurementsFile(NamedTuple):
-    """A ``measurements.csv``: its header, its complete lines, and a warning that may be empty."""
+    """A ``measurements.csv``: its header and its complete lines."""
 
     header: tuple[str, ...]
     body: bytes
-    warning: str
 
 
-def split_header(content: bytes) -> MeasurementsFile:
+def split_header(content: bytes, warn: Callable[[str], None]) -> MeasurementsFile:
     """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
     head, end, body = content.partition(b"\n")
     try:
@@ -318,7 +297,9 @@ def split_header(content: bytes) -> MeasurementsFile:
         body = body[: body.rfind(b"\n") + 1]
     unknown = [name for name in header[1:] if not is_metric(name)]
     warnings += [f"column {name!r} is not named split/metric; skipped" for name in unknown]
-    return MeasurementsFile(header, body, "; ".join(warnings))
+    if warnings:
+        warn("; ".join(warnings))
+    return MeasurementsFile(header, body)
 
 
 def is_metric(column: str) -> bool:

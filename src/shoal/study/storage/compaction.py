@@ -10,9 +10,11 @@ To query the result: ``cd STUDY/tables && duckdb -init views.sql``.
 from __future__ import annotations
 
 import contextlib
+import gzip
 import json
 import os
 import re
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,13 +29,6 @@ if TYPE_CHECKING:
 MAX_PARTS = 8
 """Parts of one kind are merged when there would be more than this."""
 
-_ORDER = {
-    "trial": "search, trial, segment",
-    "eval": "search, trial, attempt, step, segment",
-    "outcome": "search, trial, segment",
-    "search": "search, segment",
-    "samples": "search, trial, attempt, step, metric, segment",
-}
 _PART = re.compile(r"(?:trial|eval|outcome|search|samples)-(\d+)-[0-9a-f]+\.parquet")
 
 _UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]+")
@@ -73,7 +68,7 @@ def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> Comp
             return CompactionResult(number=before.number, rows=0, archived=archived)
         after, rows = _write_parts(connection, directory, before, fresh)
     if not _commit(directory, after):
-        _remove_parts(directory, set(_names(after)) - set(_names(before)))
+        _remove_parts(directory, _names(after) - _names(before))
         newest = store.read_manifest(directory)
         return CompactionResult(number=newest.number, rows=0, overtaken=True)
     archived = _clean_up(directory, after, archive)
@@ -112,7 +107,8 @@ def _write_parts(
                 parts[kind] = []
             name = f"{kind}-{before.number + 1}-{os.urandom(6).hex()}.parquet"
             written.add(name)
-            write_parquet(connection, f"{source} ORDER BY {_ORDER[kind]}", tables / name)
+            order = statements.COLUMNS["order"][kind]
+            write_parquet(connection, f"{source} ORDER BY {order}", tables / name)
             parts[kind].append(name)
     except BaseException:
         _remove_parts(directory, written)
@@ -123,9 +119,9 @@ def _write_parts(
 
 def _commit(directory: Path, manifest: CompactionManifest) -> bool:
     """Publish a manifest. Return False if its number is taken."""
-    path = store.manifest_path(directory, manifest.number)
+    path = directory / "tables" / f"manifest.{manifest.number}.json"
     content = {"covered": manifest.covered, "parts": manifest.parts}
-    fresh = store.write_temporary(path, json.dumps(content, indent=1))
+    fresh = _write_temporary(path, json.dumps(content, indent=1))
     try:
         os.link(fresh, path)
     except (FileExistsError, FileNotFoundError):
@@ -146,7 +142,7 @@ def _write_views(directory: Path) -> None:
             if path.read_text() == text:
                 return
         with contextlib.suppress(FileNotFoundError):  # removed by another compaction
-            store.write_temporary(path, text).rename(path)
+            _write_temporary(path, text).rename(path)
         if store.read_manifest(directory).number == manifest.number:
             return
 
@@ -160,36 +156,30 @@ def build_views_sql(manifest: CompactionManifest) -> str:
     for kind in statements.KINDS:
         parts = manifest.parts.get(kind, [])
         body = statements.read_parts(parts) if parts else statements.no_rows(kind)
-        lines.append(f"CREATE OR REPLACE VIEW {statements.table(kind)} AS {body};")
+        lines.append(f"CREATE OR REPLACE VIEW {kind}_rows AS {body};")
     return "\n".join(lines) + "\n" + statements.VIEWS
 
 
 def _remove_superseded(directory: Path) -> None:
     """Remove old manifests, and unlisted parts that cannot be published as their number is taken."""
     newest = store.read_manifest(directory)
-    kept = set(_names(newest))
-    old: set[str] = set()
-    for path in (directory / "tables").iterdir():
-        match = _PART.fullmatch(path.name)
-        if match and path.name not in kept and int(match[1]) <= newest.number:
-            old.add(path.name)
-        match = _UNFINISHED.fullmatch(path.name)
-        if match and int(match[1] or 0) <= newest.number:
-            old.add(path.name)
-    _remove_parts(directory, old)
-    for number in store.manifest_numbers(directory):
+    kept = _names(newest)
+    for path in list((directory / "tables").iterdir()):
+        match = _PART.fullmatch(path.name) or _UNFINISHED.fullmatch(path.name)
+        if match and path.name not in kept and int(match[1] or 0) <= newest.number:
+            path.unlink(missing_ok=True)
+    for number, path in store.list_manifests(directory):
         if number < newest.number:
-            store.manifest_path(directory, number).unlink(missing_ok=True)
+            path.unlink(missing_ok=True)
 
 
-def _names(manifest: CompactionManifest) -> list[str]:
-    return [name for names in manifest.parts.values() for name in names]
+def _names(manifest: CompactionManifest) -> set[str]:
+    return {name for names in manifest.parts.values() for name in names}
 
 
 def _remove_parts(directory: Path, names: set[str]) -> None:
     for name in names:
-        with contextlib.suppress(FileNotFoundError):
-            (directory / "tables" / name).unlink()
+        (directory / "tables" / name).unlink(missing_ok=True)
 
 
 def _compress_journals(directory: Path, manifest: CompactionManifest) -> int:
@@ -209,10 +199,34 @@ def _compress_journals(directory: Path, manifest: CompactionManifest) -> int:
             target = path.with_name(f"{path.stem}.{identity}.{size}.jsonl.gz")
             fresh = path.with_name(f".{target.name}.{os.getpid()}")
             try:
-                store.compress(path, fresh)
+                _compress(path, fresh)
                 fresh.rename(target)
             finally:
                 fresh.unlink(missing_ok=True)
             path.unlink()
             archived += 1
     return archived
+
+
+def _write_temporary(path: Path, content: str) -> Path:
+    """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
+    fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
+    try:
+        with fresh.open("w") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+    except BaseException:
+        with contextlib.suppress(OSError):
+            fresh.unlink()
+        raise
+    return fresh
+
+
+def _compress(source: Path, target: Path) -> None:
+    """Write and fsync a gzip copy of a file."""
+    with source.open("rb") as plain, target.open("wb") as raw:
+        with gzip.open(raw, "wb", compresslevel=6) as packed:
+            shutil.copyfileobj(plain, packed)
+        raw.flush()
+        os.fsync(raw.fileno())

@@ -17,7 +17,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import tempfile
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -25,9 +24,15 @@ from typing import TYPE_CHECKING
 
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
-from shoal.study.storage import archive_views
-from shoal.study.storage.archive import ImportReport, finish_import, stage_tables
-from shoal.study.storage.archive_layout import COMPLETE, INCOMPLETE, INFEASIBLE, ImportProblem
+from shoal.study.storage.archive import (
+    KIND,
+    ImportReport,
+    finish_import,
+    select_metric,
+    stage_tables,
+    write_table,
+)
+from shoal.study.storage.archive_layout import COMPLETE, ImportProblem
 from shoal.study.storage.csv_rows import (
     detect_format,
     ends_with_newline,
@@ -36,8 +41,14 @@ from shoal.study.storage.csv_rows import (
     read_rows,
     write_plain,
 )
-from shoal.study.storage.statements import sql_identifier, sql_string
-from shoal.study.storage.store import connect, fetch_count, with_rows, write_rows
+from shoal.study.storage.statements import COLUMNS, sql_identifier, sql_string
+from shoal.study.storage.store import (
+    fetch_count,
+    list_columns,
+    open_database,
+    with_rows,
+    write_parquet,
+)
 
 if TYPE_CHECKING:
     import duckdb
@@ -45,28 +56,11 @@ if TYPE_CHECKING:
 Key = tuple[str, str, int, int]
 
 _KEYS = ("study", "curve", "global_batch", "repeat")
-_OPTIONAL_EVALUATION_COLUMNS = ("study", "curve", "repeat", "diverged", "metric", "value", "kind")
-_OPTIONAL_COLUMNS = (
-    "study",
-    "curve",
-    "repeat",
-    "outcome",
-    "status",
-    "end_step",
-    "state",
-    "end",
-    "draws",
-)
+_OPTIONAL = COLUMNS["optional"]
 _UNNAMED = "imported"
 # Dataframe libraries write 12 as 12.0 when a column has empty cells.
 _INTEGER_COLUMNS = ("end_step", "end", "draws")
-_STATUSES = {
-    "reached": COMPLETE,
-    "not_reached": COMPLETE,
-    "diverged": INFEASIBLE,
-    "preempted": INCOMPLETE,
-    "crashed": INCOMPLETE,
-}
+_STATUSES: dict[str, str] = COLUMNS["statuses"]
 _RELEASED = {"complete": "", "infeasible": "diverged", "incomplete": "preempted"}
 """Archive statuses as outcomes. A complete trial's outcome depends on the goal."""
 
@@ -119,12 +113,8 @@ def import_csv(
     directory = path.parent
     trials = _by_key(directory / "trials.csv", with_trial=True)
     searches = _by_key(directory / "searches.csv", with_trial=False)
-    with (
-        stage_tables(Path(out)) as tables,
-        tempfile.TemporaryDirectory() as temporary,
-        connect(Path(temporary)) as connection,
-    ):
-        metrics, problems = _load(connection, path, Path(temporary))
+    with stage_tables(Path(out)) as tables, open_database() as (connection, scratch):
+        metrics, problems = _load(connection, path, scratch)
         measured = connection.execute(
             "SELECT study, curve, global_batch, repeat, trial, max(step), "
             "list(step ORDER BY step) FILTER (diverged) FROM grid GROUP BY ALL"
@@ -136,12 +126,17 @@ def import_csv(
             row["last_step"] = str(last)
             row["diverged_at"] = json.dumps(diverged_at or [])
         drawn = Counter(key[:4] for key in trials)
-        keys = sorted(drawn)
-        _write_searches(connection, keys, drawn, searches, tables)
-        _write_trials(connection, trials, keys, tables)
+        numbers = {key: number for number, key in enumerate(sorted(drawn))}
+        rows = (_build_search(k, n, searches.get(k, {}), drawn[k]) for k, n in numbers.items())
+        write_table(connection, "searches", rows, tables / "searches.parquet")
+        rows = (
+            {"place": place, "search": numbers[key[:4]], "trial": key[4], **_build_trial(given)}
+            for place, (key, given) in enumerate(sorted(trials.items()))
+        )
+        write_table(connection, "trials", rows, tables / "trials.parquet")
         values = _write_evaluations(connection, metrics, tables)
         report = ImportReport(
-            searches=len(keys),
+            searches=len(drawn),
             trials=len(trials),
             evaluations=fetch_count(connection, "SELECT count(*) FROM grid"),
             values=values,
@@ -152,7 +147,7 @@ def import_csv(
 
 
 def _report_unused(path: Path, trials: Mapping[tuple, Mapping[str, str]]) -> list[ImportProblem]:
-    used = {*_KEYS, *_OPTIONAL_COLUMNS, "trial", "attempt", "engine", "seed", "address"}
+    used = {*_KEYS, *_OPTIONAL["others"], "trial", "attempt", "engine", "seed", "address"}
     names = {name for row in trials.values() for name in row if row[name]} - used
     unused = ", ".join(sorted(name for name in names if not name.startswith(("p_", "u_"))))
     reason = f"left out the columns {unused}; name a parameter's column p_NAME"
@@ -185,7 +180,7 @@ def _load(
         raise UsageError(f"Cannot read measurements from {path}: no such file.")
     try:
         notes = _load_cells(connection, path, scratch)
-        names = [str(row[0]) for row in connection.execute("DESCRIBE given").fetchall()]
+        names = list_columns(connection, "given")
         keys = _key_columns(names)
         notes += _check_keys(connection, path, names)
         used = {*_KEYS, "trial", "step", "diverged", "kind"}
@@ -203,7 +198,7 @@ def _load(
             used |= set(spelled.values())
             columns = [
                 f"CAST({sql_identifier(spelled[name])} AS DOUBLE) AS {sql_identifier(name)}, NULL::VARCHAR AS "
-                f"{sql_identifier(name + archive_views.KIND)}"
+                f"{sql_identifier(name + KIND)}"
                 for name in metrics
             ]
             connection.execute(
@@ -270,20 +265,19 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
             f"read_csv({sql_string(str(file))}, header = true, all_varchar = true, delim = ',')"
         )
         connection.execute(f"CREATE TABLE given AS SELECT * FROM {source}")
-        # Spreadsheets save an empty row as a line of separators.
-        columns = connection.execute("DESCRIBE given").fetchall()
-        if "global_batch" not in [name for name, *_ in columns]:  # DuckDB skipped the header.
+        cells = {name: sql_identifier(name) for name in list_columns(connection, "given")}
+        if "global_batch" not in cells:  # DuckDB skipped the header.
             raise UsageError(f"{path}: the rows and the header differ in their number of cells.")
         cleared = (
             f"{cell} = CASE WHEN lower(trim({cell})) NOT IN "
             f"({', '.join(map(sql_string, list_empty_cells(name)))}) THEN {cell} END"
-            for name, cell in ((name, sql_identifier(name)) for name, *_ in columns)
+            for name, cell in cells.items()
         )
         connection.execute(f"UPDATE given SET {', '.join(cleared)}")
-        is_empty = " AND ".join(f"{sql_identifier(name)} IS NULL" for name, *_ in columns)
-        connection.execute(f"DELETE FROM given WHERE {is_empty}")
+        # Spreadsheets save an empty row as a line of separators.
+        connection.execute(f"DELETE FROM given WHERE coalesce({', '.join(cells.values())}) IS NULL")
 
-    form = detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL_EVALUATION_COLUMNS)
+    form = detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL["evaluations"])
     warning = ""
     if not ends_with_newline(path):
         warning = "the last line has no newline, so its last value may be cut off"
@@ -335,7 +329,7 @@ def _pivot_metrics(
     for name in metrics:
         where = f"FILTER (metric = {sql_string(spelled[name])})"
         columns.append(f"any_value(value) {where} AS {sql_identifier(name)}")
-        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + archive_views.KIND)}")
+        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + KIND)}")
     by = ", ".join((*_KEYS, "trial", "step"))
     connection.execute(
         f"CREATE TABLE grid AS SELECT {by}, {', '.join(columns)} FROM ("
@@ -351,7 +345,7 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
         return {}
     found: dict[tuple, dict[str, str]] = {}
     form = detect_format(
-        path, ("global_batch", "trial") if with_trial else ("global_batch",), _OPTIONAL_COLUMNS
+        path, ("global_batch", "trial") if with_trial else ("global_batch",), _OPTIONAL["others"]
     )
     is_complete = ends_with_newline(path)
     for number, cells in read_rows(path, form):
@@ -393,106 +387,63 @@ def _normalize_outcome(row: dict[str, str]) -> None:
             row[column] = outcome
 
 
-def _write_searches(
-    connection: duckdb.DuckDBPyConnection,
-    keys: Sequence[Key],
-    drawn: Mapping[Key, int],
-    searches: Mapping[tuple, Mapping[str, str]],
-    tables: Path,
-) -> None:
-    rows: list[dict[str, object]] = []
-    for number, key in enumerate(keys):
-        given = searches.get(key, {})
-        end = int(given["end"]) if given.get("end") else None
-        ours = {
-            "state": given.get("state") or None,
-            "end": end,
-            "draws": int(given.get("draws") or drawn[key]),
-        }
-        rows.append(
-            {
-                **dict(zip(_KEYS, key, strict=True)),
-                "search": number,
-                "group": "",
-                "dataset": key[0],
-                "model": "",
-                "optimizer": key[1],
-                "train_steps": end,
-                "parameter_configs": "{}",
-                "extra": json.dumps(ours),
-            }
-        )
-    write_rows(
-        connection, rows, archive_views.SEARCH_COLUMNS, "search", tables / "searches.parquet"
-    )
+def _build_search(key: Key, number: int, given: Mapping[str, str], drawn: int) -> dict[str, object]:
+    """Convert a row of ``searches.csv``, which may be empty, to an archive's."""
+    end = int(given["end"]) if given.get("end") else None
+    draws = int(given.get("draws") or drawn)
+    return {
+        **dict(zip(_KEYS, key, strict=True)),
+        "search": number,
+        "group": "",
+        "dataset": key[0],
+        "model": "",
+        "optimizer": key[1],
+        "train_steps": end,
+        "parameter_configs": "{}",
+        "extra": json.dumps({"state": given.get("state") or None, "end": end, "draws": draws}),
+    }
 
 
-def _write_trials(
-    connection: duckdb.DuckDBPyConnection,
-    trials: Mapping[tuple, Mapping[str, str]],
-    keys: Sequence[Key],
-    tables: Path,
-) -> None:
-    number = {key: i for i, key in enumerate(keys)}
-    rows: list[dict[str, object]] = []
-    for place, key in enumerate(sorted(trials)):
-        given = trials[key]
-        outcome = given.get("outcome") or ""
-        steps = given.get("end_step") or given.get("last_step")
-        status = _STATUSES.get(given.get("status") or outcome, COMPLETE)
-        ours = {
-            "outcome": outcome or None,
-            "attempt": given.get("attempt") or "",
-            "engine": given.get("engine") or "",
-            "seed": int(given.get("seed") or 0),
-            "address": given.get("address") or "",
-            "unit": [float(value) for value in _select_prefixed(given, "u_").values()],
-            "diverged_at": json.loads(given.get("diverged_at", "[]")),
-        }
-        rows.append(
-            {
-                "place": place,
-                "search": number[key[:4]],
-                "trial": key[4],
-                "status": status,
-                "steps": int(steps) if steps else None,
-                "parameters": {n: float(v) for n, v in _select_prefixed(given, "p_").items()},
-                "extra": json.dumps(ours) if "outcome" in given else "",
-            }
-        )
-    write_rows(connection, rows, archive_views.TRIAL_COLUMNS, "place", tables / "trials.parquet")
+def _build_trial(given: Mapping[str, str]) -> dict[str, object]:
+    """Convert a row of ``trials.csv`` to an archive's."""
+    outcome = given.get("outcome", "")
+    steps = given.get("end_step") or given.get("last_step")
+    ours = {
+        "outcome": outcome or None,
+        "attempt": given.get("attempt", ""),
+        "engine": given.get("engine", ""),
+        "seed": int(given.get("seed") or 0),
+        "address": given.get("address", ""),
+        "unit": list(_select_prefixed(given, "u_").values()),
+        "diverged_at": json.loads(given.get("diverged_at", "[]")),
+    }
+    return {
+        "status": _STATUSES.get(given.get("status") or outcome, COMPLETE),
+        "steps": int(steps) if steps else None,
+        "parameters": _select_prefixed(given, "p_"),
+        "extra": json.dumps(ours) if "outcome" in given else "",
+    }
 
 
-def _select_prefixed(row: Mapping[str, str], start: str) -> dict[str, str]:
-    return {name[len(start) :]: v for name, v in row.items() if name.startswith(start) and v}
+def _select_prefixed(row: Mapping[str, str], start: str) -> dict[str, float]:
+    return {name[len(start) :]: float(v) for name, v in row.items() if name.startswith(start) and v}
 
 
 def _write_evaluations(
     connection: duckdb.DuckDBPyConnection, metrics: Sequence[str], tables: Path
 ) -> int:
-    columns: list[str] = []
-    for name in metrics:
-        value, kind = sql_identifier(name), sql_identifier(name + archive_views.KIND)
-        # A non-finite value can be given in the value column or in the kind column.
-        columns.append(f"CASE WHEN isfinite({value}) THEN {value} END AS {value}")
-        columns.append(
-            f"CASE WHEN {value} IS NULL OR isfinite({value}) THEN {kind} "
-            f"ELSE CAST({value} AS VARCHAR) END AS {kind}"
-        )
-    keys = ", ".join(_KEYS)
-    connection.execute(
-        f"COPY (SELECT t.place, g.step, {', '.join(columns)} FROM grid g "
-        f"JOIN (SELECT s.*, t.place, t.trial FROM read_parquet({sql_string(str(tables / 'trials.parquet'))}) t "
-        f"JOIN read_parquet({sql_string(str(tables / 'searches.parquet'))}) s USING (search)) t "
-        f"USING ({keys}, trial) ORDER BY t.place, g.step) "
-        f"TO {sql_string(str(tables / 'evaluations-000000000.parquet'))} (FORMAT parquet, COMPRESSION zstd)"
+    # A non-finite value can be given in the value column or in the kind column.
+    given = {name: (sql_identifier(name), sql_identifier(name + KIND)) for name in metrics}
+    columns = ", ".join(select_metric(name, *pair) for name, pair in given.items())
+    trials, searches = (sql_string(str(tables / f"{n}.parquet")) for n in ("trials", "searches"))
+    query = (
+        f"SELECT t.place, g.step, {columns} FROM grid g JOIN (SELECT s.*, t.place, t.trial FROM "
+        f"read_parquet({trials}) t JOIN read_parquet({searches}) s USING (search)) t "
+        f"USING ({', '.join(_KEYS)}, trial) ORDER BY t.place, g.step"
     )
-    counted = " + ".join(
-        f"count(*) FILTER ({sql_identifier(n)} IS NOT NULL "
-        f"OR {sql_identifier(n + archive_views.KIND)} IS NOT NULL)"
-        for n in metrics
-    )
-    return fetch_count(connection, f"SELECT {counted} FROM grid")
+    write_parquet(connection, query, tables / "evaluations-000000000.parquet")
+    counts = (f"count(*) FILTER ({v} IS NOT NULL OR {k} IS NOT NULL)" for v, k in given.values())
+    return fetch_count(connection, f"SELECT {' + '.join(counts)} FROM grid")
 
 
 def _escape(column: str) -> str:

@@ -12,16 +12,17 @@ import gzip
 import hashlib
 import json
 import os
-import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar, cast
 
 from shoal._support.journal import decode
 from shoal.errors import ShoalError, UsageError
+from shoal.study.directory import list_numbered
 from shoal.study.storage import statements
+from shoal.study.storage.statements import sql_string
 
 if TYPE_CHECKING:
     import duckdb
@@ -45,8 +46,7 @@ class CompactionManifest:
     parts: Mapping[str, list[str]] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, kw_only=True)
-class JournalRange:
+class JournalRange(NamedTuple):
     """Complete lines that are not compacted yet. Offsets refer to the uncompressed journal."""
 
     path: Path
@@ -54,33 +54,28 @@ class JournalRange:
     start: int
     end: int
 
-    @property
-    def is_compressed(self) -> bool:
-        return self.path.suffix == ".gz"
+    def open(self) -> BinaryIO:
+        """Open the whole journal, which may be compressed."""
+        return cast(BinaryIO, (gzip.open if self.path.suffix == ".gz" else open)(self.path, "rb"))
 
 
 def read_manifest(directory: Path) -> CompactionManifest:
     """Read the current manifest."""
     for _ in range(_TRIES):
-        numbers = manifest_numbers(directory)
-        if not numbers:
+        if not (manifests := list_manifests(directory)):
             return CompactionManifest()
+        number, path = manifests[0]
         with contextlib.suppress(FileNotFoundError):
-            content = json.loads(manifest_path(directory, numbers[-1]).read_text())
+            content = json.loads(path.read_text())
             return CompactionManifest(
-                number=numbers[-1], covered=content["covered"], parts=content["parts"]
+                number=number, covered=content["covered"], parts=content["parts"]
             )
     raise ShoalError(f"The tables in {directory} changed repeatedly while being read. Try again.")
 
 
-def manifest_path(directory: Path, number: int) -> Path:
-    return directory / "tables" / f"manifest.{number}.json"
-
-
-def manifest_numbers(directory: Path) -> list[int]:
-    """List the manifest numbers in ascending order."""
-    names = (path.name.split(".") for path in (directory / "tables").glob("manifest.*.json"))
-    return sorted(int(name[1]) for name in names if len(name) == 3 and name[1].isdecimal())
+def list_manifests(directory: Path) -> list[tuple[int, Path]]:
+    """List the manifests' numbers and paths, newest first."""
+    return list_numbered(directory / "tables", "manifest.", ".json")
 
 
 def find_uncompacted(directory: Path, covered: Mapping[str, int]) -> list[JournalRange]:
@@ -93,15 +88,13 @@ def find_uncompacted(directory: Path, covered: Mapping[str, int]) -> list[Journa
                 continue
             identity = derive_journal_id(head)
             end = _last_line_end(file, os.fstat(file.fileno()).st_size)
-        found[identity] = JournalRange(
-            path=path, identity=identity, start=min(covered.get(identity, 0), end), end=end
-        )
+        found[identity] = JournalRange(path, identity, covered.get(identity, 0), end)
     for path in sorted((directory / "rows").glob("*.jsonl.gz")):
-        _, identity, length, *_ = path.name.split(".")
-        start = min(covered.get(identity, 0), int(length))
-        fresh = JournalRange(path=path, identity=identity, start=start, end=int(length))
-        found.setdefault(identity, fresh)
-    return [found[key] for key in sorted(found) if found[key].start < found[key].end]
+        _, identity, size, *_ = path.name.split(".")
+        found.setdefault(
+            identity, JournalRange(path, identity, covered.get(identity, 0), int(size))
+        )
+    return [span for _, span in sorted(found.items()) if span.start < span.end]
 
 
 def derive_journal_id(first_line: bytes) -> str:
@@ -121,22 +114,28 @@ def _last_line_end(file: BinaryIO, size: int) -> int:
     return 0
 
 
-def connect(temporary: Path) -> duckdb.DuckDBPyConnection:
-    """Open an in-memory DuckDB database that spills to ``temporary``.
-
-    Raises:
-        UsageError: duckdb is not installed.
-    """
+def _import_duckdb() -> Any:
     try:
         import duckdb
     except ImportError:
         raise UsageError(
             "duckdb is not installed. Study tables need it: pip install 'shoal[study]'"
         ) from None
-    connection = duckdb.connect()
-    connection.execute(f"SET temp_directory = {statements.sql_string(str(temporary))}")
-    connection.execute("SET enable_progress_bar = false")
-    return connection
+    return duckdb
+
+
+@contextlib.contextmanager
+def open_database() -> Iterator[tuple[duckdb.DuckDBPyConnection, Path]]:
+    """Yield an in-memory DuckDB database, and the temporary directory that it spills to.
+
+    Raises:
+        UsageError: duckdb is not installed.
+    """
+    connect = _import_duckdb().connect
+    with tempfile.TemporaryDirectory(prefix="shoal-rows-") as scratch, connect() as connection:
+        connection.execute(f"SET temp_directory = {sql_string(scratch)}")
+        connection.execute("SET enable_progress_bar = false")
+        yield connection, Path(scratch)
 
 
 def fetch_arrays(connection: duckdb.DuckDBPyConnection, query: str) -> dict[str, np.ndarray]:
@@ -160,21 +159,13 @@ def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) ->
             with load_uncompacted(directory, manifest) as (connection, _):
                 _create_views(connection, directory, manifest)
                 return use(connection)
-        except (OSError, _io_error()) as error:
+        except (OSError, _import_duckdb().IOException) as error:
             # Compaction removes replaced parts and may compress journals.
             moved_on = read_manifest(directory).number != manifest.number
             gone = isinstance(error, FileNotFoundError)
             tries += 1
             if not (moved_on or gone) or tries >= _TRIES:
                 raise
-
-
-def _io_error() -> type[Exception]:
-    try:
-        import duckdb
-    except ImportError:
-        return FileNotFoundError
-    return duckdb.IOException
 
 
 def _create_views(
@@ -186,7 +177,7 @@ def _create_views(
         if parts:
             sources.append(statements.read_parts(parts))
         body = " UNION ALL BY NAME ".join(sources)
-        connection.execute(f"CREATE TEMP VIEW {statements.table(kind)} AS {body}")
+        connection.execute(f"CREATE TEMP VIEW {kind}_rows AS {body}")
     connection.execute(statements.VIEWS)
 
 
@@ -195,33 +186,26 @@ def load_uncompacted(
     directory: Path, manifest: CompactionManifest
 ) -> Iterator[tuple[duckdb.DuckDBPyConnection, list[JournalRange]]]:
     """Load uncompacted rows into ``fresh_KIND`` tables. Yield the connection and the ranges read."""
-    with tempfile.TemporaryDirectory(prefix="shoal-rows-") as name:
-        temporary = Path(name)
+    with open_database() as (connection, scratch):
         fresh = find_uncompacted(directory, manifest.covered)
-        copies = [temporary / f"{i}.jsonl" for i in range(len(fresh))]
+        copies = [scratch / f"{i}.jsonl" for i in range(len(fresh))]
         # Read copies, because the journals may still grow.
         for span, copy in zip(fresh, copies, strict=True):
             _copy(span, copy)
-        connection = connect(temporary)
-        try:
-            _parse(connection, fresh, copies)
-            for copy in copies:
-                copy.unlink()
-            yield connection, fresh
-        finally:
-            connection.close()
+        _parse(connection, fresh, copies)
+        for copy in copies:
+            copy.unlink()
+        yield connection, fresh
 
 
 def _parse(
     connection: duckdb.DuckDBPyConnection, fresh: list[JournalRange], copies: list[Path]
 ) -> None:
-    import duckdb
-
     if copies:
         query = statements.read_journals([str(copy) for copy in copies])
         try:
             connection.execute(f"CREATE TEMP TABLE fresh AS {query}")
-        except duckdb.InvalidInputException as error:
+        except _import_duckdb().InvalidInputException as error:
             _raise_for_corrupt_line(fresh, copies)
             raise UsageError(f"{fresh[0].path.parent}: rows cannot be read: {error}") from error
     for kind in statements.KINDS:
@@ -230,14 +214,8 @@ def _parse(
     connection.execute("DROP TABLE IF EXISTS fresh")
 
 
-def _opened(span: JournalRange) -> BinaryIO:
-    if span.is_compressed:
-        return cast(BinaryIO, gzip.open(span.path))
-    return span.path.open("rb")
-
-
 def _copy(span: JournalRange, target: Path) -> None:
-    with _opened(span) as source, target.open("wb") as file:
+    with span.open() as source, target.open("wb") as file:
         source.seek(span.start)
         left = span.end - span.start
         while left > 0:
@@ -250,7 +228,8 @@ def _copy(span: JournalRange, target: Path) -> None:
 
 def _raise_for_corrupt_line(fresh: list[JournalRange], copies: list[Path]) -> None:
     for span, copy in zip(fresh, copies, strict=True):
-        before = _lines_before(span)
+        with span.open() as source:
+            before = source.read(span.start).count(b"\n")
         with copy.open("rb") as file:
             for number, line in enumerate(file, start=before + 1):
                 try:
@@ -262,59 +241,9 @@ def _raise_for_corrupt_line(fresh: list[JournalRange], copies: list[Path]) -> No
                     ) from None
 
 
-def _lines_before(span: JournalRange) -> int:
-    with _opened(span) as source:
-        return source.read(span.start).count(b"\n")
-
-
-def write_temporary(path: Path, content: str) -> Path:
-    """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
-    fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
-    try:
-        with fresh.open("w") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(file.fileno())
-    except BaseException:
-        with contextlib.suppress(OSError):
-            fresh.unlink()
-        raise
-    return fresh
-
-
-def write_rows(
-    connection: duckdb.DuckDBPyConnection,
-    rows: Iterable[Mapping[str, object]],
-    columns: Mapping[str, str],
-    order: str,
-    path: Path,
-) -> None:
-    """Write in-memory rows to a Parquet file with the given column types."""
-    lines = path.with_suffix(".jsonl")
-    lines.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    types = ", ".join(
-        f"{statements.sql_string(name)}: {statements.sql_string(kind)}"
-        for name, kind in columns.items()
-    )
-    source = (
-        f"{statements.sql_string(str(lines))}, format = 'newline_delimited', columns = {{{types}}}"
-    )
-    write_parquet(connection, f"SELECT * FROM read_json({source}) ORDER BY {order}", path)
-    lines.unlink()
-
-
-def compress(source: Path, target: Path) -> None:
-    """Write and fsync a gzip copy of a file."""
-    with source.open("rb") as plain, target.open("wb") as raw:
-        with gzip.open(raw, "wb", compresslevel=6) as packed:
-            shutil.copyfileobj(plain, packed, _BLOCK)
-        raw.flush()
-        os.fsync(raw.fileno())
-
-
 def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
     """Write a query's rows to a Parquet file and fsync it."""
-    target = statements.sql_string(str(path))
+    target = sql_string(str(path))
     connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
     with path.open("rb") as file:
         os.fsync(file.fileno())
@@ -323,3 +252,8 @@ def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path)
 def fetch_count(connection: duckdb.DuckDBPyConnection, query: str) -> int:
     """Run a query that yields one integer."""
     return int(connection.execute(query).fetchall()[0][0])
+
+
+def list_columns(connection: duckdb.DuckDBPyConnection, source: str) -> list[str]:
+    """List the column names of a table or query."""
+    return [name for name, *_ in connection.execute(f"DESCRIBE {source}").fetchall()]

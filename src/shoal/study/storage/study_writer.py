@@ -57,12 +57,7 @@ class StudyWriter:
 
     def trial(self, trial: Trial, *, attempt: str, engine: str, segment: int = 0) -> None:
         """Record that an attempt started or resumed. It supersedes the trial's earlier attempts."""
-        search = trial.search
-        row: dict[str, object] = {
-            "search": str(search),
-            "curve": search.curve,
-            "global_batch": search.global_batch,
-            "repeat": search.repeat,
+        row = _search_row(trial.search) | {
             "trial": trial.id,
             "address": trial.address,
             "attempt": attempt,
@@ -84,17 +79,12 @@ class StudyWriter:
         segment: int = 0,
     ) -> None:
         """Record an evaluation. Metrics may be non-finite or bounds."""
-        metrics: dict[str, float] = {}
-        bounds: dict[str, str] = {}
-        for name, (value, bound) in evaluation.metrics.items():
-            metrics[name] = float(value)
-            if bound != "=":
-                bounds[name] = bound
+        metrics = evaluation.metrics
         row = _attempt_row(search, trial, attempt, segment)
         row["step"] = int(evaluation.step)
         row["diverged"] = bool(evaluation.diverged)
-        row["metrics"] = metrics
-        if bounds:
+        row["metrics"] = {name: float(value) for name, (value, _) in metrics.items()}
+        if bounds := {name: bound for name, (_, bound) in metrics.items() if bound != "="}:
             row["bounds"] = bounds
         self._append("eval", row)
 
@@ -129,18 +119,8 @@ class StudyWriter:
             end: The last step that the analysis uses, if known.
             goals: Results per goal, for information only. The analysis recomputes them.
         """
-        row: dict[str, object] = {
-            "search": str(search),
-            "curve": search.curve,
-            "global_batch": search.global_batch,
-            "repeat": search.repeat,
-            "segment": segment,
-            "state": state,
-            "end": end,
-            "draws": draws,
-            "goals": [dict(goal) for goal in goals],
-        }
-        self._append("search", row)
+        row = _search_row(search) | {"segment": segment, "state": state, "end": end, "draws": draws}
+        self._append("search", row | {"goals": [dict(goal) for goal in goals]})
 
     def samples(
         self,
@@ -200,3 +180,7 @@ def _attempt_row(
     search: SearchKey | str, trial: int, attempt: str, segment: int
 ) -> dict[str, object]:
     return {"search": str(search), "trial": trial, "attempt": attempt, "segment": segment}
+
+
+def _search_row(search: SearchKey) -> dict[str, object]:
+    return {"search": str(search), **vars(search)}

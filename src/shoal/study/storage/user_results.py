@@ -21,6 +21,7 @@ from shoal.study.storage.archive_layout import ImportProblem
 from shoal.study.storage.csv_rows import detect_format, fold_name, list_empty_cells, name_metrics
 from shoal.study.storage.plain_csv import import_csv
 from shoal.study.storage.run_logs import EVENTS, Row, RunLog, is_database, read_runs, read_table
+from shoal.study.storage.statements import COLUMNS
 from shoal.study.trials.records import TABLE_GOAL
 
 STEP_DOUBT = (
@@ -34,25 +35,7 @@ BATCH_DOUBT = (
     "run's global_batch in --runs"
 )
 
-# In order of preference. W&B's own step counts calls to log(), so a trainer's step comes first.
-_ALIASES = {
-    "global_batch": (
-        "global_batch",
-        "global_batch_size",
-        "batch_size",
-        "batch",
-        "train_batch_size",
-    ),
-    "step": ("trainer/global_step", "train/global_step", "global_step", "step", "_step"),
-    "steps": ("steps",),
-    "trial": ("trial", "run_id", "run", "name"),
-    "study": ("study",),
-    "curve": ("curve", "optimizer"),
-    "repeat": ("repeat",),
-    "lr": ("lr", "learning_rate", "p_lr"),
-    "momentum": ("momentum", "p_momentum"),
-    "step_scale": ("step_scale",),
-}
+_ALIASES: dict[str, list[str]] = COLUMNS["aliases"]
 _KNOWN = [name for names in _ALIASES.values() for name in names]
 _NUMBER_LIKE = re.compile(r"(?i)[-+\u2212]?([\d.,'\s]*\d[.,]?(e[-+]?\d+)?\s?%?|nan|inf(inity)?)")
 
