@@ -12,7 +12,7 @@ import torch
 
 from benchmarks.pairing import Row
 from benchmarks.study import engines, plan, search
-from shoal.study.engines.denormals import flushed_denormals
+from shoal.study.execution.device import flushed_denormals
 
 ENGINES = {f"engine_{name}": name for name in engines.MODELS}
 PLANS = {f"plan_{name}": name for name in plan.EXAMPLES}

@@ -6,8 +6,7 @@ import pytest
 import torch
 
 from shoal.errors import UsageError
-from shoal.study.simulation import collectives
-from shoal.study.simulation.network import NetworkTopology
+from shoal.study.simulation.network import NetworkTopology, cost_all_gather, cost_chain, cost_ring
 from shoal.sync import Stacked
 from shoal.sync.groups import even_groups, rebalance_groups
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferRecord, hops, link_bytes
@@ -22,15 +21,15 @@ def test_messages_are_those_that_the_virtual_network_prices(size: int) -> None:
     for transfer, price in (
         (
             TransferRecord(kind="broadcast", workers=WORKERS, size=size, source=9),
-            collectives.cost_chain(network, 9, WORKERS, size),
+            cost_chain(network, 9, WORKERS, size),
         ),
         (
             TransferRecord(kind="mean", workers=WORKERS, size=size),
-            collectives.cost_ring(network, WORKERS, size),
+            cost_ring(network, WORKERS, size),
         ),
         (
             TransferRecord(kind="scores", workers=WORKERS, size=size),
-            collectives.cost_all_gather(network, WORKERS, size),
+            cost_all_gather(network, WORKERS, size),
         ),
     ):
         found = hops(transfer, NODES)

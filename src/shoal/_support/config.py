@@ -6,7 +6,7 @@ import contextlib
 import difflib
 import reprlib
 import tomllib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
@@ -135,6 +135,12 @@ def check_type(value: object, kind: type[T], name: str) -> T:
     if kind in (int, float) and isinstance(value, int) and value.bit_length() > 1023:
         raise UsageError(f"{name} is too large, got {reprlib.repr(value)}. Use a smaller number.")
     return cast(T, value)
+
+
+def check_choice(value: object, known: Collection[str], name: str) -> None:
+    """Raise ``UsageError`` unless ``value`` is one of ``known``. ``name`` says what it selects."""
+    if value not in known:
+        raise UsageError(f"Unknown {name} {value!r}. Expected one of: {', '.join(known)}.")
 
 
 def suggest(word: str, known: Iterable[str]) -> str:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from shoal.study.engines.denormals import flushed_denormals
+from shoal.study.execution.device import flushed_denormals
 
 
 @pytest.fixture(autouse=True)

@@ -13,11 +13,16 @@ from shoal.data import Order
 from shoal.errors import UsageError
 from shoal.study.engines.contract import Engine
 from shoal.study.engines.eager import EagerEngine
-from shoal.study.engines.layers import LayersProgram
+from shoal.study.engines.layers import (
+    LayersProgram,
+    TracedConv,
+    TracedLinear,
+    TracedMaxPool,
+    trace_layers,
+)
 from shoal.study.engines.parameter_stack import NotStackable, RowLayout
 from shoal.study.engines.stacked import StackedEngine
 from shoal.study.engines.task import Task, TrialOrder
-from shoal.study.engines.tracing import TracedConv, TracedLinear, TracedMaxPool, trace_layers
 from shoal.study.engines.vmap import VmapProgram
 from shoal.study.trials.curve_spec import CurveSpec, OptimizerName
 from shoal.study.trials.space import Integer, Log, ReverseLog, Scale, Space

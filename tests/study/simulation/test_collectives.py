@@ -5,17 +5,20 @@ import math
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.simulation.collectives import (
+from shoal.study.simulation.network import (
     ZERO_COST,
+    LinkClass,
+    NetworkMessage,
+    NetworkState,
+    NetworkTopology,
+    TransferCost,
     cost_all_gather,
     cost_chain,
     cost_messages,
-    cost_parameter_server,
     cost_ring,
     cost_transfer,
     cost_tree,
 )
-from shoal.study.simulation.network import LinkClass, NetworkMessage, NetworkState, NetworkTopology
 from shoal.sync.traffic import SERVER, TransferRecord, hops
 
 A, B = 1e-4, 117e6
@@ -24,13 +27,22 @@ NODES = NetworkTopology(workers_per_node=4)
 RESNET50, RESNET20 = 25_557_032 * 4, 269_722 * 4
 
 
+def counted_bytes(price, network, name=None):
+    links = NetworkState(network)
+    links.count(price)
+    return links.counted_bytes[name] if name else sum(links.counted_bytes.values())
+
+
+def message(source, target, size, seconds):
+    return TransferCost(seconds, [NetworkMessage(source, target, size)], size)
+
+
 @pytest.mark.parametrize(
     ("name", "price", "resnet50", "resnet20"),
     [
         ("chain", lambda w, n: cost_chain(FLAT, 0, w, n), 0.88, 0.011),
         ("ring", lambda w, n: cost_ring(FLAT, w, n), 1.64, 0.020),
         ("tree", lambda w, n: cost_tree(FLAT, 0, w, n), 3.50, 0.038),
-        ("server", lambda w, n: cost_parameter_server(FLAT, w, n), 28.0, 0.298),
     ],
 )
 def test_reference_costs_for_16_workers(name, price, resnet50, resnet20):
@@ -47,18 +59,17 @@ def test_uniform_links_match_the_formulas(p, size):
         (cost_chain(FLAT, p - 1, workers, size), (p - 1) * A + (p > 1) * size / B, (p - 1) * size),
         (cost_tree(FLAT, 0, workers, size), rounds * (A + size / B), (p - 1) * size),
         (cost_ring(FLAT, workers, size), 2 * (p - 1) * (A + size / (p * B)), 2 * (p - 1) * size),
-        (cost_parameter_server(FLAT, workers, size), 2 * p * (A + size / B), 2 * p * size),
         (cost_all_gather(FLAT, workers, size), rounds * A, p * (p - 1) * size),
     ]
     for price, seconds, carried in cases:
         assert price.seconds == pytest.approx(seconds, rel=1e-12, abs=1e-15)
-        assert price.formula_bytes == price.counted_bytes(FLAT) == carried
+        assert price.formula_bytes == counted_bytes(price, FLAT) == carried
 
 
 def test_a_broadcast_over_nodes_enters_each_other_node_once():
     price = cost_chain(NODES, 6, range(16), 1000)
-    assert price.counted_bytes(NODES, "inter") == 3 * 1000
-    assert price.counted_bytes(NODES, "intra") == 12 * 1000
+    assert counted_bytes(price, NODES, "inter") == 3 * 1000
+    assert counted_bytes(price, NODES, "intra") == 12 * 1000
     assert price.hops[0].source == 6
     assert {NODES.node(hop.target) for hop in price.hops[:3]} == {1}
     assert price.seconds == pytest.approx(12e-5 + 3e-4 + 1000 / 117e6)
@@ -77,9 +88,9 @@ def test_tree_senders_already_have_the_data():
 
 def test_ring_within_a_node_is_faster_and_stays_local():
     inside = cost_ring(NODES, range(4), 1000)
-    assert inside.counted_bytes(NODES, "inter") == 0
+    assert counted_bytes(inside, NODES, "inter") == 0
     across = cost_ring(NODES, range(8), 1000)
-    assert across.counted_bytes(NODES) == 2 * 7 * 1000
+    assert counted_bytes(across, NODES) == 2 * 7 * 1000
     assert len([h for h in across.hops if NODES.name(h.source, h.target) == "inter"]) == 2
     assert across.seconds > inside.seconds
 
@@ -96,17 +107,16 @@ def test_concurrent_messages_contend_for_ports():
 
 def test_ports_are_reserved_in_request_order():
     links = NetworkState(FLAT)
-    first = FLAT.ports(NetworkMessage(0, 1, 10))
-    assert links.start(first, 5.0, 2.0) == 5.0
-    assert links.start(FLAT.ports(NetworkMessage(0, 2, 10)), 6.0, 1.0) == 7.0
-    assert links.start(FLAT.ports(NetworkMessage(3, 4, 10)), 6.0, 1.0) == 6.0
-    assert links.start(first, 6.5, 1.0) == 8.0
+    assert links.carry(message(0, 1, 10, 2.0), 5.0) == 5.0
+    assert links.carry(message(0, 2, 10, 1.0), 6.0) == 7.0
+    assert links.carry(message(3, 4, 10, 1.0), 6.0) == 6.0
+    assert links.carry(message(0, 1, 10, 1.0), 6.5) == 8.0
 
 
 def test_traffic_is_counted_by_link_class():
     links = NetworkState(NODES)
-    links.count(cost_chain(NODES, 0, range(8), 100).hops)
-    links.count([NetworkMessage(0, SERVER, 5)])
+    links.count(cost_chain(NODES, 0, range(8), 100))
+    links.count(message(0, SERVER, 5, 0.0))
     assert links.counted_bytes == {"intra": 600, "inter": 105}
     assert links.messages == {"intra": 6, "inter": 2}
 
@@ -119,7 +129,7 @@ def test_transfer_costs_match_recorded_traffic(kind):
     price = cost_transfer(NODES, transfer)
     nodes = {w: NODES.node(w) for w in workers}
     assert sorted(price.hops) == sorted(NetworkMessage(*hop) for hop in hops(transfer, nodes))
-    assert price.formula_bytes == price.counted_bytes(NODES)
+    assert price.formula_bytes == counted_bytes(price, NODES)
 
 
 def test_tree_broadcast_can_be_selected():
@@ -132,20 +142,19 @@ def test_tree_broadcast_can_be_selected():
 def test_network_state_copy_is_independent():
     links = NetworkState(FLAT)
     tried = links.copy()
-    tried.start(FLAT.ports(NetworkMessage(0, 1, 1)), 0.0, 5.0)
-    tried.count([NetworkMessage(0, 1, 1)])
-    assert links.start(FLAT.ports(NetworkMessage(0, 1, 1)), 0.0, 1.0) == 0.0
-    assert links.counted_bytes["inter"] == 0
+    tried.carry(message(0, 1, 1, 5.0), 0.0)
+    assert links.counted_bytes["inter"] == links.formula_bytes == 0
+    assert links.carry(message(0, 1, 1, 1.0), 0.0) == 0.0
 
 
 @pytest.mark.parametrize(
-    ("make", "message"),
+    ("make", "text"),
     [
         (lambda: LinkClass(latency_seconds=-1.0, bytes_per_second=1.0), "latency_seconds.*-1"),
         (lambda: LinkClass(latency_seconds=0.0, bytes_per_second=0.0), "bytes_per_second.*0"),
         (lambda: NetworkTopology(workers_per_node=0), "workers_per_node.*0"),
     ],
 )
-def test_invalid_settings_are_rejected(make, message):
-    with pytest.raises(UsageError, match=message):
+def test_invalid_settings_are_rejected(make, text):
+    with pytest.raises(UsageError, match=text):
         make()

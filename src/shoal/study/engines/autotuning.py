@@ -11,7 +11,7 @@ import contextlib
 import platform
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -67,25 +67,13 @@ class EngineChoice:
     made_with: str = ""
 
     def as_json(self) -> dict[str, Any]:
-        return {
-            "candidate": {**asdict(self.candidate), "sizes": list(self.candidate.sizes)},
-            "speedup": self.speedup,
-            "step_seconds": dict(self.step_seconds),
-            "refusals": dict(self.refusals),
-            "seconds": self.seconds,
-            "made_with": self.made_with,
-        }
+        return asdict(self)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> EngineChoice:
-        return cls(
-            candidate=EngineConfig(**values["candidate"]),
-            speedup=values["speedup"],
-            step_seconds=values["step_seconds"],
-            refusals=values["refusals"],
-            seconds=values["seconds"],
-            made_with=values.get("made_with", ""),
-        )
+        given = {entry.name: values[entry.name] for entry in fields(cls) if entry.name in values}
+        given["candidate"] = EngineConfig(**values["candidate"])
+        return cls(**given)
 
     def __str__(self) -> str:
         return f"{self.candidate}, {self.speedup:.1f} times the plain loop's speed"
@@ -173,12 +161,7 @@ class _Autotuner:
             if result and slots < result[-1].candidate.slots:
                 break
             guess = result[-1].seconds if result else self.plain.seconds
-            if (
-                self._now()
-                + _estimate_timing(candidate, guess)
-                + self._estimate_verification(candidate, guess)
-                > self.limit
-            ):
+            if not self._has_time_to_verify(candidate, guess, _estimate_timing(candidate, guess)):
                 self.refusals[str(candidate)] = (
                     f"not tried: at {guess:.2g} s per step it would exceed the time limit"
                 )
@@ -214,10 +197,7 @@ class _Autotuner:
         for entry in sorted(entries, key=lambda entry: entry.seconds):
             if self.plain.seconds < MIN_SPEEDUP * entry.seconds:
                 break
-            if (
-                self._now() + self._estimate_verification(entry.candidate, entry.seconds)
-                > self.limit
-            ):
+            if not self._has_time_to_verify(entry.candidate, entry.seconds):
                 self.refusals[str(entry.candidate)] = (
                     f"not checked: at {entry.seconds:.2g} s per step it would exceed the time limit"
                 )
@@ -231,10 +211,16 @@ class _Autotuner:
             break
         return self.plain
 
-    def _estimate_verification(self, candidate: EngineConfig, seconds: float) -> float:
-        """Estimate verification time, assuming smaller stacks are 1.5 times slower per trial."""
+    def _has_time_to_verify(
+        self, candidate: EngineConfig, seconds: float, after: float = 0.0
+    ) -> bool:
+        """Estimate whether a verification ends in time if it starts ``after`` this many seconds.
+
+        ``seconds`` is a trial step's. Smaller stacks are assumed to be 1.5 times slower per trial.
+        """
         plain = self.plain.seconds
-        return trial_steps(candidate) * min(plain, 1.5 * seconds) + COMPARED * STEPS * plain
+        needed = trial_steps(candidate) * min(plain, 1.5 * seconds) + COMPARED * STEPS * plain
+        return self._now() + after + needed <= self.limit
 
     def choice(self, winner: _TimedEngine) -> EngineChoice:
         return EngineChoice(

@@ -10,6 +10,7 @@ import io
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,8 +19,8 @@ from torch import Tensor, nn
 from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.study.engines.contract import SavedTrial, TunedWeights
 from shoal.study.engines.optimizers import SLOTS, RowHyperparameters
-from shoal.study.engines.task import Task
-from shoal.study.engines.trial_progress import EngineBase, TrialProgress, has_diverged
+from shoal.study.engines.parameter_stack import initial_tensors
+from shoal.study.engines.task import EngineBase, Task, TrialProgress, has_diverged
 from shoal.study.trials.curve_spec import OptimizerName
 from shoal.study.trials.records import Trial
 
@@ -31,6 +32,14 @@ RESIDENT_BYTES = 2**30
 """Memory for the trials of one search on the CPU. Further trials wait in temporary files."""
 
 
+class _ResidentTrial(NamedTuple):
+    """A trial in memory, and the bytes that it takes while it is paused."""
+
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    size: int
+
+
 class EagerEngine(EngineBase):
     """Trains trials one after another."""
 
@@ -39,9 +48,7 @@ class EagerEngine(EngineBase):
     def __init__(self, task: Task) -> None:
         super().__init__()
         self._task = task
-        self._models: dict[int, nn.Module] = {}
-        self._optimizers: dict[int, torch.optim.Optimizer] = {}
-        self._sizes: dict[int, int] = {}
+        self._resident: dict[int, _ResidentTrial] = {}
         self._offloaded: dict[int, SavedTrial] = {}
         self._uses_rng: bool | None = None
 
@@ -54,11 +61,12 @@ class EagerEngine(EngineBase):
         trial = progress.trial
         model = task.workload.tuned(task.tuned_values(trial)).build(trial.seed)
         size = estimate_state_bytes(model, task.kind)
-        while self._sizes and sum(self._sizes.values()) + size > get_resident_bytes(task.device):
+        room = get_resident_bytes(task.device) - size
+        while self._resident and sum(other.size for other in self._resident.values()) > room:
             # Trials take turns, so the newest one is needed last.
-            newest = next(reversed(self._sizes))
+            newest = next(reversed(self._resident))
             self._offloaded[newest] = _move_to_disk(self.save(newest))
-            del self._models[newest], self._optimizers[newest], self._sizes[newest]
+            del self._resident[newest]
         model = model.to(task.device).train()
         if task.curve.stacked_kind:
             optimizer = create_torch_optimizer(task.kind, progress.settings, model)
@@ -66,13 +74,13 @@ class EagerEngine(EngineBase):
             optimizer = task.curve.optimizer_at(trial.parameters).build(get_trained(model).items())
         if saved is not None:
             _restore(model, optimizer, saved, task)
-        self._models[number], self._optimizers[number], self._sizes[number] = model, optimizer, size
+        self._resident[number] = _ResidentTrial(model, optimizer, size)
 
-    def _load(self, number: int) -> tuple[nn.Module, torch.optim.Optimizer]:
+    def _load(self, number: int) -> _ResidentTrial:
         if number in self._offloaded:
             self._build(number, self._offloaded[number])
             del self._offloaded[number]
-        return self._models[number], self._optimizers[number]
+        return self._resident[number]
 
     def advance(self, targets: Mapping[int, int]) -> None:
         for number, target in targets.items():
@@ -81,29 +89,25 @@ class EagerEngine(EngineBase):
                 progress.begin()
                 while progress.step < target:
                     self._run(progress, min(target - progress.step, _PLANNED_STEPS))
-                self._optimizers[number].zero_grad(set_to_none=True)
+                self._resident[number].optimizer.zero_grad(set_to_none=True)
 
     def _run(self, progress: TrialProgress, steps: int) -> None:
         train = self._train_on_tensors if self._task.is_stackable else self._train_on_batches
-        model, optimizer = self._load(progress.trial.id)
+        held = self._load(progress.trial.id)
         losses: list[Tensor] = []
         try:
-            for loss in train(model, optimizer, progress, steps):
+            for loss in train(held, progress, steps):
                 losses.append(loss)
         except Exception:
             last = float(losses[-1]) if losses else progress.recent_loss
             first = float(losses[0]) if losses and progress.step == 0 else progress.first_loss
-            if not has_diverged(get_weights(model).values(), first, last):
+            if not has_diverged(get_weights(held.model).values(), first, last):
                 raise
             losses += [torch.tensor(torch.nan, device=self._task.device)] * (steps - len(losses))
         progress.record(torch.stack(losses).tolist())
 
     def _train_on_tensors(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        progress: TrialProgress,
-        steps: int,
+        self, held: _ResidentTrial, progress: TrialProgress, steps: int
     ) -> Iterator[Tensor]:
         task = self._task
         samples = torch.from_numpy(progress.order.take(progress.step, steps)).to(task.inputs.device)
@@ -112,18 +116,14 @@ class EagerEngine(EngineBase):
             zip(samples.unbind(0), rates, strict=True), progress.step
         ):
             x, y = task.inputs.index_select(0, rows), task.targets.index_select(0, rows)
-            optimizer.zero_grad(set_to_none=True)
-            loss = self._loss(model, x, y, progress.trial.seed, step)
+            held.optimizer.zero_grad(set_to_none=True)
+            loss = self._loss(held.model, x, y, progress.trial.seed, step)
             loss.backward()
-            apply_gradients(optimizer, rate, None)
+            apply_gradients(held.optimizer, rate, None)
             yield loss.detach()
 
     def _train_on_batches(
-        self,
-        model: nn.Module,
-        optimizer: torch.optim.Optimizer,
-        progress: TrialProgress,
-        steps: int,
+        self, held: _ResidentTrial, progress: TrialProgress, steps: int
     ) -> Iterator[Tensor]:
         task, trial = self._task, progress.trial
         workload = task.workload.tuned(task.tuned_values(trial))
@@ -132,8 +132,8 @@ class EagerEngine(EngineBase):
             epochs = (step * len(rows) + np.arange(len(rows))) // workload.samples("train")
             batches = workload.batches("train", rows, seed=trial.seed, epochs=epochs)
             with seed_step(trial.seed, step, task.device):
-                loss, _ = workload.backward(model, batches)
-            apply_gradients(optimizer, float(rate), trial.parameters.get("clip"))
+                loss, _ = workload.backward(held.model, batches)
+            apply_gradients(held.optimizer, float(rate), trial.parameters.get("clip"))
             yield loss
 
     def _loss(self, model: nn.Module, x: Tensor, y: Tensor, seed: int, step: int) -> Tensor:
@@ -153,14 +153,13 @@ class EagerEngine(EngineBase):
 
     def weights(self, trial: int) -> Mapping[str, Tensor]:
         tuned = self._task.tuned_values(self._progress[trial].trial)
-        return TunedWeights(get_weights(self._load(trial)[0]), tuned)
+        return TunedWeights(get_weights(self._load(trial).model), tuned)
 
     def save(self, trial: int) -> SavedTrial:
         if trial in self._offloaded:
             return self._offloaded[trial]
-        model, optimizer = self._models[trial], self._optimizers[trial]
-        tensors = {f"p/{n}": p.detach() for n, p in model.named_parameters()}
-        tensors |= {f"b/{n}": b for n, b in model.named_buffers()}
+        model, optimizer, _ = self._resident[trial]
+        tensors = initial_tensors(model)
         if ":" in self._task.kind:
             # Another class may keep any values, also in its groups.
             torch.save(optimizer.state_dict(), file := io.BytesIO())
@@ -179,7 +178,7 @@ class EagerEngine(EngineBase):
 
     def release(self, trial: int) -> None:
         del self._progress[trial]
-        for held in (self._models, self._optimizers, self._sizes, self._offloaded):
+        for held in (self._resident, self._offloaded):
             held.pop(trial, None)
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
@@ -261,24 +260,12 @@ def create_torch_optimizer(
     """Create the torch optimizer with fused kernels, which are also the fastest on CPUs."""
     parameters = [p for p in model.parameters() if p.requires_grad]
     fused = all(p.is_floating_point() for p in parameters)
+    options: dict[str, Any] = {"lr": 1.0, "weight_decay": settings.weight_decay, "fused": fused}
     if kind == "adamw":
-        return torch.optim.AdamW(
-            parameters,
-            lr=1.0,
-            betas=settings.betas,
-            eps=settings.eps,
-            weight_decay=settings.weight_decay,
-            fused=fused,
-        )
+        return torch.optim.AdamW(parameters, betas=settings.betas, eps=settings.eps, **options)
     momentum = 0.0 if kind == "sgd" else settings.momentum
-    return torch.optim.SGD(
-        parameters,
-        lr=1.0,
-        momentum=momentum,
-        weight_decay=settings.weight_decay,
-        nesterov=kind == "nesterov" and momentum > 0,
-        fused=fused,
-    )
+    nesterov = kind == "nesterov" and momentum > 0
+    return torch.optim.SGD(parameters, momentum=momentum, nesterov=nesterov, **options)
 
 
 @torch.no_grad()
@@ -287,8 +274,9 @@ def _restore(
 ) -> None:
     kind = task.kind
     keys = {name.split("/")[1] for name in saved.tensors if name.startswith("o/")}
+    for name, tensor in initial_tensors(model).items():
+        tensor.copy_(saved.tensors[name])
     for name, parameter in model.named_parameters():
-        parameter.copy_(saved.tensors[f"p/{name}"])
         if saved.step == 0 or not parameter.requires_grad:
             continue
         state = optimizer.state[parameter]
@@ -305,8 +293,6 @@ def _restore(
             )
         if kind == "adamw":
             state["step"] = torch.tensor(float(saved.step), device=parameter.device)
-    for name, buffer in model.named_buffers():
-        buffer.copy_(saved.tensors[f"b/{name}"])
     if _STATE_DICT in saved.tensors:
         file = io.BytesIO(saved.tensors[_STATE_DICT].numpy().tobytes())
         optimizer.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))

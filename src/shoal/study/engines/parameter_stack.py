@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
-from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -21,8 +21,7 @@ class NotStackable(Exception):
     """The engine cannot train this model. The message gives the reason as a clause."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class ParameterSlice:
+class ParameterSlice(NamedTuple):
     """A parameter's position in a row: ``row[offset : offset + size].view(shape)``."""
 
     offset: int
@@ -122,6 +121,10 @@ class ParameterStack:
 
     def row_buffers(self, row: int) -> dict[str, Tensor]:
         return {name: rows[row] for name, rows in self.buffers.items()}
+
+    def get_gradient(self, row: int) -> Tensor:
+        """Return where a row's gradient is written, which may be the buffer that all rows share."""
+        return self.gradients[0 if len(self.gradients) == 1 else row]
 
     def copy_from(self, row: int, other: ParameterStack, other_row: int) -> None:
         """Overwrite a row with a row of ``other``."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from shoal.errors import UsageError
+from shoal._support.config import check_choice
 from shoal.study.engines.contract import Engine
 from shoal.study.engines.cuda_graphs import CudaGraphRecorder, GraphRecorder, RecordedProgram
 from shoal.study.engines.eager import EagerEngine
@@ -33,11 +32,7 @@ class EngineConfig:
     sizes: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        if self.engine not in get_args(EngineName):
-            raise UsageError(
-                f"Unknown engine {self.engine!r}. Expected one of: "
-                f"{', '.join(get_args(EngineName))}."
-            )
+        check_choice(self.engine, get_args(EngineName), "engine")
         object.__setattr__(self, "sizes", tuple(self.sizes))
 
     def __str__(self) -> str:
@@ -67,7 +62,6 @@ def build_engine(
         recorder = CudaGraphRecorder(task.device)
     if recorder is not None:
         program = RecordedProgram(program, recorder)
-    sizes: Sequence[int] | None = candidate.sizes or None
     return StackedEngine(
-        candidate.engine, task, layout, program, slots=candidate.slots, sizes=sizes
+        candidate.engine, task, layout, program, slots=candidate.slots, sizes=candidate.sizes
     )

@@ -18,14 +18,12 @@ from shoal.errors import UsageError
 from shoal.study.engines.contract import SavedTrial
 from shoal.study.engines.optimizers import (
     SLOTS,
-    Floats,
     GradientConsumer,
     RowHyperparameters,
     StackedOptimizer,
 )
 from shoal.study.engines.parameter_stack import ParameterStack, RowLayout, initial_tensors
-from shoal.study.engines.task import Task
-from shoal.study.engines.trial_progress import EngineBase
+from shoal.study.engines.task import EngineBase, Task
 from shoal.study.trials.records import Trial
 
 _PLANNED_INDICES = 2**17
@@ -101,7 +99,7 @@ class StackedEngine(EngineBase):
         self._updates: list[StackedOptimizer] = []
         self._rows: list[list[int | None]] = []
         self._at: dict[int, _RowAddress] = {}
-        self._idle = RowHyperparameters(lr=_no_rates)
+        self._idle = RowHyperparameters(lr=lambda start, steps: np.zeros(steps))
 
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
         self._register(trial, saved, self._task)
@@ -124,11 +122,9 @@ class StackedEngine(EngineBase):
             for row in range(first, self.slots):
                 if rows[row] is None:
                     return _RowAddress(number, row)
+        gradients = 1 if self._program.shares_gradients else self.slots
         made = ParameterStack(
-            self._layout,
-            self.slots,
-            SLOTS[self._task.kind],
-            gradient_rows=1 if self._program.shares_gradients else self.slots,
+            self._layout, self.slots, SLOTS[self._task.kind], gradient_rows=gradients
         )
         self._stacks.append(made)
         self._rows.append([None] * self.slots)
@@ -161,22 +157,19 @@ class StackedEngine(EngineBase):
 
     @torch.no_grad()
     def advance(self, targets: Mapping[int, int]) -> None:
-        left = {
-            n: t - self._progress[n].step for n, t in targets.items() if self._progress[n].step < t
-        }
+        def count_left() -> dict[int, int]:
+            steps = {n: target - self._progress[n].step for n, target in targets.items()}
+            return {n: count for n, count in steps.items() if count > 0}
+
+        left = count_left()
         for number in left:
             self._progress[number].begin()
         stack = None
         while left:
             if stack is None or not self._in_stack(stack, left):
                 stack = max(range(len(self._stacks)), key=lambda b: len(self._in_stack(b, left)))
-            steps = self._run(stack, self._gather(stack, left), left)
-            assert steps > 0
-            left = {
-                n: t - self._progress[n].step
-                for n, t in targets.items()
-                if self._progress[n].step < t
-            }
+            self._run(stack, self._gather(stack, left), left)
+            left = count_left()
 
     def _in_stack(self, stack: int, left: Mapping[int, int]) -> list[int]:
         return [n for n in self._rows[stack] if n is not None and n in left]
@@ -211,8 +204,8 @@ class StackedEngine(EngineBase):
             if occupant is not None:
                 self._at[occupant] = at
 
-    def _run(self, stack: int, rows: Sequence[int | None], left: Mapping[int, int]) -> int:
-        """Train rows until one reaches its target or the plan ends. Return the steps taken."""
+    def _run(self, stack: int, rows: Sequence[int | None], left: Mapping[int, int]) -> None:
+        """Train rows until one reaches its target or the plan ends."""
         task, batch, size = self._task, self._task.global_batch, len(rows)
         progress = {row: self._progress[n] for row, n in enumerate(rows) if n is not None}
         steps = min(left[entry.trial.id] for entry in progress.values())
@@ -234,8 +227,3 @@ class StackedEngine(EngineBase):
         for row, column in enumerate(losses.T.tolist()):
             if row in progress:
                 progress[row].record(column)
-        return steps
-
-
-def _no_rates(start: int, steps: int) -> Floats:
-    return np.zeros(steps)

@@ -1,7 +1,9 @@
-"""The workload, optimizer settings and sample order that an engine trains with."""
+"""What every engine trains with: the workload, and each trial's settings, samples and progress."""
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import get_args
@@ -14,6 +16,7 @@ from torch import Tensor, nn
 from shoal.data import Order
 from shoal.errors import UsageError
 from shoal.scaling import schedules
+from shoal.study.engines.contract import SavedTrial
 from shoal.study.engines.optimizers import Floats, RowHyperparameters
 from shoal.study.trials.curve_spec import CurveSpec, OptimizerName
 from shoal.study.trials.records import Trial
@@ -86,7 +89,7 @@ class Task(BatchTask):
         p = trial.parameters
         if self.curve.schedule in get_args(ScheduleName) and not self.curve.schedule_options:
             # Stored trials resume bit for bit only with these unrounded formulas in steps.
-            lr = _TrialSchedule(self.curve.schedule, dict(p))
+            lr = partial(_compute_rates, self.curve.schedule, dict(p))
         else:
             schedule = schedules.from_table(
                 self.curve.schedule_at(p),
@@ -113,19 +116,14 @@ class Task(BatchTask):
         )
 
 
-@dataclass(frozen=True)
-class _TrialSchedule:
-    """A trial's learning rates by step."""
-
-    schedule: str
-    parameters: dict[str, float]
-
-    def __call__(self, start: int, steps: int) -> Floats:
-        lr = self.parameters["lr"]
-        if self.schedule == "constant" and "warmup_steps" not in self.parameters:
-            return np.full(steps, lr)
-        span = range(start, start + steps)
-        return lr * np.array([lr_factor(self.schedule, t, self.parameters) for t in span])
+def _compute_rates(
+    schedule: str, parameters: Mapping[str, float], start: int, steps: int
+) -> Floats:
+    """Return a trial's learning rates for ``steps`` steps from ``start``."""
+    if schedule == "constant" and "warmup_steps" not in parameters:
+        return np.full(steps, parameters["lr"])
+    span = range(start, start + steps)
+    return parameters["lr"] * np.array([lr_factor(schedule, t, parameters) for t in span])
 
 
 Indices = npt.NDArray[np.int64]
@@ -178,3 +176,82 @@ def _stream(seed: int, samples: int, start: int, stop: int) -> Indices:
         pieces.append(Order(n=samples, seed=seed, epoch=number).take(offset, end))
         start += end - offset
     return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+
+
+DIVERGED_FACTOR = 10.0
+"""A loss above this multiple of the initial loss counts as diverged."""
+
+
+@dataclass(kw_only=True)
+class TrialProgress:
+    """A trial's progress. The losses are defined in ``SavedTrial``."""
+
+    trial: Trial
+    settings: RowHyperparameters
+    order: TrialOrder
+    step: int = 0
+    first_loss: float = math.nan
+    recent_loss: float = math.nan
+    _sum: float = 0.0
+    _steps: int = 0
+
+    def begin(self) -> None:
+        self._sum, self._steps = 0.0, 0
+
+    def record(self, losses: Sequence[float]) -> None:
+        """Record step losses. They are added one by one, so chunking cannot change the sum."""
+        if self.step == 0:
+            self.first_loss = losses[0]
+        for loss in losses:
+            self._sum += loss
+        self._steps += len(losses)
+        self.step += len(losses)
+        self.recent_loss = self._sum / self._steps
+
+    def saved(self, tensors: Mapping[str, Tensor]) -> SavedTrial:
+        """Return a ``SavedTrial`` with copies of ``tensors``."""
+        return SavedTrial(
+            step=self.step,
+            tensors={n: t.detach().to("cpu", copy=True).contiguous() for n, t in tensors.items()},
+            first_loss=self.first_loss,
+            recent_loss=self.recent_loss,
+        )
+
+
+def has_diverged(weights: Iterable[Tensor], first_loss: float, recent_loss: float) -> bool:
+    """Return whether an exception from the model should be attributed to divergence.
+
+    Some models, such as those using ``torch.distributions``, raise on non-finite values.
+    """
+    if not math.isnan(first_loss) and not recent_loss <= DIVERGED_FACTOR * first_loss:
+        return True
+    # Square the weights, because large finite ones can already overflow a layer's output.
+    return not all(bool(torch.isfinite(tensor.square()).all()) for tensor in weights)
+
+
+class EngineBase:
+    """The part of an ``Engine`` that only reads its trials' progress."""
+
+    def __init__(self) -> None:
+        self._progress: dict[int, TrialProgress] = {}
+
+    def _register(self, trial: Trial, saved: SavedTrial | None, task: Task) -> None:
+        if trial.id in self._progress:
+            raise ValueError(f"Trial {trial.id} is already admitted. Release it first.")
+        progress = TrialProgress(
+            trial=trial, settings=task.settings(trial), order=task.order(trial)
+        )
+        if saved is not None:
+            progress.step = saved.step
+            progress.first_loss, progress.recent_loss = saved.first_loss, saved.recent_loss
+        self._progress[trial.id] = progress
+
+    def step(self, trial: int) -> int:
+        return self._progress[trial].step
+
+    def losses(self, trial: int) -> tuple[float, float]:
+        progress = self._progress[trial]
+        return progress.first_loss, progress.recent_loss
+
+    def outputs(self, trials: Sequence[int], inputs: Tensor) -> Tensor | None:
+        return None

@@ -84,11 +84,11 @@ def verify_engine(
             return EngineRejection(reason)
         # Reverse the order so that trials also change rows.
         backwards = list(reversed(trials))
-        same = [
-            size
-            for size in sizes
-            if _all_identical(_probe(task, engine, probes, backwards[:size]), full)
-        ]
+        same: list[int] = []
+        for size in sizes:
+            some = _probe(task, engine, probes, backwards[:size])
+            if all(same_bits(weights, full[number]) for number, weights in some.items()):
+                same.append(size)
     except Exception as error:  # user models can raise anything under a stacked engine
         return EngineRejection(summarize_error(error))
     if candidate.slots not in same:
@@ -122,9 +122,11 @@ def _compare_with_eager(
 ) -> str | None:
     plain = trained(EagerEngine(task), trials, STEPS)
     for number, weights in plain.items():
-        outputs = {n: t for n, t in ours[number].items() if n == _OUTPUTS}
-        if outputs:
-            weights |= {_OUTPUTS: _module_outputs(task, ours[number])}
+        if _OUTPUTS in ours[number]:
+            named = {name: tensor for name, tensor in ours[number].items() if name != _OUTPUTS}
+            with torch.no_grad():
+                model = task.initial(0).eval()
+                weights[_OUTPUTS] = functional_call(model, named, (task.inputs[:_PROBED],))
         difference, name = largest_difference(ours[number], weights)
         if not difference <= TOLERANCE:
             parts = dict.fromkeys(dict(task.initial(0).named_buffers()), "buffer ")
@@ -143,34 +145,13 @@ def _probe(
     probes.admit(engine, trials)
     numbers = [trial.id for trial in trials]
     engine.advance(dict.fromkeys(numbers, STEPS))
-    result = _with_outputs(task, engine, {n: copied(engine.weights(n)) for n in numbers})
-    for number in numbers:
+    result = {number: copied(engine.weights(number)) for number in numbers}
+    outputs = engine.outputs(numbers, task.inputs[:_PROBED])
+    for place, number in enumerate(numbers):
+        if outputs is not None:
+            result[number][_OUTPUTS] = outputs[place].clone()
         engine.release(number)
     return result
-
-
-def _all_identical(
-    some: Mapping[int, Mapping[str, Tensor]], full: Mapping[int, Mapping[str, Tensor]]
-) -> bool:
-    return all(same_bits(weights, full[number]) for number, weights in some.items())
-
-
-def _with_outputs(
-    task: Task, engine: Engine, weights: dict[int, dict[str, Tensor]]
-) -> dict[int, dict[str, Tensor]]:
-    """Add each trial's outputs to its weights, if the engine computes them."""
-    result = engine.outputs(list(weights), task.inputs[:_PROBED])
-    if result is not None:
-        for (number, row), output in zip(weights.items(), result.unbind(0), strict=True):
-            weights[number] = row | {_OUTPUTS: output.clone()}
-    return weights
-
-
-@torch.no_grad()
-def _module_outputs(task: Task, weights: Mapping[str, Tensor]) -> Tensor:
-    named = {name: tensor for name, tensor in weights.items() if name != _OUTPUTS}
-    inputs = task.inputs[:_PROBED]
-    return functional_call(task.initial(0).eval(), named, (inputs,))
 
 
 def trials_of(task: Task, count: int, *, first: int = 0, reach: float = 1.0) -> list[Trial]:

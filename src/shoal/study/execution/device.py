@@ -1,4 +1,4 @@
-"""Choose a study's device. The choice is recorded, because rounding differs by device."""
+"""Choose a study's device and its arithmetic. The choice is recorded, because devices round differently."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any, Literal, get_args
 
 import torch
 
+from shoal._support.config import check_choice
 from shoal._support.cpu import available_cpus
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
@@ -27,10 +28,7 @@ def resolve_device(
     Raises:
         UsageError: The device is unknown, unavailable, or differs from the recorded one.
     """
-    if asked is not None and asked not in get_args(DeviceName):
-        raise UsageError(
-            f"Unknown device {asked!r}. Expected one of: {', '.join(get_args(DeviceName))}."
-        )
+    check_choice("auto" if asked is None else asked, get_args(DeviceName), "device")
     has_gpu = has_gpu or torch.cuda.is_available
     began = read_device(directory) if (directory.path / "study.json").exists() else None
     if began is None:
@@ -105,3 +103,22 @@ def exact_arithmetic(
         torch.set_deterministic_debug_mode("warn")
         with torch.cuda.device(device):
             yield
+
+
+@contextmanager
+def flushed_denormals() -> Generator[None, None, None]:
+    """Flush denormal floats to zero inside the block, if torch uses one thread.
+
+    The momentum of a weight without gradient (a dead unit, a constant pixel) decays to a denormal
+    and stays there, which doubles the step time. Flushing does not affect weights of normal size.
+    The setting is per thread, so with several threads it would make results depend on scheduling.
+    """
+    is_flushing = float(torch.tensor(1e-40, dtype=torch.float32).mul(1.0)) == 0.0
+    if torch.get_num_threads() != 1 or is_flushing:
+        yield
+        return
+    torch.set_flush_denormal(True)
+    try:
+        yield
+    finally:
+        torch.set_flush_denormal(False)

@@ -27,7 +27,7 @@ from torch import Tensor, nn
 from shoal.errors import UsageError
 from shoal.study.engines.contract import Engine, TunedWeights
 from shoal.study.engines.eager import load_weights
-from shoal.study.engines.trial_progress import DIVERGED_FACTOR, has_diverged
+from shoal.study.engines.task import DIVERGED_FACTOR, has_diverged
 from shoal.study.execution.validation import (
     BLOCK_SAMPLES,
     EvaluationModel,

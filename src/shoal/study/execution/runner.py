@@ -31,9 +31,8 @@ from shoal.study.confirmation import (
 )
 from shoal.study.design import draw_confirmations, draw_trials
 from shoal.study.directory import StudyDirectory
-from shoal.study.engines.denormals import flushed_denormals
 from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
-from shoal.study.execution.device import exact_arithmetic
+from shoal.study.execution.device import exact_arithmetic, flushed_denormals
 from shoal.study.execution.engine_factory import EngineFactory
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyExtended, is_full_disk

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 
 from shoal.study.design import draw_trials
 from shoal.study.engines.autotuning import autotune
-from shoal.study.engines.denormals import flushed_denormals
 from shoal.study.engines.registry import build_engine
 from shoal.study.engines.task import Task
+from shoal.study.execution.device import flushed_denormals
 from shoal.study.execution.engine_factory import create_evaluator
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.planning.probe import one_thread, wrap_step_errors

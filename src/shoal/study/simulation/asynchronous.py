@@ -6,19 +6,19 @@ so when one worker's steps are needed, all pending steps are computed in one bat
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+import math
+from abc import abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from shoal.errors import DivergedError
 from shoal.study.simulation.clock import EventQueue, Floats
-from shoal.study.simulation.cluster import SimulatedCluster, SimulatedWorker
-from shoal.study.simulation.collectives import cost_messages, cost_transfer, schedule_transfers
+from shoal.study.simulation.cluster import Scheduler, SimulatedCluster, SimulatedWorker
 from shoal.study.simulation.config import ClusterEvent
+from shoal.study.simulation.network import cost_messages, schedule_transfers
 from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.training import WorkerSteps
 from shoal.study.simulation.triggers import forecast_rule
@@ -27,7 +27,7 @@ from shoal.sync.base import Outcome, Signals, SyncRule
 from shoal.sync.conflicts import check_features, list_features
 from shoal.sync.policies import apply_policies, merge_momentum
 from shoal.sync.states import remap_rows
-from shoal.sync.traffic import SCORE_BYTES, TransferRecord
+from shoal.sync.traffic import SCORE_BYTES
 
 
 @dataclass(kw_only=True)
@@ -53,16 +53,14 @@ class ScheduledSteps:
         return self.first + int((self.ends <= time).sum())
 
 
-class AsyncScheduler(ABC):
+class AsyncScheduler(Scheduler):
     """Event loop that handles each worker's sync points in order of virtual time."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
-        self.cluster, self.rule = cluster, cluster.setup.rule
-        self.exchange = cluster.exchange()
-        whole = self.rule.init(cluster.x, self.exchange, cluster.stack.shapes)
-        self._renew_exchange(count=False)
+        super().__init__(cluster)
         self.states: dict[int, Any] = {
-            member.number: remap_rows(whole, [row]) for row, member in enumerate(cluster.members)
+            member.number: remap_rows(self.state, [row])
+            for row, member in enumerate(cluster.members)
         }
         self.signals: dict[int, Signals] = {}
         self.scheduled: dict[int, ScheduledSteps] = {}
@@ -80,39 +78,22 @@ class AsyncScheduler(ABC):
     def _sync(self, row: int) -> None:
         """Run the rule for a worker that has reached its sync point."""
 
-    def _leader(self) -> int | None:
-        """Return the leader's row, if there is a leader."""
-        return None
-
-    def _center(self) -> Tensor | None:
-        return None
-
     def run(self) -> SimulatedRun:
         """Run until the sample budget is used, no workers remain, or all have diverged."""
-        cluster = self.cluster
-        for member in cluster.members:
+        for member in self.cluster.members:
             self._schedule_next(member)
-        try:
-            while cluster.members and not cluster.is_over:
-                self.time, (number, scheduled) = self._queue.take()
-                row = cluster.rank(number)
-                if row is not None and self.scheduled[number] is scheduled:
-                    self._arrive(row, scheduled)
-        except DivergedError as error:
-            cluster.record.ended = "diverged"
-            cluster.record.notes.append(str(error))
-        if not cluster.members:
-            cluster.record.ended = "nobody left"
-        self._evaluate(force=True)
-        self.cluster.record.take_payload(self.exchange.traffic)
-        return cluster.finalize()
+        return super().run()
+
+    def _advance(self) -> None:
+        self.time, (number, scheduled) = self._queue.take()
+        row = self.cluster.rank(number)
+        if row is not None and self.scheduled[number] is scheduled:
+            self._arrive(row, scheduled)
 
     def _schedule(self, member: SimulatedWorker, steps: int, passive_steps: int) -> None:
         """Draw a worker's samples and queue the end of its steps."""
-        row = self.cluster.rank(member.number)
-        assert row is not None, "the worker must be a member"
         ends = member.clock.ends(member.ready, first=member.done, steps=steps)
-        work = self.cluster.draw_steps(row, steps)
+        work = self.cluster.draw_steps(self.cluster.members.index(member), steps)
         scheduled = ScheduledSteps(
             work=work, passive_steps=passive_steps, first=member.done, start=member.ready, ends=ends
         )
@@ -126,36 +107,33 @@ class AsyncScheduler(ABC):
             cluster.record_steps(row, lived, member.kill_time)
             self._remove(row, "killed")
             return
-        self._compute(member.number)
+        self._compute(row, scheduled)
         cluster.record_steps(row, scheduled.work.steps, float(scheduled.ends[-1]))
         self._sync(row)
         if not self._apply_events(member):
             self._schedule_next(member)
         self._evaluate()
 
-    def _compute(self, number: int) -> None:
+    def _compute(self, row: int, scheduled: ScheduledSteps) -> None:
         """Compute a worker's steps, batched with the pending steps of the others."""
-        cluster = self.cluster
-        if not self.scheduled[number].is_computed:
-            pending = [
-                (row, self.scheduled[m.number])
-                for row, m in enumerate(cluster.members)
-                if m.number in self.scheduled and not self.scheduled[m.number].is_computed
-            ]
-            parts = [
-                replace(scheduled.work.part(0, scheduled.passive_steps), row=row)
-                for row, scheduled in pending
-            ]
-            losses = cluster.training.advance([part for part in parts if part.steps])
-            for part, (_, scheduled) in zip(parts, pending, strict=True):
-                scheduled.is_computed = True
-                if part.steps:
-                    self._observe(part, losses[part.row])
-        scheduled, row = self.scheduled[number], cluster.rank(number)
-        assert row is not None, "the worker must be a member"
+        if not scheduled.is_computed:
+            self._compute_pending(range(self.cluster.count))
         for step in range(scheduled.passive_steps, scheduled.work.steps):
             one = replace(scheduled.work.part(step, step + 1), row=row)
             self._run_hooked_step(one, is_last=step + 1 == scheduled.work.steps)
+
+    def _compute_pending(self, rows: Iterable[int]) -> None:
+        """Compute, in one batch, the leading steps that are still pending for these rows."""
+        parts: list[WorkerSteps] = []
+        for row in rows:
+            scheduled = self.scheduled.get(self.cluster.members[row].number)
+            if scheduled is not None and not scheduled.is_computed:
+                scheduled.is_computed = True
+                if scheduled.passive_steps:
+                    parts.append(replace(scheduled.work.part(0, scheduled.passive_steps), row=row))
+        losses = self.cluster.training.advance(parts)
+        for part in parts:
+            self._observe(part, losses[part.row])
 
     def _observe(self, work: WorkerSteps, losses: Floats) -> None:
         cluster, number = self.cluster, self.cluster.members[work.row].number
@@ -176,10 +154,18 @@ class AsyncScheduler(ABC):
         losses = cluster.training.advance([work])
         self._observe(work, losses[work.row])
         if not is_last:
-            outcome = rule.rest(self.states[number], own_row, self.exchange.only(work.row))
-            if outcome.x is not own_row:
-                own_row.copy_(outcome.x)
-            self.states[number] = outcome.state
+            self._rest(work.row)
+
+    def _rest(self, row: int) -> None:
+        """Run the rule's hook for a step that no round follows."""
+        number = self.cluster.members[row].number
+        own_row = self.cluster.x[row : row + 1]
+        self._adopt(row, self.rule.rest(self.states[number], own_row, self.exchange.only(row)))
+
+    def _adopt(self, row: int, outcome: Outcome[Any]) -> None:
+        """Give a worker the weights and the state that its rule returned."""
+        self.cluster.x[row : row + 1].copy_(outcome.x)
+        self.states[self.cluster.members[row].number] = outcome.state
 
     def _apply_events(self, member: SimulatedWorker) -> bool:
         """Apply due membership events at a worker's sync point. Return whether it was removed."""
@@ -203,21 +189,15 @@ class AsyncScheduler(ABC):
     def _join(self, event: ClusterEvent, donor: SimulatedWorker) -> None:
         """Add workers that copy their state from ``donor``."""
         cluster = self.cluster
-        row = cluster.rank(donor.number)
-        assert row is not None
         self._flush_pending(skip=donor.number)
-        new = cluster.add(event, row, donor.ready)
+        new = cluster.add(event, cluster.members.index(donor), donor.ready)
         self._renew_exchange()
         for index in new:
             member = cluster.members[index]
-            hops = (donor.number, member.number)
-            transfer = TransferRecord(kind="send", workers=hops, size=cluster.stack.snapshot_bytes)
-            self.exchange.traffic.add(transfer)
-            ready = dict.fromkeys(hops, donor.ready)
-            timing = schedule_transfers(cluster.links, self.exchange.traffic.take(), ready)
-            cluster.record.formula_bytes += timing.formula_bytes
-            member.record.exchanging += timing.exchanging[member.number]
-            member.ready = timing.ends[member.number]
+            transfers = self._send(donor.number, member.number, cluster.stack.snapshot_bytes)
+            timing = schedule_transfers(cluster.links, transfers, {member.number: donor.ready})
+            # Time spent waiting for the link is not counted for a worker that has yet to start.
+            member.block_for(replace(timing[member.number], waiting=0.0))
             self.states[member.number] = remap_rows(self.states[donor.number], [0], joined=[0])
             self.published[member.number] = cluster.x[index].clone()
             if donor.number in self.signals:
@@ -235,46 +215,13 @@ class AsyncScheduler(ABC):
 
     def _flush_pending(self, *, skip: int) -> None:
         """Compute pending steps before rows are reordered."""
-        for member in self.cluster.members:
-            scheduled = self.scheduled.get(member.number)
-            if member.number != skip and scheduled is not None and not scheduled.is_computed:
-                row = self.cluster.rank(member.number)
-                assert row is not None
-                part = replace(scheduled.work.part(0, scheduled.passive_steps), row=row)
-                scheduled.is_computed = True
-                if part.steps:
-                    self._observe(part, self.cluster.training.advance([part])[row])
+        for row, member in enumerate(self.cluster.members):
+            if member.number != skip:
+                self._compute_pending([row])
 
-    def _renew_exchange(self, *, count: bool = True) -> None:
-        old = self.exchange
-        if count:
-            self.cluster.record.take_payload(self.exchange.traffic)
-        self.exchange = self.cluster.exchange()
-        self.exchange.adopt(old)
-
-    def _evaluate(self, *, force: bool = False) -> None:
-        """Evaluate the weights that workers last published."""
-        cluster = self.cluster
-        if cluster.members:
-            x = torch.stack([self.published[member.number] for member in cluster.members])
-            cluster.evaluate(
-                x, leader=self._leader(), center=self._center(), force=force, now=self.time
-            )
-
-    def _wait_for_transfers(
-        self, transfers: Sequence[TransferRecord], member: SimulatedWorker
-    ) -> None:
-        """Block a worker until its transfers finish."""
-        timing = schedule_transfers(
-            self.cluster.links,
-            transfers,
-            {member.number: member.ready},
-            broadcast=self.cluster.setup.broadcast,
-        )
-        member.record.waiting += timing.waiting[member.number]
-        member.record.exchanging += timing.exchanging[member.number]
-        member.ready = timing.ends[member.number]
-        self.cluster.record.formula_bytes += timing.formula_bytes
+    def _stack_published(self) -> Tensor:
+        """Return the weights that workers last published, which are the ones to evaluate."""
+        return torch.stack([self.published[member.number] for member in self.cluster.members])
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -301,10 +248,10 @@ class SimulatedSnapshotExchange(AsyncExchange):
         members: Sequence[int],
         group_of: Sequence[int],
         snapshots: Mapping[int, SimulatedSnapshot],
-        score: float | None = None,
     ) -> None:
         super().__init__(rank, members, group_of)
-        self.snapshots, self.score = snapshots, score
+        self.snapshots = snapshots
+        self.score: float | None = None
         self.wanted: list[int] = []
         self.slot = ""
         """The optimizer slot that ``from_workers`` returns instead of the weights, if any."""
@@ -329,8 +276,7 @@ class SimulatedSnapshotExchange(AsyncExchange):
         return self.snapshots[number].weights
 
 
-@dataclass(frozen=True, kw_only=True)
-class SimulatedFetch:
+class SimulatedFetch(NamedTuple):
     """Snapshots in transit, with the view and signals of the round that requested them."""
 
     view: SimulatedSnapshotExchange
@@ -361,16 +307,11 @@ class AsyncLeaderScheduler(AsyncScheduler):
         self._fetches: dict[int, SimulatedFetch] = {}
         self._next_round: dict[int, int] = {}
 
-    def _leader(self) -> int | None:
-        """Return the row with the best published score, or 0 if there is none."""
-        known = {
-            n: snapshot.score
-            for n, snapshot in self.snapshots.items()
-            if snapshot.score == snapshot.score
-        }
-        if not known:
-            return 0
-        return self.cluster.rank(min(known, key=lambda number: (known[number], number)))
+    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
+        """The leader has the best published score. Without any, it is the first worker."""
+        known = [(s.score, n) for n, s in self.snapshots.items() if not math.isnan(s.score)]
+        leader = self.cluster.rank(min(known)[1]) if known else 0
+        return self._stack_published(), leader, None, self.time
 
     def _schedule_next(self, member: SimulatedWorker) -> None:
         """Schedule steps until the next round or until a fetch completes."""
@@ -393,10 +334,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
             self._next_round[member.number] += self.rule.period or 1
             self._round(row)
         elif self.rule.capabilities.anchored:
-            own_row = self.cluster.x[row : row + 1]
-            outcome = self.rule.rest(self.states[member.number], own_row, self.exchange.only(row))
-            own_row.copy_(outcome.x)
-            self.states[member.number] = outcome.state
+            self._rest(row)
 
     def _round(self, row: int) -> None:
         """Publish a snapshot and start fetching the best one."""
@@ -438,22 +376,12 @@ class AsyncLeaderScheduler(AsyncScheduler):
         cluster, member = self.cluster, self.cluster.members[row]
         size = self._snapshot_bytes()
         arrival = member.ready
-        for source in dict.fromkeys(view.wanted):
-            hop = TransferRecord(kind="send", workers=(source, member.number), size=size)
-            self.exchange.traffic.add(hop)
-            cost = cost_transfer(cluster.links.network, hop)
-            begin = cluster.links.start(cost.ports, arrival, cost.seconds)
-            cluster.links.count(cost.hops)
-            cluster.record.formula_bytes += cost.formula_bytes
-            arrival = begin + cost.seconds
-        self.exchange.traffic.take()
         sources = tuple(dict.fromkeys(view.wanted))
-        frozen = SimulatedSnapshotExchange(
-            row, view.members, view.group_of, view.snapshots, view.score
-        )
-        self._fetches[member.number] = SimulatedFetch(
-            view=frozen, sources=sources, arrival=arrival, signals=signals
-        )
+        for source in sources:
+            self._send(source, member.number, size)
+            cost = cost_messages(cluster.links.network, [(source, member.number, size)])
+            arrival = cluster.links.carry(cost, arrival) + cost.seconds
+        self._fetches[member.number] = SimulatedFetch(view, sources, arrival, signals)
 
     @property
     def _sent_slots(self) -> Mapping[str, Tensor]:
@@ -471,17 +399,10 @@ class AsyncLeaderScheduler(AsyncScheduler):
     def _send_scores(self, member: SimulatedWorker) -> None:
         """Count a score message to each peer. Over all workers this equals one all-gather."""
         cluster = self.cluster
-        others = [m.number for m in cluster.members if m is not member]
-        for other in others:
-            self.exchange.traffic.add(
-                TransferRecord(kind="send", workers=(member.number, other), size=SCORE_BYTES)
-            )
-        self.exchange.traffic.take()
-        cost = cost_messages(
-            cluster.links.network, [(member.number, o, SCORE_BYTES) for o in others]
-        )
-        cluster.links.count(cost.hops)
-        cluster.record.formula_bytes += cost.formula_bytes
+        sent = [(member.number, m.number, SCORE_BYTES) for m in cluster.members if m is not member]
+        for message in sent:
+            self._send(*message)
+        cluster.links.count(cost_messages(cluster.links.network, sent))
 
     def _apply(self, row: int, fetch: SimulatedFetch) -> None:
         """Apply the pull that was chosen when the fetch started."""
@@ -491,8 +412,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
         signals = replace(fetch.signals, judge=self._make_scorer(row))
         outcome = self.rule.exchange_round(self.states[member.number], own_row, view, signals)
         self._apply_policies(row, outcome, view)
-        own_row.copy_(outcome.x)
-        self.states[member.number] = outcome.state
+        self._adopt(row, outcome)
         for source in fetch.sources:
             snapshot = view.snapshots[source]
             cluster.record.snapshot_ages.append(member.ready - snapshot.time)
@@ -521,13 +441,9 @@ class AsyncLeaderScheduler(AsyncScheduler):
 
     def _view(self, row: int) -> SimulatedSnapshotExchange:
         members = self.cluster.members
-        here = {member.number for member in members}
-        return SimulatedSnapshotExchange(
-            row,
-            [member.number for member in members],
-            [member.group for member in members],
-            {number: snapshot for number, snapshot in self.snapshots.items() if number in here},
-        )
+        numbers = [member.number for member in members]
+        groups = [member.group for member in members]
+        return SimulatedSnapshotExchange(row, numbers, groups, dict(self.snapshots))
 
     def _signals(self, row: int) -> Signals:
         cluster, number = self.cluster, self.cluster.members[row].number
@@ -565,12 +481,11 @@ class ParameterServerScheduler(AsyncScheduler):
     Each worker pulls from and pushes to the server. Workers queue for the server's two ports.
     """
 
-    def _center(self) -> Tensor | None:
-        return self.exchange.server
+    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
+        return self._stack_published(), None, self.exchange.server, self.time
 
     def _schedule_next(self, member: SimulatedWorker) -> None:
-        row = self.cluster.rank(member.number)
-        assert row is not None
+        row = self.cluster.members.index(member)
         forecast = forecast_rule(
             self.rule, self.states[member.number], self.cluster.x[row : row + 1], self.exchange
         )
@@ -587,10 +502,14 @@ class ParameterServerScheduler(AsyncScheduler):
             cluster.stack.set_auxiliary(
                 apply_policies(self.rule, outcome, auxiliary, alone), 1, first=row
             )
-        own_row.copy_(outcome.x)
-        self.states[member.number] = outcome.state
+        self._adopt(row, outcome)
         self.published[member.number] = own_row[0].clone()
-        self._wait_for_transfers(self.exchange.traffic.take(), member)
+        transfers = self.exchange.traffic.take()
+        ready = {member.number: member.ready}
+        timing = schedule_transfers(
+            cluster.links, transfers, ready, broadcast=cluster.setup.broadcast
+        )
+        member.block_for(timing[member.number])
         cluster.leases.commit_round([member.number])
         cluster.record.rounds += 1
         for event in outcome.events:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -12,27 +14,28 @@ from torch import Tensor
 
 from shoal.data import Order
 from shoal.data.order import Indices
-from shoal.errors import UsageError
+from shoal.errors import DivergedError, UsageError
 from shoal.study.engines.parameter_stack import NotStackable
 from shoal.study.simulation.clock import Floats, WorkerClock
 from shoal.study.simulation.config import ClusterEvent, SimulationConfig
-from shoal.study.simulation.evaluation import OutputModelEvaluator, ReplicaEvaluator
+from shoal.study.simulation.evaluation import ReplicaEvaluator
 from shoal.study.simulation.faults import FaultInjector
 from shoal.study.simulation.leases import ShardedSampler, SharedSampler
-from shoal.study.simulation.network import LINKS, NetworkState
+from shoal.study.simulation.network import LINKS, NetworkState, TransferTiming
 from shoal.study.simulation.record import SimulatedEvaluation, SimulatedRun, SimulatedWorkerRecord
-from shoal.study.simulation.training import EagerTrainer, ReplicaStack, ReplicaTrainer, WorkerSteps
+from shoal.study.simulation.training import EagerTrainer, ReplicaStack, WorkerSteps
 from shoal.study.simulation.vectorized import VectorizedTrainer
 from shoal.sync.base import ScoreName
 from shoal.sync.groups import even_groups, rebalance_groups
 from shoal.sync.scoring import resolve_score
 from shoal.sync.stacked import Stacked
+from shoal.sync.traffic import TransferRecord
 
 _PROBE_SEED = 20190527
 _RECENT_STEPS = 4
 
 
-@dataclass(kw_only=True)
+@dataclass(kw_only=True, eq=False)
 class SimulatedWorker:
     """An active worker.
 
@@ -52,7 +55,19 @@ class SimulatedWorker:
     record: SimulatedWorkerRecord
     done: int = 0
     kill_time: float = math.inf
-    recent: Indices
+    recent: Indices = field(default_factory=lambda: np.empty(0, dtype=np.int64))
+
+    def wait_until(self, time: float) -> None:
+        """Idle until ``time``, unless it has passed."""
+        if self.ready < time:
+            self.record.waiting += time - self.ready
+            self.ready = time
+
+    def block_for(self, timing: TransferTiming) -> None:
+        """Idle until the worker's transfers are over."""
+        self.record.waiting += timing.waiting
+        self.record.exchanging += timing.exchanging
+        self.ready = timing.end
 
 
 class SimulatedCluster:
@@ -64,27 +79,21 @@ class SimulatedCluster:
         model = workload.build(setup.seed)
         self.stack = ReplicaStack(model, setup.optimizer, setup.capacity)
         self.training = self._training()
-        self.judge = ReplicaEvaluator(workload, self.stack)
+        self.judge = ReplicaEvaluator(setup, self.stack)
         self.links = NetworkState(setup.resolved_network)
         samples = workload.samples("train")
-        self.leases: SharedSampler | ShardedSampler = (
-            ShardedSampler(samples=samples, seed=setup.seed, workers=setup.workers)
-            if setup.shards == "fixed"
-            else SharedSampler(
-                samples=samples,
-                seed=setup.seed,
-                block=setup.lease_steps * setup.local_batch,
-                lost=setup.lost,
+        if setup.shards == "fixed":
+            self.leases = ShardedSampler(samples=samples, seed=setup.seed, workers=setup.workers)
+        else:
+            block = setup.lease_steps * setup.local_batch
+            self.leases = SharedSampler(
+                samples=samples, seed=setup.seed, block=block, lost=setup.lost
             )
-        )
         probe = Order(n=samples, seed=_PROBE_SEED, epoch=0)
         self.probe: Indices = probe.take(0, min(setup.probe_samples, samples))
-        self.measures = OutputModelEvaluator(setup, self.stack, self.judge, self.probe)
         self.record = SimulatedRun(settings={}, engine=self.training.name, target=setup.target)
         self.members: list[SimulatedWorker] = []
-        self._next_id = 0
         self._events = list(setup.events)
-        self._next_evaluation = setup.evaluation_samples
         self.factor = None if setup.schedule is None else setup.schedule.resolve(setup.samples)
         groups = even_groups(setup.workers, setup.group_count)
         for rank in range(setup.workers):
@@ -92,7 +101,7 @@ class SimulatedCluster:
             self.stack.load_model(rank, workload.build(seed))
             self._add_worker(groups[rank], 0.0)
 
-    def _training(self) -> ReplicaTrainer:
+    def _training(self) -> EagerTrainer | VectorizedTrainer:
         setup = self.setup
         plain = EagerTrainer(self.stack, setup.workload, setup.optimizer, setup.seed)
         if setup.mode == "loop":
@@ -150,25 +159,22 @@ class SimulatedCluster:
 
     def rank(self, worker: int) -> int | None:
         """Return a worker's row, or None if it is not active."""
-        for index, member in enumerate(self.members):
-            if member.number == worker:
-                return index
-        return None
+        return next((row for row, m in enumerate(self.members) if m.number == worker), None)
 
     def _add_worker(
         self, group: int, time: float, event: ClusterEvent | None = None
     ) -> SimulatedWorker:
-        setup, number = self.setup, self._next_id
-        self._next_id += 1
+        setup = self.setup
+        number = len(self.record.workers)
         slowdown = setup.slowdowns.get(number, 1.0 if event is None else event.slowdown)
         faults = setup.faults.get(number, () if event is None else event.faults)
         clock = WorkerClock(
             setup.pace, worker=number, slowdown=slowdown, stalls=setup.stalls.get(number, ())
         )
         kills = [
-            one.at_seconds
-            for one in self._events
-            if one.kind == "kill" and one.worker == number and one.at_seconds is not None
+            cast(float, e.at_seconds)
+            for e in self._events
+            if e.is_timed_kill and e.worker == number
         ]
         record = SimulatedWorkerRecord(
             worker=number,
@@ -185,7 +191,6 @@ class SimulatedCluster:
             ready=time,
             kill_time=min(kills, default=math.inf),
             record=record,
-            recent=np.empty(0, dtype=np.int64),
         )
         self.record.workers.append(record)
         self.members.append(member)
@@ -193,12 +198,7 @@ class SimulatedCluster:
 
     def due_events(self, now: float) -> list[ClusterEvent]:
         """Remove and return the membership events that are due, earliest first."""
-        used = self.leases.used
-        due = [
-            event
-            for event in self._events
-            if event.due(now, used) and not self._is_timed_kill(event)
-        ]
+        due = [e for e in self._events if e.due(now, self.leases.used) and not e.is_timed_kill]
         self._events = [event for event in self._events if event not in due]
         return sorted(due, key=lambda event: (event.at_seconds or 0.0, event.at_samples or 0))
 
@@ -206,39 +206,28 @@ class SimulatedCluster:
         """Requeue an event that cannot be applied yet."""
         self._events.append(event)
 
-    def _is_timed_kill(self, event: ClusterEvent) -> bool:
-        """Timed kills of a named worker are handled through its ``kill_time``."""
-        return event.kind == "kill" and event.at_seconds is not None and event.worker is not None
-
     def find_target(self, event: ClusterEvent) -> int | None:
         """Return the row that a leave or kill applies to, or None if that worker is not active."""
         if event.worker is not None:
             return self.rank(event.worker)
-        if not self.members:
-            return None
-        return max(range(self.count), key=lambda index: self.members[index].number)
+        return self.count - 1 if self.members else None  # Members are in the order of joining.
 
     def remove(self, rows: Iterable[int], how: str) -> list[int]:
         """Remove workers as ``"left"`` or ``"killed"``. Return the old rows of the survivors."""
-        gone = sorted(set(rows))
-        stay = [index for index in range(self.count) if index not in gone]
-        before = self.count
-        names = [self.members[index].number for index in gone]
-        for index in gone:
-            member = self.members[index]
+        gone = [self.members[row] for row in sorted(set(rows))]
+        stay = [row for row, member in enumerate(self.members) if member not in gone]
+        for member in gone:
             self.leases.drop(member.number)
-            if how == "killed" and member.kill_time > member.ready:  # killed while idle
-                member.record.waiting += member.kill_time - member.ready
-                member.ready = member.kill_time
+            if how == "killed":  # It may have been idle.
+                member.wait_until(member.kill_time)
             member.record.left = member.ready
             member.record.how = how
-            self.record.virtual_seconds = max(self.record.virtual_seconds, member.record.left)
-        time = max((self.members[index].record.left or 0.0 for index in gone), default=0.0)
+        time = max((member.ready for member in gone), default=0.0)
+        self.record.virtual_seconds = max(self.record.virtual_seconds, time)
         self.stack.reorder(stay)
-        self.members = [self.members[index] for index in stay]
-        kind = "kill" if how == "killed" else "leave"
-        self.record_event(
-            kind, time, workers=names, workers_before=before, workers_after=self.count
+        self.members = [self.members[row] for row in stay]
+        self._record_change(
+            "kill" if how == "killed" else "leave", time, gone, len(stay) + len(gone)
         )
         self._rebalance(time)
         return stay
@@ -246,28 +235,25 @@ class SimulatedCluster:
     def add(self, event: ClusterEvent, donor: int, time: float) -> list[int]:
         """Add workers as copies of row ``donor`` and return their rows."""
         before = self.count
-        new: list[int] = []
-        for _ in range(event.workers):
-            sizes = dict.fromkeys(range(self.setup.group_count), 0)
-            for member in self.members:
-                sizes[member.group] += 1
-            group = min(sizes, key=lambda g: (sizes[g], g))
+        for row in range(before, before + event.workers):
+            group = min(range(self.setup.group_count), key=[m.group for m in self.members].count)
             peers = [m.number for m in self.members if m.group == group]
-            row = self.count
             self.stack.clone_row(donor, row)
             member = self._add_worker(group, time, event)
-            if self.setup.group_count > 1 and peers:
-                self._place_on_node(self.links.network.node(peers[0]), member.number)
-            new.append(row)
-        names = [self.members[row].number for row in new]
-        self.record_event(
-            "join", time, workers=names, workers_before=before, workers_after=self.count
-        )
-        return new
+            if self.setup.group_count > 1 and peers:  # It joins the node of its group.
+                network = self.links.network
+                nodes = {**network.nodes, member.number: network.node(peers[0])}
+                self.links.network = replace(network, nodes=nodes)
+        self._record_change("join", time, self.members[before:], before)
+        return list(range(before, self.count))
 
-    def _place_on_node(self, node: int, worker: int) -> None:
-        network = self.links.network
-        self.links.network = replace(network, nodes={**network.nodes, worker: node})
+    def _record_change(
+        self, kind: str, time: float, who: list[SimulatedWorker], before: int
+    ) -> None:
+        names = [member.number for member in who]
+        self.record_event(
+            kind, time, workers=names, workers_before=before, workers_after=self.count
+        )
 
     def _rebalance(self, time: float) -> None:
         """Even out the group sizes after a worker is removed."""
@@ -338,39 +324,87 @@ class SimulatedCluster:
             reported.append(member.faults.reported(loss, member.done))
         return torch.tensor(reported, dtype=torch.float64)
 
-    def evaluate(
-        self,
-        x: Tensor,
-        *,
-        leader: int | None,
-        center: Tensor | None,
-        force: bool = False,
-        now: float | None = None,
-    ) -> None:
-        """Evaluate the weights ``x`` if an evaluation is due or forced. ``leader`` is a row."""
-        samples = self.leases.used
-        last = self.record.evaluations[-1].samples if self.record.evaluations else -1
-        if not self.members or samples == last or (samples < self._next_evaluation and not force):
-            return
-        every = self.setup.evaluation_samples
-        self._next_evaluation = (samples // every + 1) * every
-        self.record.add_evaluation(
-            SimulatedEvaluation(
-                samples=samples,
-                virtual_seconds=self.now if now is None else now,
-                bytes=sum(self.links.counted_bytes.values()),
-                steps=self.record.steps,
-                scores=self.measures.scores(x, leader, center),
-            )
-        )
 
-    def finalize(self) -> SimulatedRun:
-        """Add the final totals to the record and return it."""
-        record = self.record
-        record.virtual_seconds = max(record.virtual_seconds, self.now)
-        record.counted_bytes = {name: self.links.counted_bytes[name] for name in LINKS}
-        record.messages = {name: self.links.messages[name] for name in LINKS}
-        leases = self.leases
-        record.drawn, record.used = leases.drawn, leases.used
-        record.discarded, record.pending = leases.discarded, leases.pending
+class Scheduler(ABC):
+    """Runs a rule on a cluster and fills its record. Subclasses decide when workers synchronize.
+
+    Attributes:
+        exchange: The rule's view of the active workers. It is replaced when they change.
+        state: The rule's state for all workers.
+    """
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self.cluster = cluster
+        self.rule = cluster.setup.rule
+        initial = cluster.exchange()
+        self.state: Any = self.rule.init(cluster.x, initial, cluster.stack.shapes)
+        # All workers know the initial state, so its traffic is not counted.
+        self.exchange = cluster.exchange()
+        self.exchange.adopt(initial)
+        self._next_evaluation = cluster.setup.evaluation_samples
+
+    @abstractmethod
+    def _advance(self) -> None:
+        """Simulate up to and including the next sync point."""
+
+    @abstractmethod
+    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
+        """Return the weights to evaluate, the leader's row, the center and the virtual time."""
+
+    def run(self) -> SimulatedRun:
+        """Run until the sample budget is used, no workers remain, or all have diverged."""
+        cluster = self.cluster
+        record = cluster.record
+        try:
+            while not cluster.is_over:
+                self._advance()
+        except DivergedError as error:
+            record.ended = "diverged"
+            record.notes.append(str(error))
+        if not cluster.members:
+            record.ended = "nobody left"
+        self._evaluate(force=True)
+        record.take_payload(self.exchange.traffic)
+        record.virtual_seconds = max(record.virtual_seconds, cluster.now)
+        for name in LINKS:
+            record.counted_bytes[name] = cluster.links.counted_bytes[name]
+            record.messages[name] = cluster.links.messages[name]
+        record.formula_bytes = cluster.links.formula_bytes
+        for name in ("drawn", "used", "discarded", "pending"):
+            setattr(record, name, getattr(cluster.leases, name))
         return record
+
+    def _evaluate(self, *, force: bool = False) -> None:
+        """Evaluate the output models if that is due or forced, but once per count of samples."""
+        cluster = self.cluster
+        record = cluster.record
+        samples = cluster.leases.used
+        last = record.evaluations[-1].samples if record.evaluations else -1
+        if (
+            not cluster.members
+            or samples == last
+            or (samples < self._next_evaluation and not force)
+        ):
+            return
+        every = cluster.setup.evaluation_samples
+        self._next_evaluation = (samples // every + 1) * every
+        x, leader, center, now = self._get_output()
+        evaluation = SimulatedEvaluation(
+            samples=samples,
+            virtual_seconds=now,
+            bytes=sum(cluster.links.counted_bytes.values()),
+            steps=record.steps,
+            scores=cluster.judge.score_outputs(x, leader, center, cluster.probe),
+        )
+        record.add_evaluation(evaluation)
+
+    def _renew_exchange(self) -> None:
+        old = self.exchange
+        self.cluster.record.take_payload(old.traffic)
+        self.exchange = self.cluster.exchange()
+        self.exchange.adopt(old)
+
+    def _send(self, source: int, target: int, size: int) -> list[TransferRecord]:
+        """Record a message that the rule does not send itself, and take the pending transfers."""
+        self.exchange.traffic.add(TransferRecord(kind="send", workers=(source, target), size=size))
+        return self.exchange.traffic.take()

@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
+from shoal._support.config import check_choice
 from shoal.errors import UsageError
 from shoal.scaling.schedules import Schedule
 from shoal.study.simulation.clock import StepTimeModel, WorkerStall
-from shoal.study.simulation.collectives import BroadcastName
 from shoal.study.simulation.faults import WorkerFault
 from shoal.study.simulation.leases import LossPolicy, ShardName
-from shoal.study.simulation.network import NetworkTopology
+from shoal.study.simulation.network import BroadcastName, NetworkTopology
 from shoal.study.simulation.training import OptimizerConfig
 from shoal.study.simulation.triggers import TRIGGERS, TriggerName
 from shoal.study.workloads.workload import Workload
@@ -49,11 +49,7 @@ class ClusterEvent:
     faults: tuple[WorkerFault, ...] = ()
 
     def __post_init__(self) -> None:
-        if self.kind not in get_args(ClusterEventKind):
-            raise UsageError(
-                f"Unknown event kind {self.kind!r}. Expected one of: "
-                f"{', '.join(get_args(ClusterEventKind))}."
-            )
+        check_choice(self.kind, get_args(ClusterEventKind), "event kind")
         marks = [mark for mark in (self.at_seconds, self.at_samples) if mark is not None]
         if len(marks) != 1 or not 0 <= marks[0] < math.inf:
             raise UsageError(
@@ -76,6 +72,11 @@ class ClusterEvent:
         if self.at_seconds is not None:
             return seconds >= self.at_seconds
         return samples >= (self.at_samples or 0)
+
+    @property
+    def is_timed_kill(self) -> bool:
+        """Whether this kills a named worker at an exact time, which its ``kill_time`` handles."""
+        return self.kind == "kill" and self.at_seconds is not None and self.worker is not None
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -119,12 +120,8 @@ class SimulationConfig:
     pace: StepTimeModel = field(default_factory=StepTimeModel)
     network: NetworkTopology | None = None
     slowdowns: Mapping[int, float] = field(default_factory=dict[int, float])
-    stalls: Mapping[int, tuple[WorkerStall, ...]] = field(
-        default_factory=dict[int, tuple[WorkerStall, ...]]
-    )
-    faults: Mapping[int, tuple[WorkerFault, ...]] = field(
-        default_factory=dict[int, tuple[WorkerFault, ...]]
-    )
+    stalls: Mapping[int, tuple[WorkerStall, ...]] = field(default_factory=dict)
+    faults: Mapping[int, tuple[WorkerFault, ...]] = field(default_factory=dict)
     events: tuple[ClusterEvent, ...] = ()
     groups: int | None = None
     seed: int = 0
@@ -155,18 +152,11 @@ class SimulationConfig:
                 f"Cannot simulate {self.capacity:,} workers. Use at most {MAX_WORKERS:,}, "
                 "including those that join."
             )
-        choices = {
-            "trigger": TRIGGERS,
-            "mode": get_args(ModeName),
-            "shards": get_args(ShardName),
-            "broadcast": get_args(BroadcastName),
-            "split": ("val", "test"),
-        }
-        for name, known in choices.items():
-            if getattr(self, name) not in known:
-                raise UsageError(
-                    f"Unknown {name} {getattr(self, name)!r}. Expected one of: {', '.join(known)}."
-                )
+        check_choice(self.trigger, TRIGGERS, "trigger")
+        check_choice(self.mode, get_args(ModeName), "mode")
+        check_choice(self.shards, get_args(ShardName), "shards")
+        check_choice(self.broadcast, get_args(BroadcastName), "broadcast")
+        check_choice(self.split, ("val", "test"), "split")
         for model in self.models:
             if model not in get_args(ModelName):
                 raise UsageError(
@@ -201,15 +191,14 @@ class SimulationConfig:
             raise UsageError(
                 f"evaluate_every_samples must be at least 1, got {self.evaluate_every_samples}."
             )
-        joining = sum(event.workers for event in self.events if event.kind == "join")
         named = {name: tuple(getattr(self, name)) for name in ("slowdowns", "stalls", "faults")}
         named["events"] = tuple(e.worker for e in self.events if e.worker is not None)
         for name, workers in named.items():
             for worker in workers:
-                if not 0 <= worker < self.workers + joining:
+                if not 0 <= worker < self.capacity:
                     raise UsageError(
                         f"{name} refers to worker {worker}, but workers are numbered 0 to "
-                        f"{self.workers + joining - 1} in order of joining."
+                        f"{self.capacity - 1} in order of joining."
                     )
 
     @property

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.func import functional_call
@@ -14,19 +14,20 @@ from shoal.data.order import Indices
 from shoal.study.engines.eager import load_weights
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.training import ReplicaStack
-from shoal.study.workloads.workload import Workload
 from shoal.sync.policies import recompute_statistics
 
-_EVALUATION_BATCH = 1024
+_BATCH = 1024
 _STATISTICS_BATCH = 64
 
 
 class ReplicaEvaluator:
     """Computes losses and metrics for flat parameter vectors."""
 
-    def __init__(self, workload: Workload, stack: ReplicaStack) -> None:
-        self._workload, self._stack = workload, stack
-        self._model = workload.build(0).eval()
+    def __init__(self, setup: SimulationConfig, stack: ReplicaStack) -> None:
+        self._setup = setup
+        self._workload = setup.workload
+        self._stack = stack
+        self._model = setup.workload.build(0).eval()
 
     def metrics(
         self, vector: Tensor, buffers: Mapping[str, Tensor], split: str
@@ -37,22 +38,10 @@ class ReplicaEvaluator:
             if not bool(torch.isfinite(vector).all()):
                 return dict.fromkeys(self._workload.metrics, math.nan)
             return self._workload.evaluate(self._load(vector, buffers), split)
-        x, y = self._workload.split(split)
-        names = list(self._workload.metrics)
-        sums = dict.fromkeys(names, 0.0)
-        for part, wanted in zip(
-            x.split(_EVALUATION_BATCH), y.split(_EVALUATION_BATCH), strict=True
-        ):
-            output = self._outputs(vector, buffers, part)
-            for name in names:
-                sums[name] += float(self._workload.metrics[name](output, wanted).double().sum())
-        return {name: value / len(x) for name, value in sums.items()}
+        return self._average(self._workload.metrics, vector, buffers, *self._workload.split(split))
 
     def loss(
-        self,
-        vector: Tensor,
-        buffers: Mapping[str, Tensor],
-        samples: Indices | None = None,
+        self, vector: Tensor, buffers: Mapping[str, Tensor], samples: Indices | None = None
     ) -> float:
         """Return the mean loss on the given training samples, or on the validation set if None."""
         split = "val" if samples is None else "train"
@@ -62,13 +51,7 @@ class ReplicaEvaluator:
         if samples is not None:
             rows = torch.from_numpy(samples)
             x, y = x.index_select(0, rows), y.index_select(0, rows)
-        total = 0.0
-        for part, wanted in zip(
-            x.split(_EVALUATION_BATCH), y.split(_EVALUATION_BATCH), strict=True
-        ):
-            output = self._outputs(vector, buffers, part)
-            total += float(self._workload.loss(output, wanted).double().sum())
-        return total / len(x)
+        return self._average({"loss": self._workload.loss}, vector, buffers, x, y)["loss"]
 
     def recomputed(
         self, vector: Tensor, buffers: Mapping[str, Tensor], samples: Indices
@@ -89,70 +72,66 @@ class ReplicaEvaluator:
         ]
 
     @torch.no_grad()
-    def _outputs(self, vector: Tensor, buffers: Mapping[str, Tensor], x: Tensor) -> Tensor:
-        return functional_call(self._model, dict(self._stack.named(vector, buffers)), (x,))
+    def _average(
+        self,
+        functions: Mapping[str, Any],
+        vector: Tensor,
+        buffers: Mapping[str, Tensor],
+        x: Tensor,
+        y: Tensor,
+    ) -> dict[str, float]:
+        """Return the means of per-sample functions of the model's outputs."""
+        weights = dict(self._stack.named(vector, buffers))
+        sums = dict.fromkeys(functions, 0.0)
+        for part, wanted in zip(x.split(_BATCH), y.split(_BATCH), strict=True):
+            output = functional_call(self._model, weights, (part,))
+            for name, function in functions.items():
+                sums[name] += float(function(output, wanted).double().sum())
+        return {name: total / len(x) for name, total in sums.items()}
 
-
-class OutputModelEvaluator:
-    """Evaluates the output models: leader, mean, near_best, best and center."""
-
-    def __init__(
-        self, setup: SimulationConfig, stack: ReplicaStack, judge: ReplicaEvaluator, probe: Indices
-    ) -> None:
-        self._setup, self._stack, self._judge, self._probe = setup, stack, judge, probe
-
-    def scores(
-        self, x: Tensor, leader: int | None, center: Tensor | None
+    def score_outputs(
+        self, x: Tensor, leader: int | None, center: Tensor | None, probe: Indices
     ) -> dict[str, dict[str, float]]:
-        """Return ``{model: {metric: value}}`` for weights ``[p, d]``, a leader row and center ``[1,
-        d]``.
+        """Evaluate the configured output models: leader, mean, near_best, best and center.
+
+        Returns:
+            ``{model: {metric: value}}`` for weights ``[p, d]``, a leader row and a center ``[1, d]``.
         """
-        wanted, all_rows = self._setup.models, list(range(len(x)))
+        setup = self._setup
+
+        def score(vector: Tensor, rows: list[int]) -> dict[str, float]:
+            # Floating-point buffers are averaged over the rows. Integer ones come from the first.
+            buffers = {
+                name: stacked[rows].mean(0) if stacked.is_floating_point() else stacked[rows][0]
+                for name, stacked in self._stack.buffers.items()
+            }
+            if buffers and setup.rule.statistics_policy == "recompute":
+                buffers = self.recomputed(vector, buffers, probe)
+            return self.metrics(vector, buffers, setup.split)
+
+        def score_mean(rows: list[int]) -> dict[str, float]:
+            return score(x[rows].double().mean(0).to(x.dtype), rows)
+
+        everyone = list(range(len(x)))
         result: dict[str, dict[str, float]] = {}
-        if "leader" in wanted and leader is not None:
-            result["leader"] = self._metrics(x[leader], [leader])
-        if "mean" in wanted:
-            finite = [row for row in all_rows if bool(torch.isfinite(x[row]).all())]
-            result["mean"] = self._metrics(_mean(x, finite or all_rows), finite or all_rows)
-        if "near_best" in wanted:
-            near = self._near_best(x) or all_rows
-            result["near_best"] = self._metrics(_mean(x, near), near)
-        if "best" in wanted:
-            each = [self._metrics(x[row], [row]) for row in all_rows]
-            key = self._setup.target[0] if self._setup.target else next(iter(each[0]))
-            sign = (
-                -1 if getattr(self._setup.workload.metrics[key], "larger_is_better", False) else 1
+        if "leader" in setup.models and leader is not None:
+            result["leader"] = score(x[leader], [leader])
+        if "mean" in setup.models:
+            result["mean"] = score_mean(
+                [row for row in everyone if x[row].isfinite().all()] or everyone
             )
-            values = [
-                sign * scores[key] if math.isfinite(scores[key]) else math.inf for scores in each
-            ]
-            result["best"] = each[int(np.argmin(values))]
-        if "center" in wanted and center is not None:
-            result["center"] = self._metrics(center[0], all_rows)
+        if "near_best" in setup.models:
+            losses = self.losses(x, [probe] * len(x))
+            limit = min(filter(math.isfinite, losses), default=-math.inf) + setup.margin
+            result["near_best"] = score_mean(
+                [row for row in everyone if losses[row] <= limit] or everyone
+            )
+        if "best" in setup.models:
+            each = [score(x[row], [row]) for row in everyone]
+            key = setup.target[0] if setup.target else next(iter(each[0]))
+            sign = -1 if getattr(self._workload.metrics[key], "larger_is_better", False) else 1
+            finite = [scores for scores in each if math.isfinite(scores[key])]
+            result["best"] = min(finite, key=lambda scores: sign * scores[key], default=each[0])
+        if "center" in setup.models and center is not None:
+            result["center"] = score(center[0], everyone)
         return result
-
-    def _near_best(self, x: Tensor) -> list[int]:
-        """Return the rows whose probe loss is within the margin of the lowest finite one."""
-        losses = self._judge.losses(x, [self._probe] * len(x))
-        lowest = min((loss for loss in losses if math.isfinite(loss)), default=-math.inf)
-        return [row for row, loss in enumerate(losses) if loss <= lowest + self._setup.margin]
-
-    def _metrics(self, vector: Tensor, rows: Sequence[int]) -> dict[str, float]:
-        """Evaluate with the buffers of ``rows``, or recomputed ones if the rule asks for that."""
-        split = self._setup.split
-        if self._stack.buffers and self._setup.rule.statistics_policy == "recompute":
-            again = self._judge.recomputed(vector, self._buffers(rows), self._probe)
-            return self._judge.metrics(vector, again, split)
-        return self._judge.metrics(vector, self._buffers(rows), split)
-
-    def _buffers(self, rows: Sequence[int]) -> Mapping[str, Tensor]:
-        """Average floating-point buffers over rows. Integer buffers come from the first row."""
-        result: dict[str, Tensor] = {}
-        for name, buffers in self._stack.buffers.items():
-            chosen = buffers[list(rows)]
-            result[name] = chosen.mean(0) if torch.is_floating_point(chosen) else chosen[0]
-        return result
-
-
-def _mean(x: Tensor, rows: Sequence[int]) -> Tensor:
-    return x[list(rows)].double().mean(0).to(x.dtype)

@@ -18,6 +18,7 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
+from shoal._support.config import check_choice
 from shoal.errors import UsageError
 
 FaultName = Literal["flip", "noise", "nan", "frozen", "lr", "lie"]
@@ -34,11 +35,7 @@ class WorkerFault:
     from_step: int = 0
 
     def __post_init__(self) -> None:
-        if self.kind not in get_args(FaultName):
-            raise UsageError(
-                f"Unknown fault kind {self.kind!r}. Expected one of: "
-                f"{', '.join(get_args(FaultName))}."
-            )
+        check_choice(self.kind, get_args(FaultName), "fault kind")
         if not math.isfinite(self.scale) or (self.kind != "lie" and self.scale < 0):
             raise UsageError(
                 "A fault's scale must be finite, and non-negative unless its kind is 'lie', got "

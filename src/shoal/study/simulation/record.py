@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
@@ -159,20 +160,8 @@ class SimulatedRun:
         }
         for row, worker in zip(result["workers"], self.workers, strict=True):
             row["idle_share"] = worker.idle_share
-        cleaned = _to_json(result)
-        assert isinstance(cleaned, dict)
-        return cleaned
+        return json.loads(json.dumps(result), parse_constant=lambda _: None)
 
     def _share(self, what: str) -> float:
         total = sum(w.computing + w.waiting + w.exchanging for w in self.workers)
         return sum(getattr(w, what) for w in self.workers) / total if total else math.nan
-
-
-def _to_json(value: object) -> object:
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, Mapping):
-        return {str(key): _to_json(part) for key, part in value.items()}
-    if isinstance(value, list | tuple):
-        return [_to_json(part) for part in value]
-    return value

@@ -10,11 +10,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.errors import DivergedError
-from shoal.study.simulation.cluster import SimulatedCluster
-from shoal.study.simulation.collectives import TransferTiming, schedule_transfers
+from shoal.study.simulation.cluster import Scheduler, SimulatedCluster
 from shoal.study.simulation.config import ClusterEvent
-from shoal.study.simulation.record import SimulatedRun
+from shoal.study.simulation.network import TransferTiming, schedule_transfers
 from shoal.study.simulation.training import WorkerSteps
 from shoal.study.simulation.triggers import (
     PeriodResult,
@@ -24,7 +22,7 @@ from shoal.study.simulation.triggers import (
     plan_fixed,
     plan_total_count,
 )
-from shoal.sync.base import Outcome, ScoreName, Signals
+from shoal.sync.base import Outcome, Signals
 from shoal.sync.conflicts import Feature, check_features
 from shoal.sync.policies import AuxiliaryState, apply_policies
 from shoal.sync.stacked import Stacked
@@ -32,15 +30,11 @@ from shoal.sync.states import remap_rows
 from shoal.sync.traffic import TransferRecord
 
 
-class SynchronousScheduler:
+class SynchronousScheduler(Scheduler):
     """Alternates local training with a round among all workers."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
-        self.cluster, self.rule = cluster, cluster.setup.rule
-        self.exchange = cluster.exchange()
-        self.state: Any = self.rule.init(cluster.x, self.exchange, cluster.stack.shapes)
-        # All workers know the initial state, so initialization costs no traffic.
-        self._renew_exchange(count=False)
+        super().__init__(cluster)
         self._messages_arrive_at = 0.0
         self._periods = PeriodPlanner(cluster)
         self._last: Tensor | None = None
@@ -53,22 +47,13 @@ class SynchronousScheduler:
         """The rule's center variable, if it has one."""
         return self.exchange.server if self.exchange.has_server else self.rule.center(self.state)
 
-    def run(self) -> SimulatedRun:
-        """Run until the sample budget is used, no workers remain, or all have diverged."""
-        cluster = self.cluster
-        try:
-            while not cluster.is_over:
-                self._apply_events()
-                if cluster.members:
-                    self._period()
-        except DivergedError as error:
-            cluster.record.ended = "diverged"
-            cluster.record.notes.append(str(error))
-        if not cluster.members:
-            cluster.record.ended = "nobody left"
-        self._evaluate(force=True)
-        self.cluster.record.take_payload(self.exchange.traffic)
-        return cluster.finalize()
+    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
+        return self.cluster.x, self.cluster.rank(self.leader), self.center, self.cluster.now
+
+    def _advance(self) -> None:
+        self._apply_events()
+        if self.cluster.members:
+            self._period()
 
     def _period(self) -> None:
         cluster = self.cluster
@@ -98,9 +83,7 @@ class SynchronousScheduler:
         if self.rule.period is None and not self.rule.reduces_gradients:
             return
         for member in self.cluster.members:
-            if member.ready < time:
-                member.record.waiting += time - member.ready
-                member.ready = time
+            member.wait_until(time)
 
     def _train(self, work: Sequence[WorkerSteps], forecast: RuleForecast) -> None:
         """Run a period's steps: in bulk while the rule only observes, then one at a time."""
@@ -120,41 +103,38 @@ class SynchronousScheduler:
 
     def _run_passive_steps(self, work: Sequence[WorkerSteps]) -> None:
         """Run steps that the rule only observes."""
-        cluster, rule = self.cluster, self.rule
-        losses = cluster.training.advance([one for one in work if one.steps])
-        steps = max(one.steps for one in work)
+        reported = self._train_and_report(work, max(one.steps for one in work))
+        made = np.arange(reported.shape[1]) < np.array([[one.steps] for one in work])
+        counts = torch.from_numpy(made) * self.cluster.setup.local_batch
+        for losses, samples in zip(reported.unbind(1), counts.unbind(1), strict=True):
+            self._observe(losses, samples)
+
+    def _train_and_report(self, work: Sequence[WorkerSteps], steps: int) -> Tensor:
+        """Train, and return the reported losses ``[workers, steps]``, with 0 for steps not taken."""
+        cluster = self.cluster
+        busy = [one for one in work if one.steps]
+        losses = cluster.training.advance(busy)
         reported = np.zeros((len(work), steps))
-        for one in work:
-            if one.steps:
-                reported[one.row, : one.steps] = cluster.reported(
-                    one.row, losses[one.row], one.first
-                )
-        made = np.arange(steps) < np.array([[one.steps] for one in work])
-        values, counts = (
-            torch.from_numpy(reported),
-            torch.from_numpy(made) * cluster.setup.local_batch,
-        )
-        for step in range(steps):
-            self._last, self._counts = values[:, step], counts[:, step]
-            signals = Signals(lr=cluster.lr, losses=self._last, counts=self._counts)
-            self.state = rule.observe(self.state, signals)
+        for one in busy:
+            reported[one.row, : one.steps] = cluster.reported(one.row, losses[one.row], one.first)
+        return torch.from_numpy(reported)
+
+    def _observe(self, losses: Tensor, counts: Tensor) -> None:
+        self._last = losses
+        self._counts = counts
+        signals = Signals(lr=self.cluster.lr, losses=losses, counts=counts)
+        self.state = self.rule.observe(self.state, signals)
 
     def _run_hooked_step(self, work: Sequence[WorkerSteps], step: int) -> None:
         """Run one step with the rule's hooks, skipping workers that have finished the period."""
         cluster, rule = self.cluster, self.rule
-        rows = [one.row for one in work if one.steps > step]
-        if len(rows) == cluster.count:
+        parts = [one.part(step, step + 1) for one in work]
+        if all(part.steps for part in parts):
             moved, self.state = rule.before_step(self.state, cluster.x)
             self._write(moved)
-        parts = [work[row].part(step, step + 1) for row in rows]
-        losses = cluster.training.advance(parts)
-        reported, counts = np.zeros(len(work)), np.zeros(len(work))
-        for part in parts:
-            reported[part.row] = cluster.reported(part.row, losses[part.row], part.first)[0]
-            counts[part.row] = cluster.setup.local_batch
-        self._last, self._counts = torch.from_numpy(reported), torch.from_numpy(counts)
-        signals = Signals(lr=cluster.lr, losses=self._last, counts=self._counts)
-        self.state = rule.observe(self.state, signals)
+        counts = [part.steps * cluster.setup.local_batch for part in parts]
+        losses = self._train_and_report(parts, 1)[:, 0]
+        self._observe(losses, torch.tensor(counts, dtype=torch.float64))
         resting = [one.row for one in work if one.steps > step + 1]
         if len(resting) == cluster.count:
             self._rest()
@@ -218,19 +198,15 @@ class SynchronousScheduler:
                 outcome = self.rule.exchange_round(
                     self.state, cluster.x, self.exchange, self._signals()
                 )
-                auxiliary = apply_policies(
-                    self.rule,
-                    outcome,
-                    cluster.stack.get_auxiliary(cluster.count, self._slow),
-                    self.exchange,
-                )
+                present = cluster.stack.get_auxiliary(cluster.count, self._slow)
+                auxiliary = apply_policies(self.rule, outcome, present, self.exchange)
             transfers = self.exchange.traffic.take()
             links = cluster.links.copy()
             timing = schedule_transfers(
                 links, transfers, cluster.ready, broadcast=cluster.setup.broadcast
             )
             dying = [
-                row for row, m in enumerate(cluster.members) if m.kill_time < timing.ends[m.number]
+                row for row, m in enumerate(cluster.members) if m.kill_time < timing[m.number].end
             ]
             if not dying:
                 cluster.links = links
@@ -241,7 +217,6 @@ class SynchronousScheduler:
             failed_at = max(cluster.members[row].kill_time for row in dying)
             if blocks:
                 cluster.links = links
-                cluster.record.formula_bytes += timing.formula_bytes
                 cluster.record.lost_rounds += 1
                 cluster.record_event("lost_round", failed_at)
             else:
@@ -257,25 +232,23 @@ class SynchronousScheduler:
     def _commit(
         self,
         outcome: Outcome[Any] | None,
-        timing: TransferTiming,
+        timing: Mapping[int, TransferTiming],
         auxiliary: AuxiliaryState | None,
     ) -> None:
         cluster = self.cluster
         overlaps = self.rule.capabilities.overlaps
+        ends = {number: one.end for number, one in timing.items()}
         if self._periods.delay:
-            self._periods.arrivals = dict(timing.ends)
-        elif overlaps and outcome is not None:
+            self._periods.arrivals = ends
+        elif not overlaps:
+            for member in cluster.members:
+                member.block_for(timing[member.number])
+        elif outcome is not None:
             # The round waits for the slowest worker, and for the messages of the round before.
             end = max(self._messages_arrive_at, *cluster.ready.values())
-            self._messages_arrive_at = max(timing.ends.values())
+            self._messages_arrive_at = max(ends.values())
             for member in cluster.members:
-                member.record.waiting += end - member.ready
-                member.ready = end
-        for member in cluster.members if not (self._periods.delay or overlaps) else ():
-            member.record.waiting += timing.waiting[member.number]
-            member.record.exchanging += timing.exchanging[member.number]
-            member.ready = timing.ends[member.number]
-        cluster.record.formula_bytes += timing.formula_bytes
+                member.wait_until(end)
         if outcome is None:
             return
         self._write(outcome.x)
@@ -294,14 +267,11 @@ class SynchronousScheduler:
             self.cluster.stack.set_auxiliary(auxiliary, self.cluster.count)
 
     def _signals(self) -> Signals:
-        cluster, rule = self.cluster, self.rule
-        asked: ScoreName = rule.capabilities.score
-        scores = cluster.scores(asked)
         return Signals(
-            lr=cluster.lr,
+            lr=self.cluster.lr,
             losses=self._last,
             counts=self._counts,
-            scores=scores,
+            scores=self.cluster.scores(self.rule.capabilities.score),
             judge=self._score_on_recent,
         )
 
@@ -326,8 +296,7 @@ class SynchronousScheduler:
     def _join(self, event: ClusterEvent) -> None:
         """Add workers that copy the leader's weights, optimizer state and buffers."""
         cluster = self.cluster
-        result = cluster.rank(self.leader)
-        donor = 0 if result is None else result
+        donor = cluster.rank(self.leader) or 0
         source = cluster.members[donor].number
         old = cluster.count
         self._last = self._counts = None  # stale once the rows change
@@ -338,14 +307,10 @@ class SynchronousScheduler:
         self._slow = {name: value[indices] for name, value in self._slow.items()}
         self._renew_exchange()
         for row in rows:
-            hop = (source, cluster.members[row].number)
-            self.exchange.traffic.add(TransferRecord(kind="send", workers=hop, size=size))
-            timing = schedule_transfers(cluster.links, self.exchange.traffic.take(), cluster.ready)
-            cluster.record.formula_bytes += timing.formula_bytes
+            transfers = self._send(source, cluster.members[row].number, size)
+            timing = schedule_transfers(cluster.links, transfers, cluster.ready)
             for member in cluster.members:
-                member.record.exchanging += timing.exchanging[member.number]
-                member.record.waiting += timing.waiting[member.number]
-                member.ready = timing.ends[member.number]
+                member.block_for(timing[member.number])
 
     def _remove(self, rows: Sequence[int], how: str) -> None:
         stay = self.cluster.remove(rows, how)
@@ -357,23 +322,6 @@ class SynchronousScheduler:
             if self._counts is not None:
                 self._counts = self._counts[stay]
             self._renew_exchange()
-
-    def _renew_exchange(self, *, count: bool = True) -> None:
-        old = self.exchange
-        if count:
-            self.cluster.record.take_payload(old.traffic)
-        self.exchange = self.cluster.exchange()
-        self.exchange.adopt(old)
-
-    def _evaluate(self, *, force: bool = False) -> None:
-        cluster = self.cluster
-        if cluster.members:
-            cluster.evaluate(
-                cluster.x,
-                leader=cluster.rank(self.leader),
-                center=self.center,
-                force=force,
-            )
 
 
 def _is_broken_by(transfer: TransferRecord, dead: set[int]) -> bool:

@@ -1,4 +1,4 @@
-"""The state of all simulated replicas and the interface for training them.
+"""The state of all simulated replicas and the reference trainer.
 
 Workers are independent between rounds, so their steps can be computed in any order. The eager and
 vectorized trainers work on the same rows and agree up to rounding.
@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 import torch
@@ -66,32 +66,6 @@ class WorkerSteps:
             epochs=None if self.epochs is None else self.epochs[first:last],
             first=self.first + first,
         )
-
-
-class ReplicaTrainer(Protocol):
-    """Trains the rows of a stack."""
-
-    @property
-    def name(self) -> str:
-        """``loop``, ``layers`` or ``vmap``."""
-        ...
-
-    def advance(self, work: Sequence[WorkerSteps]) -> Mapping[int, Floats]:
-        """Run the steps, at most one entry per row. Return each row's losses before each update."""
-        ...
-
-    def gradients(self, work: Sequence[WorkerSteps]) -> tuple[Tensor, Mapping[int, Floats]]:
-        """Compute one step's gradients for rows 0, 1, ... without updating.
-
-        Returns gradients ``[rows, d]``, valid until the next call, and each row's loss, shape (1,).
-        """
-        ...
-
-    def update(self, work: Sequence[WorkerSteps], gradients: Tensor) -> None:
-        """Take an optimizer step with ``gradients``, which may be one row expanded to ``[rows,
-        d]``.
-        """
-        ...
 
 
 def to_hyperparameters(optimizer: OptimizerConfig, lr: Floats) -> RowHyperparameters:
@@ -317,7 +291,10 @@ def _put(rows: Tensor, value: Tensor) -> None:
 
 
 class EagerTrainer:
-    """Reference trainer. Each worker has a module and a torch optimizer that alias its row."""
+    """Reference trainer. Each worker has a module and a torch optimizer that alias its row.
+
+    ``VectorizedTrainer`` has the same methods. ``name`` is ``loop``, ``layers`` or ``vmap``.
+    """
 
     name = "loop"
 
@@ -330,9 +307,14 @@ class EagerTrainer:
         self._at: dict[int, tuple[nn.Module, torch.optim.Optimizer]] = {}
 
     def advance(self, work: Sequence[WorkerSteps]) -> Mapping[int, Floats]:
+        """Run the steps, at most one entry per row. Return each row's losses before each update."""
         return {one.row: self._run(one) for one in work}
 
     def gradients(self, work: Sequence[WorkerSteps]) -> tuple[Tensor, Mapping[int, Floats]]:
+        """Compute one step's gradients for rows 0, 1, ... without updating.
+
+        Returns gradients ``[rows, d]``, valid until the next call, and each row's loss, shape (1,).
+        """
         layout = self._stack.layout
         result = torch.zeros((len(work), layout.numel), dtype=layout.dtype)
         losses: dict[int, Floats] = {}
@@ -353,6 +335,7 @@ class EagerTrainer:
         return result, losses
 
     def update(self, work: Sequence[WorkerSteps], gradients: Tensor) -> None:
+        """Take an optimizer step. ``gradients`` may be one row expanded to ``[rows, d]``."""
         for one, row in zip(work, gradients, strict=True):
             model, optimizer = self._get_replica(one.row)
             # Clipping works in place, and the rows may share memory.

@@ -7,13 +7,14 @@ that is faster, and the remainder is trained one row at a time.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from shoal.study.engines.layers import LayersProgram
-from shoal.study.engines.optimizers import LONG_ROW, Floats, StackedOptimizer
+from shoal.study.engines.optimizers import LONG_ROW, Floats, GradientConsumer, StackedOptimizer
 from shoal.study.engines.parameter_stack import NotStackable, ParameterStack, initial_tensors
 from shoal.study.engines.stacked import StackedProgram, StackedStep
 from shoal.study.engines.task import BatchTask
@@ -40,49 +41,42 @@ _VMAP_SAMPLES = 32
 """Local batch from which ``torch.func`` is no faster than the eager loop."""
 
 
+@dataclass
 class _FaultyUpdate:
     """Applies gradient faults before each update. ``work`` has one entry per row."""
 
-    def __init__(
-        self, update: StackedOptimizer, chunk: ParameterStack, work: Sequence[WorkerSteps]
-    ) -> None:
-        self._update, self._chunk = update, chunk
-        self._bad = {row: w for row, w in enumerate(work) if w.faults.touch_gradients}
-
-    def apply(self, step: int, rows: int) -> None:
-        for row in self._bad:
-            if row < rows:
-                self._corrupt(step, row, row)
-        self._update.apply(step, rows)
-
-    def apply_row(self, step: int, row: int) -> None:
-        if row in self._bad:
-            self._corrupt(step, row, 0 if len(self._chunk.gradients) == 1 else row)
-        self._update.apply_row(step, row)
-
-    def _corrupt(self, step: int, row: int, at: int) -> None:
-        work = self._bad[row]
-        views = [view[at] for view in self._chunk.gradient_views.values()]
-        work.faults.corrupt(views, work.first + step)
-
-
-class _GradientCollector:
-    """Copies gradients into ``kept`` and applies faults, instead of updating."""
-
-    def __init__(self, chunk: ParameterStack, work: Sequence[WorkerSteps], kept: Tensor) -> None:
-        self._chunk, self._work, self._kept = chunk, work, kept
+    update: GradientConsumer
+    chunk: ParameterStack
+    work: Sequence[WorkerSteps]
 
     def apply(self, step: int, rows: int) -> None:
         for row in range(rows):
-            self.apply_row(step, row)
+            self._corrupt(step, row)
+        self.update.apply(step, rows)
 
     def apply_row(self, step: int, row: int) -> None:
-        at = 0 if len(self._chunk.gradients) == 1 else row
-        self._kept[row].copy_(self._chunk.gradients[at])
-        work = self._work[row]
+        self._corrupt(step, row)
+        self.update.apply_row(step, row)
+
+    def _corrupt(self, step: int, row: int) -> None:
+        work = self.work[row]
         if work.faults.touch_gradients:
-            views = list(self._chunk.layout.views(self._kept[row]).values())
-            work.faults.corrupt(views, work.first)
+            views = self.chunk.layout.views(self.chunk.get_gradient(row))
+            work.faults.corrupt(list(views.values()), work.first + step)
+
+
+@dataclass
+class _GradientCollector:
+    """Copies gradients into ``kept`` instead of updating."""
+
+    chunk: ParameterStack
+    kept: Tensor
+
+    def apply(self, step: int, rows: int) -> None:
+        self.kept[:rows].copy_(self.chunk.gradients[:rows])
+
+    def apply_row(self, step: int, row: int) -> None:
+        self.kept[row].copy_(self.chunk.get_gradient(row))
 
 
 class VectorizedTrainer:
@@ -162,18 +156,13 @@ class VectorizedTrainer:
         steps = min(one.steps for one in parts)
         chosen = np.stack([one.samples[:steps] for one in parts], axis=1)
         samples = torch.from_numpy(np.ascontiguousarray(chosen)).view(steps, -1)
-        update.plan(
-            [to_hyperparameters(self._optimizer, one.lr[:steps]) for one in parts],
-            [self._stack.steps[row] for row in rows],
-            steps,
-        )
+        self._plan(update, parts, steps)
         applied = update
         if any(one.faults.touch_gradients for one in parts):
             applied = _FaultyUpdate(update, memory, parts)
         result = torch.empty((steps, len(rows)), dtype=self._stack.layout.dtype)
-        step, block = self._program.step, memory
         for number, (part, out) in enumerate(zip(samples.unbind(0), result.unbind(0), strict=True)):
-            step(StackedStep(block, len(rows), part, out, applied, number))
+            self._program.step(StackedStep(memory, len(rows), part, out, applied, number))
         for one, column in zip(parts, result.double().numpy().T, strict=True):
             kept = losses[one.row]
             at = len(kept) - one.steps
@@ -182,6 +171,10 @@ class VectorizedTrainer:
             del left[one.row]
             if one.steps > steps:
                 left[one.row] = one.part(steps, one.steps)
+
+    def _plan(self, update: StackedOptimizer, work: Sequence[WorkerSteps], steps: int) -> None:
+        settings = [to_hyperparameters(self._optimizer, one.lr[:steps]) for one in work]
+        update.plan(settings, [self._stack.steps[one.row] for one in work], steps)
 
     @torch.no_grad()
     def gradients(self, work: Sequence[WorkerSteps]) -> tuple[Tensor, Mapping[int, Floats]]:
@@ -193,7 +186,7 @@ class VectorizedTrainer:
             chunk, _ = self._chunk(rows)
             samples = torch.from_numpy(np.concatenate([one.samples[0] for one in parts]))
             out = torch.empty(len(rows), dtype=self._stack.layout.dtype)
-            keep = _GradientCollector(chunk, parts, kept[first:])
+            keep = _FaultyUpdate(_GradientCollector(chunk, kept[first:]), chunk, parts)
             self._program.step(StackedStep(chunk, len(rows), samples, out, keep, 0))
             losses |= {row: out[row - first : row - first + 1].double().numpy() for row in rows}
         return kept, losses
@@ -204,11 +197,7 @@ class VectorizedTrainer:
         if gradients.data_ptr() != own_row.data_ptr() or not gradients.is_contiguous():
             own_row[: len(work)].copy_(gradients)
         assert self._whole is not None
-        self._whole.plan(
-            [to_hyperparameters(self._optimizer, one.lr) for one in work],
-            [self._stack.steps[one.row] for one in work],
-            1,
-        )
+        self._plan(self._whole, work, 1)
         self._whole.apply(0, len(work))
         for one in work:
             self._stack.steps[one.row] += 1
@@ -256,8 +245,7 @@ def _create_vmap_program(task: BatchTask, stack: ReplicaStack) -> VmapProgram:
     scratch = ParameterStack(stack.layout, 1, (), gradient_rows=1)
     scratch.load(0, initial_tensors(task.initial(0)))
     samples = torch.arange(task.global_batch) % len(task.inputs)
-    work = [WorkerSteps(row=0, samples=samples.numpy(), lr=np.zeros(1))]
-    collector = _GradientCollector(scratch, work, scratch.gradients.clone())
+    collector = _GradientCollector(scratch, scratch.gradients.clone())
     try:
         program.step(StackedStep(scratch, 1, samples, torch.empty(1), collector, 0))
     except Exception as error:  # User models can raise anything under vmap.
