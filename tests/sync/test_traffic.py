@@ -6,7 +6,13 @@ import pytest
 import torch
 
 from shoal.errors import UsageError
-from shoal.study.simulation.network import NetworkTopology, cost_all_gather, cost_chain, cost_ring
+from shoal.study.simulation.network import (
+    NetworkState,
+    NetworkTopology,
+    cost_all_gather,
+    cost_chain,
+    cost_ring,
+)
 from shoal.sync import Stacked
 from shoal.sync.groups import even_groups, rebalance_groups
 from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferRecord, hops, link_bytes
@@ -36,8 +42,10 @@ def test_messages_are_those_that_the_virtual_network_prices(size: int) -> None:
         assert sorted(found) == sorted(tuple(hop) for hop in price.hops)
         assert sum(hop[2] for hop in found) == price.formula_bytes
         counted = link_bytes(transfer, NODES)
-        assert counted["intra"] == price.counted_bytes(network, "intra")
-        assert counted["inter"] == price.counted_bytes(network, "inter")
+        links = NetworkState(network)
+        links.count(price)
+        assert counted["intra"] == links.counted_bytes["intra"]
+        assert counted["inter"] == links.counted_bytes["inter"]
 
 
 def test_a_chain_enters_each_node_once() -> None:

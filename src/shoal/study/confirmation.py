@@ -10,6 +10,7 @@ Source: Shallue et al. 2019 report only S.
 from __future__ import annotations
 
 import math
+import statistics
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -125,7 +126,5 @@ def median_with_misses(steps: Sequence[int | None]) -> float | None:
         >>> median_with_misses([30, 10, None, None]) is None
         True
     """
-    ordered = sorted(math.inf if step is None else float(step) for step in steps)
-    half = len(ordered) // 2
-    median = ordered[half] if len(ordered) % 2 else (ordered[half - 1] + ordered[half]) / 2
+    median = statistics.median(math.inf if step is None else float(step) for step in steps)
     return median if math.isfinite(median) else None

@@ -12,6 +12,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Mapping
+from dataclasses import replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,43 +41,29 @@ def draw_trials(spec: StudySpec, key: SearchKey, start: int, stop: int) -> list[
         )
     space = curve.space_at(key.global_batch)
     points = unit_points(spec.sampler, len(space), search_seed(spec, key), start, stop)
-    trials: list[Trial] = []
-    for number, row in enumerate(points, start):
-        unit = tuple(float(u) for u in row)
-        parameters = curve.parameters(key.global_batch, unit)
-        seed = trial_seed(spec, key, number)
-        trials.append(
-            Trial(
-                search=key,
-                id=number,
-                unit=unit,
-                parameters=parameters,
-                seed=seed,
-                address=address(spec, key, parameters, seed),
-            )
-        )
-    return trials
+    units = map(tuple, points.tolist())
+    return [
+        _build_trial(spec, key, number, unit, curve.parameters(key.global_batch, unit))
+        for number, unit in enumerate(units, start)
+    ]
 
 
 def draw_confirmations(spec: StudySpec, winner: Trial, start: int, stop: int) -> list[Trial]:
     """Return confirmation trials [start, stop) with the winner's parameters and fresh seeds."""
-    key = SearchKey(
-        curve=winner.search.curve, global_batch=winner.search.global_batch, repeat=CONFIRM
-    )
-    trials: list[Trial] = []
-    for number in range(start, stop):
-        seed = trial_seed(spec, key, number)
-        trials.append(
-            Trial(
-                search=key,
-                id=number,
-                unit=winner.unit,
-                parameters=winner.parameters,
-                seed=seed,
-                address=address(spec, key, winner.parameters, seed),
-            )
-        )
-    return trials
+    key = replace(winner.search, repeat=CONFIRM)
+    return [_build_trial(spec, key, n, winner.unit, winner.parameters) for n in range(start, stop)]
+
+
+def _build_trial(
+    spec: StudySpec,
+    key: SearchKey,
+    number: int,
+    unit: tuple[float, ...],
+    parameters: Mapping[str, float],
+) -> Trial:
+    seed = trial_seed(spec, key, number)
+    digest = address(spec, key, parameters, seed)
+    return Trial(search=key, id=number, unit=unit, parameters=parameters, seed=seed, address=digest)
 
 
 def unit_points(

@@ -17,9 +17,8 @@ from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.study.grid import Grid
 from shoal.study.studied_script import StudiedScript
-from shoal.study.trials.curve_spec import SCRIPT, CurveSpec
+from shoal.study.trials.curve_spec import SCHEDULE_PARAMETERS, SCRIPT, CurveSpec
 from shoal.study.trials.records import Budget, Goal, SearchKey, hardest
-from shoal.study.trials.schedule import SCHEDULE_PARAMETERS
 from shoal.study.workloads.load import load_workload
 from shoal.study.workloads.workload import LAZY_PREFIX, Workload
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import inspect
 from collections.abc import Mapping
 from dataclasses import replace
@@ -18,20 +19,7 @@ from shoal.study.trials.optimizer_spec import OPTIMIZER_NAMES, OptimizerSpec, re
 from shoal.study.trials.records import Budget, Goal
 from shoal.study.trials.space import SCALES, Scale, Space
 
-_STUDY = (
-    "name",
-    "workload",
-    "workload_parameters",
-    "curves",
-    "global_batches",
-    "goals",
-    "budget",
-    "repeats",
-    "seed",
-    "grid",
-    "sampler",
-    "allow_batch_norm",
-)
+_STUDY = [entry.name for entry in dataclasses.fields(StudySpec) if entry.compare]
 _SYNONYMS = {"batch_size": "global_batches", "batch_sizes": "global_batches"}
 _CURVE = ("optimizer", "schedule", "fixed", "space", "space_at")
 _STORED_CURVE = ("groups", "options", "schedule_options", "optimizer_fingerprint")

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 import torch
 from torch import Tensor
@@ -54,6 +55,20 @@ def check_engine(make: MakeEngine, task: Task, *, trials: int = 5) -> None:
     check_save_and_restore(make, task, trials_of(task, trials))
     check_diverging_neighbour(make, task, trials_of(task, trials))
     check_uneven_lengths(make, task, trials_of(task, trials))
+
+
+def _admit(engine: Engine, trials: Sequence[Trial]) -> Engine:
+    for trial in trials:
+        engine.admit(trial)
+    return engine
+
+
+def _assert_weights(
+    engine: Engine, expected: Mapping[int, Mapping[str, Tensor]], fault: str
+) -> None:
+    """Assert that trials have these weights bit for bit. ``{}`` in ``fault`` is a trial's id."""
+    for number, weights in expected.items():
+        assert same_bits(engine.weights(number), weights), fault.format(number)
 
 
 def check_names_and_refusals(make: MakeEngine, task: Task) -> None:
@@ -115,25 +130,18 @@ def check_outputs(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None
                 expected = torch.func.functional_call(model, weights[number], (inputs,))
             difference, _ = largest_difference({"outputs": output}, {"outputs": expected})
             assert difference <= TOLERANCE, f"outputs of trial {number} differ by {difference:.1e}"
-    for trial in trials:
-        assert same_bits(engine.weights(trial.id), weights[trial.id]), (
-            f"outputs() modified trial {trial.id}"
-        )
+    _assert_weights(engine, weights, "outputs() modified trial {}")
 
 
 def check_cut_of_calls(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
     """Check that results do not depend on how steps are split across ``advance`` calls."""
     whole = trained(make(task), trials, 9)
     for cuts in (range(1, 10), (2, 9), (5, 6, 9)):
-        engine = make(task)
-        for trial in trials:
-            engine.admit(trial)
+        engine = _admit(make(task), trials)
         for step in cuts:
             engine.advance({trial.id: step for trial in trials})
-        for trial in trials:
-            assert same_bits(engine.weights(trial.id), whole[trial.id]), (
-                f"trial {trial.id} depends on how its steps were cut into calls, here {list(cuts)}"
-            )
+        fault = f"trial {{}} depends on how its steps were cut into calls, here {list(cuts)}"
+        _assert_weights(engine, whole, fault)
 
 
 def check_company(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
@@ -148,15 +156,11 @@ def check_company(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None
             assert same_bits(weights, together[number]), (
                 f"trial {number} differs between runs with {count} and {len(trials)} trials"
             )
-    one_by_one = make(task)
-    for trial in trials:
-        one_by_one.admit(trial)
+    one_by_one = _admit(make(task), trials)
     for trial in reversed(trials):
         one_by_one.advance({trial.id: STEPS})
-    for trial in trials:
-        assert same_bits(one_by_one.weights(trial.id), together[trial.id]), (
-            f"trial {trial.id} was touched while others were advanced, or depends on them"
-        )
+    fault = "trial {} was touched while others were advanced, or depends on them"
+    _assert_weights(one_by_one, together, fault)
 
 
 def check_save_and_restore(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
@@ -178,11 +182,11 @@ def check_save_and_restore(make: MakeEngine, task: Task, trials: Sequence[Trial]
                 second.losses(trial.id), (saved[trial.id].first_loss, saved[trial.id].recent_loss)
             ), "losses are not restored"
         second.advance({trial.id: 8 for trial in trials})
+        for engine, what in ((first, "saving"), (second, "restoring")):
+            _assert_weights(
+                engine, final, f"{what} trial {{}} at step {pause} changed what followed"
+            )
         for trial in trials:
-            for engine, what in ((first, "saving"), (second, "restoring")):
-                assert same_bits(engine.weights(trial.id), final[trial.id]), (
-                    f"{what} trial {trial.id} at step {pause} changed what followed"
-                )
             assert _same_numbers(second.losses(trial.id)[:1], straight.losses(trial.id)[:1])
 
 
@@ -202,25 +206,17 @@ def _same_numbers(one: Sequence[float], other: Sequence[float]) -> bool:
 def check_diverging_neighbour(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None:
     """Check that a diverging trial reports a non-finite loss and does not affect other trials."""
     alone = trained(make(task), trials, STEPS)
-    wild = Trial(
-        search=trials[0].search,
-        id=1 + max(trial.id for trial in trials),
-        unit=trials[0].unit,
-        parameters={**trials[0].parameters, "lr": 1e35},
-        seed=1,
-        address="f" * 16,
-    )
+    parameters = {**trials[0].parameters, "lr": 1e35}
+    number = 1 + max(trial.id for trial in trials)
+    wild = replace(trials[0], id=number, parameters=parameters, seed=1, address="f" * 16)
     engine = make(task)
     middle = len(trials) // 2
-    beside = trained(engine, [*trials[:middle], wild, *trials[middle:]], STEPS)
+    trained(engine, [*trials[:middle], wild, *trials[middle:]], STEPS)
     assert not math.isfinite(engine.losses(wild.id)[1]), (
         f"a learning rate of 1e35 left the loss at {engine.losses(wild.id)[1]}"
     )
     assert math.isfinite(engine.losses(wild.id)[0])
-    for trial in trials:
-        assert same_bits(beside[trial.id], alone[trial.id]), (
-            f"trial {trial.id} was touched by a neighbour that diverged"
-        )
+    _assert_weights(engine, alone, "trial {} was touched by a neighbour that diverged")
     engine.release(wild.id)
     engine.admit(wild)
     model = task.initial(wild.seed)
@@ -234,9 +230,7 @@ def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) 
     """Check trials that end at different steps, and the reuse of their slots."""
     lengths = {trial.id: 1 + 3 * (trial.id % 3) + trial.id // 3 for trial in trials}
     expected = {t.id: trained(make(task), [t], lengths[t.id])[t.id] for t in trials}
-    engine = make(task)
-    for trial in trials:
-        engine.admit(trial)
+    engine = _admit(make(task), trials)
     engine.advance(lengths)
     for trial in trials:
         assert same_bits(engine.weights(trial.id), expected[trial.id]), (
@@ -244,9 +238,7 @@ def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) 
             "other lengths"
         )
     late = trials_of(task, len(trials), first=100)
-    engine = make(task)
-    for trial in trials:
-        engine.admit(trial)
+    engine = _admit(make(task), trials)
     for number, (old, new) in enumerate(zip(trials, late, strict=True)):
         engine.advance({old.id: lengths[old.id]})
         assert same_bits(engine.weights(old.id), expected[old.id])
@@ -254,7 +246,4 @@ def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) 
         engine.admit(new)
         engine.advance({entry.id: 2 for entry in late[: number + 1]})
     followed = trained(make(task), late, 2)
-    for trial in late:
-        assert same_bits(engine.weights(trial.id), followed[trial.id]), (
-            f"trial {trial.id} differs when it reuses a slot"
-        )
+    _assert_weights(engine, followed, "trial {} differs when it reuses a slot")

@@ -32,7 +32,7 @@ from shoal.study.engines.contract import Engine, SavedTrial
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.search_run import SearchEvaluator
 from shoal.study.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
-from shoal.study.workloads.workload import Workload, classification_error, cross_entropy
+from shoal.study.workloads.workload import Workload, cross_entropy
 
 _MODULUS = 2**61 - 1
 _LUCK = -1
@@ -165,10 +165,6 @@ class SyntheticCurves:
             train=(x, y),
             val=(x[:8], y[:8]),
             test=(x[:8], y[:8]),
-            metrics={
-                "classification_error": classification_error,
-                "cross_entropy_error": cross_entropy,
-            },
         )
 
     def _error(self, trial: Trial, step: int) -> float:
@@ -190,10 +186,12 @@ class SyntheticEngine:
 
     def __init__(self) -> None:
         self._held: dict[int, tuple[Trial, int, int]] = {}
+        self._admitted: dict[int, Trial] = {}  # for the evaluator, also after a release
 
     def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
         if trial.id in self._held:
             raise ValueError(f"Trial {trial.id} is already admitted. Release it first.")
+        self._admitted[trial.id] = trial
         if saved is None:
             self._held[trial.id] = (trial, 0, chained(trial.seed, 0))
         else:
@@ -296,32 +294,20 @@ class SyntheticMeasuring:
         self._seen = {int(trial): int(str(step)) for trial, step in state.items()}
 
 
-class _Admissions(SyntheticEngine):
-    """An engine that records its trials for the evaluator."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.trials: dict[int, Trial] = {}
-
-    def admit(self, trial: Trial, saved: SavedTrial | None = None) -> None:
-        super().admit(trial, saved)
-        self.trials[trial.id] = trial
-
-
 class SyntheticWorkshop:
     """An engine factory that makes a study runner measure ``curves`` instead of training."""
 
     def __init__(self, curves: SyntheticCurves) -> None:
         self._curves = curves
-        self._engines: dict[SearchKey, _Admissions] = {}
+        self._engines: dict[SearchKey, SyntheticEngine] = {}
 
     def engine(self, key: SearchKey) -> Engine:
-        self._engines[key] = _Admissions()
+        self._engines[key] = SyntheticEngine()
         return self._engines[key]
 
     def measuring(self, key: SearchKey) -> SearchEvaluator:
         """Create an evaluator for the search's most recent engine."""
-        return SyntheticMeasuring(self._curves, self._engines[key].trials)
+        return SyntheticMeasuring(self._curves, self._engines[key]._admitted)
 
 
 def chained(seed: int, steps: int) -> int:

@@ -274,21 +274,14 @@ def _columns(
 
 def search_space(search: SyntheticSearch) -> dict[str, object]:
     """The ``parameter_configs`` of a search."""
-    double: dict[str, object] = {"type": "DOUBLE"}
-    known: dict[str, dict[str, object]] = {
-        "learning_rate": double
-        | {"scale": "LOG_SCALE", "min_value": _LEARNING_RATES[0], "max_value": _LEARNING_RATES[1]},
-        "momentum": double
-        | {"scale": "REVERSE_LOG_SCALE", "min_value": _MOMENTA[0], "max_value": _MOMENTA[1]},
-        "end_learning_rate_factor": double
-        | {"scale": "LOG_SCALE", "min_value": 1e-4, "max_value": 0.1},
-        "label_smoothing": {"type": "DISCRETE", "feasible_points": list(_SMOOTHINGS)},
-    }
     steps = int(3 * search.workload.steps(search.global_batch))
-    known["learning_rate_decay_steps"] = {
-        "type": "INTEGER",
-        "scale": "",
-        "min_value": steps // 2,
-        "max_value": steps,
+    ranges = {
+        "learning_rate": ("DOUBLE", "LOG_SCALE", *_LEARNING_RATES),
+        "momentum": ("DOUBLE", "REVERSE_LOG_SCALE", *_MOMENTA),
+        "end_learning_rate_factor": ("DOUBLE", "LOG_SCALE", 1e-4, 0.1),
+        "learning_rate_decay_steps": ("INTEGER", "", steps // 2, steps),
     }
+    keys = ("type", "scale", "min_value", "max_value")
+    known = {name: dict(zip(keys, row, strict=True)) for name, row in ranges.items()}
+    known["label_smoothing"] = {"type": "DISCRETE", "feasible_points": list(_SMOOTHINGS)}
     return {name: known[name] for name in search.parameters}

@@ -259,7 +259,7 @@ class _Slanted(EagerEngine):
 
     def admit(self, trial, saved=None) -> None:
         super().admit(trial, saved)
-        for group in self._optimizers[trial.id].param_groups:
+        for group in self._resident[trial.id].optimizer.param_groups:
             group["weight_decay"] = 0.0
 
 
@@ -268,7 +268,7 @@ class _Forgetful(EagerEngine):
 
     def admit(self, trial, saved=None) -> None:
         super().admit(trial, saved)
-        self._optimizers[trial.id].state.clear()
+        self._resident[trial.id].optimizer.state.clear()
 
 
 @pytest.mark.parametrize(

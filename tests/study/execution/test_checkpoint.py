@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from shoal.study.execution.checkpoint import (
+from shoal.study.execution.runner_pool import is_full_disk
+from shoal.study.execution.search_run import (
     SearchCheckpoint,
     delete_checkpoints,
     load_checkpoint,
     save_checkpoint,
 )
-from shoal.study.execution.runner_pool import is_full_disk
 from tests.study.runner_processes import no_file_beyond
 
 
@@ -67,7 +67,7 @@ def test_a_full_disk_leaves_the_old_one(tmp_path: Path, monkeypatch: pytest.Monk
     def full(*_: object, **__: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("shoal.study.execution.checkpoint.save_file", full)
+    monkeypatch.setattr("shoal.study.execution.search_run.save_file", full)
     with pytest.raises(OSError, match="No space"):
         save_checkpoint(tmp_path, paused(1, 2.0))
     back = load_checkpoint(tmp_path)

@@ -185,7 +185,6 @@ def _run(
 def test_a_replacement_starts_at_step_0_and_catches_up() -> None:
     values = [[0.9] * 8, [0.9] * 8, [0.9] * 8]
     search = SearchScheduler([GOAL], Budget(feasible=2, draws=3, steps=7), tuple(range(8)))
-    assert search.draws_needed == 2
     assert search.wanted() == {0: 0, 1: 0} and search.targets() == {0: 7, 1: 7}
     for step in range(6):
         for trial in (0, 1):
@@ -197,7 +196,6 @@ def test_a_replacement_starts_at_step_0_and_catches_up() -> None:
                     diverged=(trial, step) == (0, 5),
                 ),
             )
-    assert search.draws_needed == 3
     assert search.wanted() == {1: 6, 2: 0}
     assert _run(values, feasible=2, draws=3, diverge={0: 5}).result().members == 3
 

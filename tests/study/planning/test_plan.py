@@ -318,6 +318,7 @@ def test_a_decay_tied_to_the_budget() -> None:
     tied = _plan(_decaying(Integer(min=500, max=1_000)))
     assert _says(tied, "curves.decay: decay_steps is drawn uniformly")
     assert _says(tied, "below 1000 steps will be void")
+    assert _says(tied, "below 1000 steps will be void")
     assert sum("void" in line for line in tied.warnings) == 1
     assert _plan(_decaying(Log(min=20, max=1_000))).warnings == ()
     assert _plan(_decaying(Integer(min=20, max=1_000, log=True))).warnings == ()

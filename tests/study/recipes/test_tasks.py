@@ -15,11 +15,10 @@ import shoal.study.recipes
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.study.recipes import tasks
-from shoal.study.recipes.config import parse_command, read_catalog
+from shoal.study.recipes.config import match_checkpoint, parse_command, read_catalog
 from shoal.study.recipes.models import MODELS
 from shoal.study.recipes.smoke_data import write_smoke_data
 from shoal.study.recipes.training import SMOKE_EVALUATION_SAMPLES, open_workload, train
-from shoal.study.recipes.upgrade import match_checkpoint
 from shoal.study.workloads.metrics import MetricAccumulator
 from shoal.testing.threads import ThreadScript, run_workers
 

@@ -35,8 +35,8 @@ from shoal.study.engines.autotuning import autotune
 from shoal.study.engines.eager import EagerEngine
 from shoal.study.engines.task import Task
 from shoal.study.engines.verification import trials_of
-from shoal.study.execution.checkpoint import SearchCheckpoint, load_checkpoint, save_checkpoint
 from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator
+from shoal.study.execution.search_run import SearchCheckpoint, load_checkpoint, save_checkpoint
 from shoal.study.run import run_study
 from shoal.study.simulation.cluster import SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig

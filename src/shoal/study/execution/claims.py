@@ -16,6 +16,7 @@ import tempfile
 import threading
 import time
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from shoal.errors import ShoalError
@@ -104,13 +105,10 @@ class ClaimStore:
         if _released(self.path(name, number)).exists():
             return None
         try:
-            descriptor = os.open(
-                self.path(name, number), os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o644
-            )
+            with open(self.path(name, number), "x", opener=partial(os.open, mode=0o644)) as file:
+                json.dump({"runner": self.runner, **_identify_process()}, file)
         except FileExistsError:
             return None
-        with os.fdopen(descriptor, "w") as file:
-            json.dump({"runner": self.runner, **_identify_process()}, file)
         return SearchClaim(self, name, number)
 
     def holder(self, name: str) -> ClaimStatus:

@@ -12,7 +12,6 @@ unusually low loss.
 
 from __future__ import annotations
 
-import base64
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -92,9 +91,8 @@ class EvaluatorBase:
         self._goals = tuple(goals)
         self._full = full
         count = workload.samples("train")
-        self._train_rows = torch.from_numpy(np.arange(min(count, TRAIN_SAMPLES)) * count) // min(
-            count, TRAIN_SAMPLES
-        )
+        rows = min(count, TRAIN_SAMPLES)
+        self._train_rows = torch.arange(rows) * count // rows
         self._samples = workload.samples("val")
         # A partial sum is a useful bound only if smaller is better.
         self._easiest = (
@@ -132,16 +130,7 @@ class EvaluatorBase:
         """Return the per-trial state as JSON values."""
         return {
             "format": 1,
-            "trials": {
-                str(number): {
-                    "block_loss": _encode_float(memory.block_loss),
-                    "heavy": base64.b64encode(np.packbits(memory.heavy).tobytes()).decode(),
-                    "heavy_mean": memory.heavy_mean,
-                    "met": sorted(memory.met),
-                    "kept": memory.kept,
-                }
-                for number, memory in self._trials.items()
-            },
+            "trials": {str(n): memory.state_dict() for n, memory in self._trials.items()},
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -152,16 +141,10 @@ class EvaluatorBase:
                 "version of shoal that wrote it."
             )
         self._outcomes.clear()
-        self._trials = {}
-        for number, entry in state["trials"].items():
-            bits = np.frombuffer(base64.b64decode(entry["heavy"]), dtype=np.uint8)
-            self._trials[int(number)] = TrialEvaluationState(
-                block_loss=float(entry["block_loss"]),
-                heavy=np.unpackbits(bits, count=self._samples).astype(bool),
-                heavy_mean=entry["heavy_mean"],
-                met=set(entry["met"]),
-                kept=_by_goal(entry.get("kept", 0), len(self._goals)),
-            )
+        self._trials = {
+            int(number): TrialEvaluationState.from_state(entry, self._samples, len(self._goals))
+            for number, entry in state["trials"].items()
+        }
 
     def _has_diverged(
         self, memory: TrialEvaluationState, block_loss: float, losses: tuple[float, float]
@@ -180,6 +163,10 @@ class EvaluatorBase:
         is_new = bool(met - memory.met)
         memory.met |= met
         return is_new
+
+    def _report_goal_metric(self, step: int, measured: Measured, diverged: bool) -> Evaluation:
+        """Return the evaluation of a pass that ended early or raised."""
+        return Evaluation(step=step, metrics={f"val/{self._metric}": measured}, diverged=diverged)
 
     def _ends_early_from(self, values: Values, total: float) -> float:
         """Return the mean above which no resampled validation set would meet a goal."""
@@ -257,8 +244,7 @@ class TrialEvaluator(EvaluatorBase):
         except Exception:
             if not has_diverged(weights.values(), *losses):
                 raise
-            metrics = {f"val/{self._metric}": Measured(math.nan)}
-            return Evaluation(step=step, metrics=metrics, diverged=True)
+            return self._report_goal_metric(step, Measured(math.nan), diverged=True)
         (block,) = self._meter.blocks(output[None], target)
         return self._finish(trial, step, block, None, losses)
 
@@ -297,8 +283,7 @@ class TrialEvaluator(EvaluatorBase):
         threshold = self._ends_early_from(block.values, block.total) * self._samples
         if proves_bound(block.total, block.largest, threshold):
             bound = block.total / self._samples
-            metrics = {f"val/{self._metric}": Measured(bound, ">=")}
-            return Evaluation(step=step, metrics=metrics, diverged=diverged)
+            return self._report_goal_metric(step, Measured(bound, ">="), diverged)
         if weights is not None:
             self._forward.bind(weights())
         run = ValidationPass(self._meter, block)
@@ -352,8 +337,7 @@ class StreamingEvaluator(EvaluatorBase):
             except Exception:
                 if not has_diverged(weights.values(), *losses):
                     raise
-                metrics = {f"val/{self._metric}": Measured(math.nan)}
-                results[trial] = Evaluation(step=step, metrics=metrics, diverged=True)
+                results[trial] = self._report_goal_metric(step, Measured(math.nan), diverged=True)
         return results
 
     def measure(self, weights: Mapping[str, Tensor], split: str) -> dict[str, Measured]:
@@ -384,8 +368,7 @@ class StreamingEvaluator(EvaluatorBase):
         memory = self._get_state(trial, step, block_loss)
         diverged = self._has_diverged(memory, block_loss, losses)
         if bound is not None:
-            metrics = {f"val/{self._metric}": Measured(bound, ">=")}
-            return Evaluation(step=step, metrics=metrics, diverged=diverged)
+            return self._report_goal_metric(step, Measured(bound, ">="), diverged)
         metrics = self._label("val", result)
         crossed = self._newly_met(memory, metrics)
         values = {n: torch.cat(v).numpy() for n, v in result.per_sample.items() if n != _LOSS}
@@ -433,12 +416,3 @@ def _wilson_upper_limit(goal: float, size: float, samples: int) -> float:
     share = NEAR_GOAL_STANDARD_ERRORS**2 / samples
     root = math.sqrt(share * goal * (size - goal) + (share * size / 2) ** 2)
     return (goal + share * size / 2 + root) / (1 + share)
-
-
-def _by_goal(kept: int | list[int], goals: int) -> list[int]:
-    """Expand the single counter that older checkpoints shared between goals."""
-    return [kept] * goals if isinstance(kept, int) else kept
-
-
-def _encode_float(value: float) -> float | str:
-    return value if math.isfinite(value) else str(value)

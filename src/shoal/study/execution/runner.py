@@ -103,11 +103,11 @@ class StudyRunner:
                 open_keys = self._open()
                 if not open_keys:
                     return True
-                claim, key = self._claim(open_keys)
-                if claim is None or key is None:
+                if (claimed := self._claim(open_keys)) is None:
                     # Other runners hold the remaining searches. Wait in case one of them dies.
                     time.sleep(_POLL_SECONDS)
                     continue
+                claim, key = claimed
                 try:
                     self._check_spec()
                     self._run_search(key, claim, rows)
@@ -149,7 +149,7 @@ class StudyRunner:
         most = round(MAX_STEPS_FACTOR * max(winner.steps for winner in winners))
         return self._spec.grid.points(min(self._spec.steps, max(1, most)))
 
-    def _claim(self, keys: Sequence[SearchKey]) -> tuple[SearchClaim | None, SearchKey | None]:
+    def _claim(self, keys: Sequence[SearchKey]) -> tuple[SearchClaim, SearchKey] | None:
         for key in keys:
             claim = self._claims.take(str(key))
             if claim is None:
@@ -158,7 +158,7 @@ class StudyRunner:
                 return claim, key
             # Another runner finished it before this claim.
             claim.release()
-        return None, None
+        return None
 
     def _check_spec(self) -> None:
         """Detect an extension. Hold a claim first, so no newer checkpoint can appear afterwards."""
@@ -194,17 +194,12 @@ class StudyRunner:
             grid = spec.grid.points(spec.steps)
             return SearchScheduler(spec.goals, spec.budget, grid), self._make_trial_sampler(key)
         winners = self._winners(key)
-        seeds = [
-            trial
-            for place, winner in enumerate(winners)
-            for trial in draw_confirmations(
-                spec, winner.trial, place * self._seeds, (place + 1) * self._seeds
-            )
-        ]
-        confirmation = ConfirmationScheduler(
-            winners, seeds=self._seeds, grid=self._seeds_grid(winners)
-        )
-        return confirmation, seeds.__getitem__
+        count = self._seeds
+        seeds: list[Trial] = []
+        for winner in winners:
+            seeds += draw_confirmations(spec, winner.trial, len(seeds), len(seeds) + count)
+        scheduler = ConfirmationScheduler(winners, seeds=count, grid=self._seeds_grid(winners))
+        return scheduler, seeds.__getitem__
 
     def _make_trial_sampler(self, key: SearchKey) -> Callable[[int], Trial]:
         known: list[Trial] = []

@@ -23,7 +23,7 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Any
+from typing import Any, NamedTuple
 
 from shoal.errors import UsageError
 from shoal.study.analysis.steps_to_result import (
@@ -134,11 +134,6 @@ class SearchScheduler:
         """Whether no trial needs further training."""
         return not self._current().targets
 
-    @property
-    def draws_needed(self) -> int:
-        """The number of trials required so far, at most the draw limit."""
-        return max((*self._current().targets, *self._curves, self.budget.feasible - 1)) + 1
-
     def targets(self) -> dict[int, int]:
         """Return the step that each unfinished trial must reach.
 
@@ -191,10 +186,19 @@ class SearchScheduler:
     def result(self) -> SearchResult:
         """Return the result, which is provisional while the search runs."""
         plan = self._current()
-        curves = [self._curves.get(place, Curve()) for place in range(self._count_started())]
-        if plan.state is SearchState.RUNNING:
-            return self._result_of(curves, plan)
-        return self._result_of(curves[: plan.members], plan)
+        is_over = plan.state is not SearchState.RUNNING
+        started = range(max(self._curves, default=-1) + 1)
+        curves = [
+            self._curves.get(n, Curve()) for n in started[: plan.members if is_over else None]
+        ]
+        return SearchResult(
+            state=plan.state,
+            end=plan.end,
+            members=plan.members,
+            goals=tuple(self._goal(curves, goal, plan) for goal in self.goals),
+            outcomes=tuple(self._outcome(curve, plan.end) for curve in curves) if is_over else (),
+            trial_steps=sum(max(min(c.step, plan.end), 0) for c in curves[: plan.members]),
+        )
 
     def outcome(self, trial: int) -> Outcome:
         """Return a trial's outcome for the hardest goal, up to the horizon."""
@@ -212,18 +216,6 @@ class SearchScheduler:
             "trials_asked": self.budget.feasible,
             "goals": [_row(goal) for goal in result.goals],
         }
-
-    def _result_of(self, curves: Sequence[Curve], plan: _Plan) -> SearchResult:
-        goals = tuple(self._goal(curves, goal, plan) for goal in self.goals)
-        over = plan.state is not SearchState.RUNNING
-        return SearchResult(
-            state=plan.state,
-            end=plan.end,
-            members=plan.members,
-            goals=goals,
-            outcomes=tuple(self._outcome(curve, plan.end) for curve in curves) if over else (),
-            trial_steps=sum(max(min(c.step, plan.end), 0) for c in curves[: plan.members]),
-        )
 
     def _goal(self, curves: Sequence[Curve], goal: Goal, plan: _Plan) -> StepsToResult:
         feasible, draws = self.budget.feasible, self.budget.draws
@@ -246,9 +238,6 @@ class SearchScheduler:
 
     def _last(self, trial: int) -> int:
         return self._marks[trial].last if trial < len(self._marks) else -1
-
-    def _count_started(self) -> int:
-        return max(self._curves, default=-1) + 1
 
     def _mark(self, trial: int, evaluation: Evaluation) -> None:
         while len(self._marks) <= trial:
@@ -284,8 +273,7 @@ def _row(result: StepsToResult) -> dict[str, Any]:
     }
 
 
-@dataclass(frozen=True, kw_only=True)
-class _Plan:
+class _Plan(NamedTuple):
     state: SearchState
     end: int
     members: int
@@ -319,7 +307,9 @@ def _plan(
     if unknown <= cap:
         rung = next(end for end in rungs if end >= unknown)
         goal = int(min(rung, cap))
-        return _running(prefix, grid, goal, known=previous_grid_point(grid, unknown))
+        marks = enumerate(prefix.marks[: prefix.members(goal)])
+        targets = {trial: goal for trial, mark in marks if mark.is_open and mark.last < goal}
+        return _running(prefix, grid, unknown, targets)
     if prefix.result < prefix.short_from:
         steps = int(prefix.result)
         end = max(steps, _at_most(grid, budget.kappa * steps))
@@ -331,25 +321,19 @@ def _plan(
 
 def _ending(prefix: FeasiblePrefix, state: SearchState, end: int, members: int) -> _Plan:
     """Train every member that has not diverged to ``end``, including those that crossed."""
-    targets = {
-        trial: end
-        for trial in range(members)
-        if prefix.marks[trial].diverged == NEVER and prefix.marks[trial].last < end
-    }
+    marks = enumerate(prefix.marks[:members])
+    targets = {trial: end for trial, mark in marks if mark.diverged == NEVER and mark.last < end}
     now = SearchState.RUNNING if targets else state
     return _Plan(state=now, end=end, members=members, targets=targets)
 
 
-def _running(prefix: FeasiblePrefix, grid: Sequence[int], goal: int, known: int) -> _Plan:
-    targets = {
-        trial: goal
-        for trial in range(prefix.members(goal))
-        if prefix.marks[trial].is_open and prefix.marks[trial].last < goal
-    }
-    assert targets, (goal, known)
-    return _Plan(
-        state=SearchState.RUNNING, end=known, members=prefix.members(max(known, 0)), targets=targets
-    )
+def _running(
+    prefix: FeasiblePrefix, grid: Sequence[int], unknown: float, targets: dict[int, int]
+) -> _Plan:
+    """Train ``targets``. The search is known up to the grid point before ``unknown``."""
+    assert targets, unknown
+    known = previous_grid_point(grid, unknown)
+    return _Plan(SearchState.RUNNING, known, prefix.members(max(known, 0)), targets)
 
 
 def _plan_full(prefix: FeasiblePrefix, grid: Sequence[int], rungs: Sequence[int]) -> _Plan:
@@ -370,7 +354,4 @@ def _plan_full(prefix: FeasiblePrefix, grid: Sequence[int], rungs: Sequence[int]
         for trial in behind
         if prefix.entry[trial] <= goal and prefix.marks[trial].last < goal
     }
-    known = previous_grid_point(grid, unknown)
-    return _Plan(
-        state=SearchState.RUNNING, end=known, members=prefix.members(max(known, 0)), targets=targets
-    )
+    return _running(prefix, grid, unknown, targets)

@@ -1,29 +1,30 @@
 """Run one search: schedule, train, evaluate and record its trials.
 
 Each evaluation is written to the journal before the scheduler sees it. Between rounds the search
-can be checkpointed, and another process can resume it bit for bit.
+can be checkpointed, and another process can resume it bit for bit. Each checkpoint is named after
+its owner's claim number, so it has a single writer.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Protocol
 
+import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
 from torch import Tensor
 
-from shoal.study.directory import StudyDirectory
+from shoal._support.fs import atomic_path
+from shoal.study.directory import StudyDirectory, list_numbered
 from shoal.study.engines.contract import Engine, SavedTrial
-from shoal.study.execution.checkpoint import (
-    SearchCheckpoint,
-    delete_checkpoints,
-    load_checkpoint,
-    save_checkpoint,
-)
 from shoal.study.execution.claims import SearchClaim
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.extension import PreviousSearch
@@ -37,6 +38,60 @@ from shoal.study.trials.records import (
     SearchKey,
     Trial,
 )
+
+FORMAT = 1
+_SUFFIX = ".safetensors"
+
+
+@dataclass(frozen=True, kw_only=True)
+class SearchCheckpoint:
+    """A search's state. ``segment`` is the writer's claim number and ``facts`` is JSON."""
+
+    segment: int
+    facts: Mapping[str, object]
+    tensors: Mapping[str, Tensor]
+
+
+def save_checkpoint(directory: Path, paused: SearchCheckpoint) -> Path:
+    """Write a checkpoint atomically, then delete older ones. They survive a failed write."""
+    path = directory / f"{paused.segment}{_SUFFIX}"
+    metadata = {"format": str(FORMAT), "facts": json.dumps(paused.facts)}
+    tensors = {name: tensor.contiguous() for name, tensor in paused.tensors.items()}
+    # The file format requires at least one tensor.
+    tensors["_"] = torch.zeros(0)
+    try:
+        with atomic_path(path) as temporary:
+            save_file(tensors, temporary, metadata=metadata)
+    except SafetensorError as error:
+        raise OSError(f"{path}: {error}") from error
+    for number, other in list_numbered(directory, "", _SUFFIX):
+        if number < paused.segment:
+            with contextlib.suppress(OSError):
+                other.unlink()
+    return path
+
+
+def load_checkpoint(directory: Path) -> SearchCheckpoint | None:
+    """Load the newest readable checkpoint, if any. Corrupt files are skipped."""
+    for number, path in list_numbered(directory, "", _SUFFIX):
+        try:
+            with safe_open(path, framework="pt") as file:
+                metadata = file.metadata()
+                if metadata.get("format") != str(FORMAT):
+                    continue
+                facts = json.loads(metadata["facts"])
+                tensors = {name: file.get_tensor(name) for name in file.keys() if name != "_"}  # noqa: SIM118
+        except (OSError, SafetensorError, ValueError, KeyError):
+            continue
+        return SearchCheckpoint(segment=number, facts=facts, tensors=tensors)
+    return None
+
+
+def delete_checkpoints(directory: Path) -> None:
+    """Delete the checkpoints of a finished search, including partial ones of killed runners."""
+    for path in directory.glob(f"*{_SUFFIX}*"):
+        with contextlib.suppress(OSError):
+            path.unlink()
 
 
 class TrialScheduler(Protocol):
@@ -136,6 +191,16 @@ CHECKPOINT_TIME_FRACTION = 0.05
 """Maximum fraction of time spent on checkpoints."""
 
 
+@dataclass
+class _TrialRun:
+    """One attempt at a trial. ``is_running`` says whether the engine holds its weights."""
+
+    trial: Trial
+    attempt: str
+    curve: Curve
+    is_running: bool = False
+
+
 class SearchRun:
     """Run or resume a claimed search. ``stopped`` is polled between rounds."""
 
@@ -151,10 +216,7 @@ class SearchRun:
         self._tools = tools
         self._claim = claim
         self._stopped = stopped
-        self._attempts: dict[int, str] = {}
-        self._trials: dict[int, Trial] = {}
-        self._curves: dict[int, list[Evaluation]] = {}
-        self._running: set[int] = set()
+        self._runs: dict[int, _TrialRun] = {}
         self._place = tools.directory.search(key)
         self._began = self._saved_at = time.monotonic()
         self._seconds_before = 0.0
@@ -190,38 +252,32 @@ class SearchRun:
     def _wanted(self) -> Mapping[int, int]:
         """Return the next targets, restarting any reused trial whose weights are gone."""
         scheduler = self._tools.scheduler
-        while gone := self._curves.keys() & (scheduler.wanted().keys() - self._running):
+        while gone := [
+            n for n in scheduler.wanted() if n in self._runs and not self._runs[n].is_running
+        ]:
             for number in gone:
                 scheduler.forget(number)
-                del self._trials[number], self._attempts[number], self._curves[number]
+                del self._runs[number]
         return scheduler.wanted()
 
     def _rounds(self, wanted: Mapping[int, int]) -> Iterator[dict[int, int]]:
         """Split the targets into groups that the engine trains together."""
-        for number in sorted(wanted):
-            if number not in self._running:
-                self._admit(number)
-        portions: Sequence[Sequence[int]] = self._tools.engine.portions(sorted(wanted))
-        for portion in portions:
+        for number in sorted(wanted.keys() - self._runs.keys()):
+            trial = self._tools.trials(number)
+            self._runs[number] = _TrialRun(trial, uuid.uuid4().hex, Curve(), is_running=True)
+            self._write_trial(number)
+            self._tools.engine.admit(trial)
+        for portion in self._tools.engine.portions(sorted(wanted)):
             yield {number: wanted[number] for number in portion}
 
-    def _admit(self, number: int) -> None:
-        trial = self._tools.trials(number)
-        self._trials[number] = trial
-        self._attempts[number] = uuid.uuid4().hex
-        self._curves[number] = []
-        self._write_trial(number)
-        self._tools.engine.admit(trial)
-        self._running.add(number)
+    def _stamp(self, number: int) -> dict[str, Any]:
+        """Return what marks a row as this owner's, and as part of a trial's current attempt."""
+        return {"attempt": self._runs[number].attempt, "segment": self._claim.number}
 
     def _write_trial(self, number: int) -> None:
         """Record this attempt as the trial's current one."""
-        self._tools.rows.trial(
-            self._trials[number],
-            attempt=self._attempts[number],
-            segment=self._claim.number,
-            engine=self._tools.engine.name,
-        )
+        trial = self._runs[number].trial
+        self._tools.rows.trial(trial, engine=self._tools.engine.name, **self._stamp(number))
 
     def _train(self, targets: Mapping[int, int]) -> None:
         tools = self._tools
@@ -231,38 +287,17 @@ class SearchRun:
         for number, step in targets.items():
             self._steps_trained += step - before[number]
             evaluation = evaluations[number]
-            tools.rows.evaluation(
-                self.key,
-                number,
-                evaluation,
-                attempt=self._attempts[number],
-                segment=self._claim.number,
-            )
-            self._write_samples(number, step)
-            self._curves[number].append(evaluation)
+            stamp = self._stamp(number)
+            tools.rows.evaluation(self.key, number, evaluation, **stamp)
+            if self.key.repeat != CONFIRM:  # Validation noise is estimated for searches only.
+                for kept in tools.evaluator.outcomes(number):
+                    tools.rows.samples(self.key, number, step, kept.metric, kept.values, **stamp)
+            self._runs[number].curve.evaluations.append(evaluation)
             tools.scheduler.add(number, evaluation)
             if evaluation.diverged:
-                self._release_trial(number)
-
-    def _write_samples(self, number: int, step: int) -> None:
-        if self.key.repeat == CONFIRM:
-            return  # Validation noise is estimated for searches only.
-        for outcomes in self._tools.evaluator.outcomes(number):
-            self._tools.rows.samples(
-                self.key,
-                number,
-                step,
-                outcomes.metric,
-                outcomes.values,
-                attempt=self._attempts[number],
-                segment=self._claim.number,
-            )
-
-    def _release_trial(self, number: int) -> None:
-        """Release a diverged trial."""
-        self._tools.engine.release(number)
-        self._tools.evaluator.forget(number)
-        self._running.discard(number)
+                tools.engine.release(number)
+                tools.evaluator.forget(number)
+                self._runs[number].is_running = False
 
     def _checkpoint_is_due(self) -> bool:
         since = time.monotonic() - self._saved_at
@@ -272,21 +307,18 @@ class SearchRun:
         began = time.monotonic()
         tensors: dict[str, Tensor] = {}
         trials: dict[str, object] = {}
-        for number, attempt in self._attempts.items():
+        for number, run in self._runs.items():
             entry: dict[str, object] = {
-                "attempt": attempt,
-                "address": self._trials[number].address,
-                "curve": [_encode_evaluation(evaluation) for evaluation in self._curves[number]],
+                "attempt": run.attempt,
+                "address": run.trial.address,
+                "curve": [[e.step, dict(e.metrics), e.diverged] for e in run.curve.evaluations],
             }
-            if number in self._running:
+            if run.is_running:
                 saved = self._tools.engine.save(number)
                 entry |= {"step": saved.step, "losses": [saved.first_loss, saved.recent_loss]}
                 tensors |= {f"{number}/{name}": t for name, t in saved.tensors.items()}
             trials[str(number)] = entry
-        facts = {
-            "engine": self._tools.engine.name,
-            "seconds": self._seconds,
-            "trial_steps": self._steps_trained,
+        facts = self._describe_work() | {
             "trials": trials,
             "measuring": self._tools.evaluator.state_dict(),
         }
@@ -298,16 +330,22 @@ class SearchRun:
         self._write_progress(finished=False)
 
     def _restore(self) -> None:
+        tools = self._tools
         paused = load_checkpoint(self._place)
-        if paused is None or not self._is_compatible(paused.facts):
-            self._load_previous_search()
-        else:
+        if paused is not None and self._is_compatible(paused.facts):
             self._load_checkpoint(paused)
-        for number, curve in self._curves.items():
+        elif (stored := tools.stored) is not None:
+            # Reuse the measurements from before the study was extended.
+            self._seconds_before = float(stored.end["seconds"])
+            self._steps_trained = int(stored.end["trial_steps"])
+            for number, curve in stored.curves.items():
+                own = Curve(evaluations=list(curve.evaluations))
+                self._runs[number] = _TrialRun(tools.trials(number), stored.attempts[number], own)
+        for number, run in self._runs.items():
             # Supersede any attempts that another owner began but never checkpointed.
             self._write_trial(number)
-            for evaluation in curve:
-                self._tools.scheduler.add(number, evaluation)
+            for evaluation in run.curve.evaluations:
+                tools.scheduler.add(number, evaluation)
 
     def _is_compatible(self, facts: Any) -> bool:
         """Return whether a checkpoint has the same engine and trial addresses."""
@@ -330,70 +368,39 @@ class SearchRun:
             states.setdefault(int(number), {})[rest] = tensor
         for text, entry in facts["trials"].items():
             number = int(text)
-            self._trials[number] = self._tools.trials(number)
-            self._attempts[number] = entry["attempt"]
-            self._curves[number] = [_evaluation(row) for row in entry["curve"]]
+            trial = self._tools.trials(number)
+            curve = Curve(evaluations=[_decode_evaluation(*row) for row in entry["curve"]])
+            self._runs[number] = _TrialRun(trial, entry["attempt"], curve, "step" in entry)
             if "step" in entry:
                 first, recent = entry["losses"]
+                own = states.get(number, {})
                 saved = SavedTrial(
-                    step=entry["step"],
-                    tensors=states.get(number, {}),
-                    first_loss=first,
-                    recent_loss=recent,
+                    step=entry["step"], tensors=own, first_loss=first, recent_loss=recent
                 )
-                self._tools.engine.admit(self._trials[number], saved)
-                self._running.add(number)
-
-    def _load_previous_search(self) -> None:
-        """Reuse the measurements from before the study was extended."""
-        stored = self._tools.stored
-        if stored is None:
-            return
-        self._seconds_before = float(stored.end["seconds"])
-        self._steps_trained = int(stored.end["trial_steps"])
-        for number, curve in stored.curves.items():
-            self._trials[number] = self._tools.trials(number)
-            self._attempts[number] = stored.attempts[number]
-            self._curves[number] = list(curve.evaluations)
+                self._tools.engine.admit(trial, saved)
 
     def _end(self) -> None:
         self._claim.check()
         tools = self._tools
-        for number in sorted(self._trials):
+        runs = dict(sorted(self._runs.items()))
+        for number, run in runs.items():
+            outcome = tools.scheduler.outcome(number)
             tools.rows.outcome(
-                self.key,
-                number,
-                tools.scheduler.outcome(number),
-                max(self._last_step(number), 0),
-                attempt=self._attempts[number],
-                segment=self._claim.number,
+                self.key, number, outcome, max(run.curve.step, 0), **self._stamp(number)
             )
         self._write_progress(finished=True)
         summary = tools.scheduler.summary()
         self._write_row(summary, str(summary["state"]))
+        end = None if summary["state"] == "short" else summary["end"]
+        # The winners of void goals are not confirmed.
+        void = tools.void(
+            [run.trial for run in runs.values()], [run.curve for run in runs.values()], end
+        )
+        result = self._describe_work() | {"closest": self._closest(summary), "void": list(void)}
         tools.directory.write_end(
-            self.key,
-            self._claim.number,
-            {
-                "engine": tools.engine.name,
-                "seconds": self._seconds,
-                "trial_steps": self._steps_trained,
-                "trials": len(self._trials),
-                "diverged": sum(c[-1].diverged for c in self._curves.values() if c),
-                "closest": self._closest(summary),
-                "void": self._invalid_goals(summary),
-                **summary,
-            },
+            self.key, self._claim.number, result | self._count_trials() | summary
         )
         delete_checkpoints(self._place)
-
-    def _invalid_goals(self, summary: Mapping[str, Any]) -> list[float]:
-        """Return the goal values whose winner should not be confirmed."""
-        numbers = sorted(self._trials)
-        trials = [self._trials[number] for number in numbers]
-        curves = [Curve(evaluations=list(self._curves[number])) for number in numbers]
-        end = None if summary["state"] == "short" else summary["end"]
-        return list(self._tools.void(trials, curves, end))
 
     def _closest(self, summary: Mapping[str, Any]) -> dict[str, object] | None:
         """Measure the best final value for a missed goal, since stored values may be only bounds."""
@@ -404,12 +411,13 @@ class SearchRun:
         measure, weights = self._tools.evaluator.measure, self._tools.engine.weights
         found: list[dict[str, Any]] = []
         before = self._tools.stored.end.get("closest") if self._tools.stored is not None else None
-        if before and before["trial"] not in self._running:
+        running = sorted(number for number, run in self._runs.items() if run.is_running)
+        if before and before["trial"] not in running:
             found.append(before)
-        for number in sorted(self._running):
+        for number in running:
             value = measure(weights(number), metric.partition("/")[0])[metric].value
             if math.isfinite(value):
-                step = self._last_step(number)
+                step = self._runs[number].curve.step
                 found.append({"metric": metric, "value": value, "trial": number, "step": step})
         # All values are on the same side of the missed goal.
         return min(found, key=lambda e: abs(e["value"] - missed[0]["value"]), default=None)
@@ -419,45 +427,33 @@ class SearchRun:
             self.key,
             state,
             end=summary["end"],
-            draws=len(self._trials),
+            draws=len(self._runs),
             goals=summary["goals"],
             segment=self._claim.number,
         )
 
-    def _last_step(self, number: int) -> int:
-        curve = self._curves[number]
-        return curve[-1].step if curve else -1
-
     def _write_progress(self, *, finished: bool) -> None:
-        curves = [curve for curve in self._curves.values() if curve]
         summary = self._tools.scheduler.summary()
-        self._tools.directory.write_progress(
-            self.key,
-            self._claim.number,
-            {
-                "finished": finished,
-                "trials": len(self._attempts),
-                "diverged": sum(curve[-1].diverged for curve in curves),
-                "step": max((curve[-1].step for curve in curves), default=0),
-                "trial_steps": self._steps_trained,
-                "seconds": self._seconds,
-                "engine": self._tools.engine.name,
-                # S is final as soon as its goal is reached.
-                "trials_asked": summary.get("trials_asked"),
-                "goals": summary["goals"],
-            },
-        )
+        progress = {
+            "finished": finished,
+            "step": max([0, *(run.curve.step for run in self._runs.values())]),
+            # S is final as soon as its goal is reached.
+            "trials_asked": summary.get("trials_asked"),
+            "goals": summary["goals"],
+        }
+        progress |= self._count_trials() | self._describe_work()
+        self._tools.directory.write_progress(self.key, self._claim.number, progress)
+
+    def _describe_work(self) -> dict[str, object]:
+        """Return the cost so far, which checkpoints, progress files and results all hold."""
+        engine = self._tools.engine.name
+        return {"engine": engine, "seconds": self._seconds, "trial_steps": self._steps_trained}
+
+    def _count_trials(self) -> dict[str, int]:
+        diverged = sum(run.curve.diverged_at is not None for run in self._runs.values())
+        return {"trials": len(self._runs), "diverged": diverged}
 
 
-def _encode_evaluation(evaluation: Evaluation) -> list[object]:
-    metrics = {name: list(measured) for name, measured in evaluation.metrics.items()}
-    return [evaluation.step, metrics, evaluation.diverged]
-
-
-def _evaluation(row: Sequence[Any]) -> Evaluation:
-    step, metrics, diverged = row
-    return Evaluation(
-        step=step,
-        metrics={name: Measured(value, bound) for name, (value, bound) in metrics.items()},
-        diverged=diverged,
-    )
+def _decode_evaluation(step: int, metrics: Mapping[str, Any], diverged: bool) -> Evaluation:
+    measured = {name: Measured(*pair) for name, pair in metrics.items()}
+    return Evaluation(step=step, metrics=measured, diverged=diverged)

@@ -6,11 +6,12 @@ the cost: a pass that cannot stop early evaluates all samples in dataset order a
 
 from __future__ import annotations
 
+import base64
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial, reduce
-from typing import cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -20,8 +21,15 @@ from torch.nn import functional
 
 from shoal._support.torch_internals import own_buffers, own_parameters
 from shoal.errors import UsageError
+from shoal.study.engines.eager import get_weights
 from shoal.study.trials.records import Measured
-from shoal.study.workloads.workload import PerSample, Workload, classification_error, cross_entropy
+from shoal.study.workloads.workload import (
+    PerSample,
+    Split,
+    Workload,
+    classification_error,
+    cross_entropy,
+)
 
 _PROBE_SAMPLES = 64
 _TOLERANCE = 1e-5
@@ -83,15 +91,14 @@ class EvaluationModel:
             return self._model(x.index_select(0, rows)), y.index_select(0, rows)
         return self._model(x[rows]), y[rows]
 
-    def _weights(self) -> dict[str, Tensor]:
-        return dict((*self._model.named_parameters(), *self._model.named_buffers()))
+    def _take_first(self, count: int) -> Split:
+        return self.prepared("val", torch.arange(min(count, self._workload.samples("val"))))
 
     def _probe_buffers(self) -> bool:
         before = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
         if not before:
             return False
-        data = self.prepared("val", torch.arange(min(2, self._workload.samples("val"))))
-        self(data, slice(None))
+        self(self._take_first(2), slice(None))
         return any(not torch.equal(b, before[n]) for n, b in self._model.named_buffers())
 
     def _probe_layout(self) -> bool:
@@ -100,10 +107,8 @@ class EvaluationModel:
         has_convolution = any(isinstance(m, torch.nn.Conv2d) for m in self._model.modules())
         if not has_convolution or self._device.type != "cpu":
             return False
-        weights = self._weights()
-        data = self.prepared(
-            "val", torch.arange(min(_PROBE_SAMPLES, self._workload.samples("val")))
-        )
+        weights = get_weights(self._model)
+        data = self._take_first(_PROBE_SAMPLES)
         usual, _ = self(data, slice(None))
         self._is_channels_last = True
         self.bind(weights)
@@ -151,7 +156,6 @@ _MARGIN = 1e-5
 """Slack in a bound, since per-sample results vary slightly with their batch."""
 
 Values = npt.NDArray[np.float64]
-Split = tuple[Tensor, Tensor]
 
 
 class MetricComputer:
@@ -165,15 +169,17 @@ class MetricComputer:
 
     def means(self, split: str, data: Split) -> dict[str, Measured]:
         """Return the mean of every metric over ``data``, keyed by ``split/name``."""
-        found: dict[str, list[Values]] = {name: [] for name in self.workload.metrics}
-        for start in range(0, len(data[0]), _CHUNK):
-            output, target = self.forward(data, slice(start, start + _CHUNK))
-            for name, values in self.per_sample(output, target).items():
-                found[name].append(values)
-        return {
-            f"{split}/{name}": Measured(float(np.concatenate(v).mean()))
-            for name, v in found.items()
-        }
+        return average(split, self.collect(data))
+
+    def collect(self, data: Split, known: ValidationBlock | None = None) -> dict[str, Values]:
+        """Return every metric for each sample. ``known`` has the outputs of the first samples."""
+        chunks: list[dict[str, Values]] = []
+        if known is not None:
+            with torch.inference_mode():
+                chunks.append(self.per_sample(known.output, known.target))
+        for start in range(len(known.values) if known else 0, len(data[0]), _CHUNK):
+            chunks.append(self.per_sample(*self.forward(data, slice(start, start + _CHUNK))))
+        return {name: np.concatenate([one[name] for one in chunks]) for name in chunks[0]}
 
     def per_sample(self, output: Tensor, target: Tensor) -> dict[str, Values]:
         """Return every metric for each sample."""
@@ -207,13 +213,20 @@ class MetricComputer:
             goal = losses if is_loss else _stacked(metric, outputs, target)
             means = losses.double().mean(1).tolist()
         values = self.checked(self.metric, goal)
-        rows = zip(outputs.unbind(0), means, values, values.sum(1), values.max(1), strict=True)
-        return [
-            ValidationBlock(
-                output=o, target=target, loss=m, values=v, total=float(t), largest=float(x)
-            )
-            for o, m, v, t, x in rows
-        ]
+        rows = zip(
+            outputs.unbind(0),
+            means,
+            values,
+            values.sum(1).tolist(),
+            values.max(1).tolist(),
+            strict=True,
+        )
+        return [ValidationBlock(output, target, *summary) for output, *summary in rows]
+
+
+def average(split: str, per_sample: Mapping[str, Values]) -> dict[str, Measured]:
+    """Return the mean of each metric, keyed by ``split/name``."""
+    return {f"{split}/{n}": Measured(float(values.mean())) for n, values in per_sample.items()}
 
 
 def _stacked(function: PerSample, outputs: Tensor, target: Tensor) -> Tensor:
@@ -252,9 +265,31 @@ class TrialEvaluationState:
     met: set[int] = field(default_factory=set[int])
     kept: list[int] = field(default_factory=list[int])
 
+    def state_dict(self) -> dict[str, Any]:
+        """Convert to JSON values."""
+        return vars(self) | {
+            "block_loss": self.block_loss
+            if math.isfinite(self.block_loss)
+            else str(self.block_loss),
+            "heavy": base64.b64encode(np.packbits(self.heavy).tobytes()).decode(),
+            "met": sorted(self.met),
+        }
 
-@dataclass(frozen=True, kw_only=True)
-class ValidationBlock:
+    @classmethod
+    def from_state(cls, state: Mapping[str, Any], samples: int, goals: int) -> TrialEvaluationState:
+        """Invert :meth:`state_dict`. Older checkpoints have one ``kept`` for all goals, or none."""
+        bits = np.frombuffer(base64.b64decode(state["heavy"]), dtype=np.uint8)
+        kept = state.get("kept", 0)
+        return cls(
+            block_loss=float(state["block_loss"]),
+            heavy=np.unpackbits(bits, count=samples).astype(bool),
+            heavy_mean=state["heavy_mean"],
+            met=set(state["met"]),
+            kept=[kept] * goals if isinstance(kept, int) else kept,
+        )
+
+
+class ValidationBlock(NamedTuple):
     """A trial's results on the first block. ``values`` holds the goal's metric per sample."""
 
     output: Tensor
@@ -322,17 +357,10 @@ class ValidationPass:
 
     def whole(self) -> dict[str, Measured]:
         """Evaluate every metric on all samples in order, reusing the first block."""
-        of = self._meter
-        with torch.inference_mode():
-            block = of.per_sample(self._block.output, self._block.target)
-        found = {name: [values] for name, values in block.items()}
-        for start in range(len(self._block.values), of.samples, _CHUNK):
-            output, target = of.forward(of.val, slice(start, min(start + _CHUNK, of.samples)))
-            for name, values in of.per_sample(output, target).items():
-                found[name].append(values)
-        self.values = {name: np.concatenate(parts) for name, parts in found.items()}
-        self._record_values(np.arange(of.samples), self.values[of.metric])
-        return {f"val/{n}": Measured(float(values.mean())) for n, values in self.values.items()}
+        meter = self._meter
+        self.values = meter.collect(meter.val, self._block)
+        self._record_values(np.arange(meter.samples), self.values[meter.metric])
+        return average("val", self.values)
 
     def _record_values(self, rows: npt.NDArray[np.int64], values: Values) -> None:
         self._seen[rows] = True

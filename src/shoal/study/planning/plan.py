@@ -161,17 +161,9 @@ class StudyPlan:
         return sum(point.searches * point.outcome_bytes for point in self.points)
 
     def to_dict(self) -> dict[str, object]:
-        """Convert to JSON values."""
-        return {
-            **asdict(self),
-            "searches": self.searches,
-            "trials": self.trials,
-            "seconds": self.seconds,
-            "seconds_at_most": self.seconds_at_most,
-            "paused_bytes": self.paused_bytes,
-            "row_bytes": self.row_bytes,
-            "outcome_bytes": self.outcome_bytes,
-        }
+        """Convert the fields and the totals to JSON values."""
+        totals = [name for name, member in vars(StudyPlan).items() if isinstance(member, property)]
+        return asdict(self) | {name: getattr(self, name) for name in totals}
 
 
 def plan(
@@ -227,6 +219,7 @@ def plan(
             each * _interpolate(step_times, curve, batch, 1.0),
             _interpolate(evaluations, curve, batch, evaluation),
         )
+        trial_bytes = estimate_state_bytes(workload.build(0), spec.curves[curve].optimizer)
         trials, overhead = spec.repeats * spec.budget.feasible, 0.0
         if pilots:
             confirmed = min(spec.steps, round(_CONFIRMED_STEPS_FACTOR * guess))
@@ -243,7 +236,7 @@ def plan(
                 seconds=trials * trial_seconds(end) + overhead,
                 seconds_at_most=trials * trial_seconds(spec.steps) + overhead,
                 evaluations=spec.budget.feasible * len(spec.grid.points(end)),
-                paused_bytes=_paused_bytes(spec, workload, curve),
+                paused_bytes=spec.budget.feasible * trial_bytes,
                 row_bytes=_row_bytes(spec, workload),
                 outcome_bytes=outcomes,
             )
@@ -263,10 +256,11 @@ def plan(
 
 def format_plan(plan: StudyPlan) -> list[str]:
     """Format a plan as lines of text."""
+    processes = "one process" if plan.runners == 1 else f"{plan.runners} processes"
     lines = [
         f"study {plan.name}: {plan.searches} searches of {plan.feasible} feasible trials "
         f"({plan.trials} trials, at most {plan.draws} draws a search)",
-        f"estimated {_format_estimate(plan.seconds)} on {_processes(plan.runners)}, at most "
+        f"estimated {_format_estimate(plan.seconds)} on {processes}, at most "
         f"{_format_estimate(plan.seconds_at_most)} if no search reaches its hardest goal",
         f"checkpoints: up to {format_bytes(plan.paused_bytes)} on disk and in memory; measurements: up to "
         f"{format_bytes(plan.row_bytes)} on disk, including {format_bytes(plan.outcome_bytes)} of per-sample "
@@ -307,12 +301,6 @@ def _interpolate(
     return float(np.interp(math.log(batch), np.log(batches), known))
 
 
-def _paused_bytes(spec: StudySpec, workload: Workload, curve: str) -> int:
-    return spec.budget.feasible * estimate_state_bytes(
-        workload.build(0), spec.curves[curve].optimizer
-    )
-
-
 def _row_bytes(spec: StudySpec, workload: Workload) -> int:
     splits = 2 + (workload.test is not None)
     metrics = splits * len(workload.metrics) if spec.budget.full else 1
@@ -325,10 +313,6 @@ def _outcome_bytes(spec: StudySpec, workload: Workload, *, is_zero_one: bool) ->
     points = spec.budget.feasible * len(spec.goals) * (kept_points(count) + 1)
     others = (len(workload.metrics) - 1) * packed_bytes(count, is_zero_one=True)
     return points * (packed_bytes(count, is_zero_one=is_zero_one) + others)
-
-
-def _processes(runners: int) -> str:
-    return "one process" if runners == 1 else f"{runners} processes"
 
 
 def _describe_assumptions(

@@ -78,11 +78,9 @@ def as_toml(spec: StudySpec, folder: Path = Path()) -> str:
 def _value(value: object) -> str:
     """Format a TOML value. Scalars use JSON syntax and tables are inline."""
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{_key(k)} = {_value(v)}" for k, v in value.items()) + "}"
+        return (
+            "{" + ", ".join(f"{json.dumps(str(k))} = {_value(v)}" for k, v in value.items()) + "}"
+        )
     if isinstance(value, list | tuple):
         return "[" + ", ".join(_value(entry) for entry in value) + "]"
     return json.dumps(value)
-
-
-def _key(name: object) -> str:
-    return json.dumps(str(name))

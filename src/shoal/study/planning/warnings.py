@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import itertools
 import math
+import tomllib
 from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 from shoal.study.analysis.steps_to_result import FEW_STEPS
 from shoal.study.planning.probe import InitialError
 from shoal.study.spec import StudySpec
-from shoal.study.trials.schedule import DecayRange
-from shoal.study.trials.space import Discrete, Integer, Log, Scale
+from shoal.study.trials.curve_spec import CurveSpec
+from shoal.study.trials.space import Discrete, Integer, Log
 from shoal.study.workloads.workload import Workload
+
+_TEXTS = tomllib.loads(Path(__file__).with_name("warnings.toml").read_text(encoding="utf-8"))
 
 _NOISE = 0.1
 """Acceptable sd of ln S due to the validation set."""
@@ -47,26 +51,22 @@ def needed_for_loss(goal: float, untrained: InitialError) -> int:
     return math.ceil((_LOSS_RESPONSE / _NOISE) ** 2 * variance - 1e-9)
 
 
+def _say(name: str, **values: object) -> str:
+    """Fill in a text of ``warnings.toml``."""
+    return _TEXTS[name].format(**values)
+
+
 def list_limitations(spec: StudySpec) -> list[str]:
     """List the questions that the study cannot answer, each with a remedy."""
     found: list[str] = []
     if not spec.budget.full:
-        horizon = "the horizon (kappa times the steps to the hardest goal)"
-        found += [
-            "best error under a step or sample budget: trials stop at " + horizon + "; use --full",
-            "whether a trial would have reached the goal after the horizon; use --full",
-            "goals harder than the hardest declared one; declare them now or use --full",
-            "the fraction of trials that diverge over the whole budget; use --full",
-        ]
+        found += _TEXTS["not_full"]
         if spec.budget.kappa < 3:
-            found.append(
-                "whether an optimum is at the edge of its range: at kappa = "
-                f"{spec.budget.kappa:g}, fewer than 5 trials may reach the goal; set kappa = 3"
-            )
+            found.append(_say("small_kappa", kappa=spec.budget.kappa))
     if spec.repeats == 1:
-        found.append("intervals: they need several searches per point; set repeats = 5")
+        found.append(_say("one_repeat"))
     if spec.resolved.test is None:
-        found.append("the test error at the crossing: the workload has no test data")
+        found.append(_say("no_test_data"))
     return found
 
 
@@ -88,14 +88,10 @@ def check_design(
 
 
 def _met_at_start(spec: StudySpec, initial: InitialError) -> Iterator[str]:
+    errors = initial.mean
     for goal in spec.goals:
-        met = sum(error < goal.value for error in initial.mean)
-        if met:
-            yield (
-                f"the goal {goal.metric} < {goal.value:g} is met at step 0 by {met} of "
-                f"{len(initial.mean)} untrained models (best {min(initial.mean):.4g}): its steps to result "
-                "are 0; choose a harder goal"
-            )
+        if met := sum(error < goal.value for error in errors):
+            yield _say("met_at_start", goal=goal, met=met, models=len(errors), best=min(errors))
 
 
 def _validation(
@@ -103,10 +99,7 @@ def _validation(
 ) -> Iterator[str]:
     count, goal = workload.samples("val"), spec.hardest_goal
     if not callable(workload.metrics[goal.metric.partition("/")[2]]):
-        yield (
-            f"validation: {goal.metric} has no per-sample values, so every evaluation reads all "
-            f"{count} samples and the report cannot estimate validation noise."
-        )
+        yield _say("no_per_sample", goal=goal, count=count)
         return
     if measured is not None:
         need = math.ceil(count * (measured / _NOISE) ** 2)
@@ -115,86 +108,49 @@ def _validation(
         need, why = needed_val_samples(goal.value), f"225 (1 - p) / p at p = {goal.value:g}"
     else:
         need = needed_for_loss(goal.value, initial)
-        why = (
-            "a guess from the losses of untrained models; run the plan on the study's directory "
-            "to measure it once a search has reached the goal"
-        )
+        why = _say("guessed_need")
     if count < need:
-        yield (
-            f"validation: {count} samples, but {goal.metric} < {goal.value:g} needs about {need} "
-            f"({why}) to keep the steps within 10 %. Sampling noise will shift all batch sizes "
-            "together. Check the report's validation interval, or use an easier goal or more "
-            "data."
-        )
+        yield _say("few_samples", goal=goal, count=count, need=need, why=why)
 
 
 def _resolution(spec: StudySpec, steps: Mapping[tuple[str, int], int]) -> Iterator[str]:
     for (curve, batch), count in sorted(steps.items()):
         if count < FEW_STEPS:
-            yield (
-                f"{curve} at batch {batch} reaches the goal in {count} steps. Fewer than "
-                f"{FEW_STEPS} are too few to resolve. Choose a harder goal."
-            )
+            yield _say("few_steps", curve=curve, batch=batch, count=count, fewest=FEW_STEPS)
     if spec.steps < FEW_STEPS:
-        yield (
-            f"max_steps = {spec.budget.steps} is too small: results below {FEW_STEPS} steps are "
-            "too coarse to resolve. Choose a harder goal and a longer budget."
-        )
-    if spec.grid.ratio**spec.grid.stride > 1.05 + 1e-9:
-        yield (
-            f"grid: points lie up to {spec.grid.ratio**spec.grid.stride:.3g} apart, so steps are known to "
-            f"{100 * (spec.grid.ratio**spec.grid.stride - 1):.0f} % at best; 1.05 is the usual ratio"
-        )
+        yield _say("short_budget", steps=spec.budget.steps, fewest=FEW_STEPS)
+    if (ratio := spec.grid.ratio**spec.grid.stride) > 1.05 + 1e-9:
+        yield _say("coarse_grid", ratio=ratio, percent=100 * (ratio - 1))
     for low, high in itertools.pairwise(spec.global_batches):
         if high > 2 * low:
-            yield (
-                f"global_batches: {low} to {high} is more than a factor 2, too far apart to "
-                f"locate a change of regime. Add {2 * low}."
-            )
+            yield _say("far_batches", low=low, high=high, double=2 * low)
 
 
 def _decays(spec: StudySpec) -> Iterator[str]:
     for name, curve in spec.curves.items():
-        if "decay_steps" not in curve.defaults:
-            continue
-        seen: set[str] = set()
-        for batch in spec.global_batches:
-            scale = curve.space_at(batch).get("decay_steps")
-            decay = (
-                _range(scale)
-                if scale is not None
-                else DecayRange(
-                    low=curve.fixed["decay_steps"],
-                    high=curve.fixed["decay_steps"],
-                    is_log=False,
-                    is_fixed=True,
-                )
-            )
-            for line in decay.warnings(spec.steps):
-                if line not in seen:
-                    seen.add(line)
-                    yield f"curves.{name}: {line}"
+        if "decay_steps" in curve.defaults:
+            found = (_check_decay(curve, batch, spec.steps) for batch in spec.global_batches)
+            for line in dict.fromkeys(itertools.chain(*found)):
+                yield f"curves.{name}: {line}"
 
 
-def _range(scale: Scale) -> DecayRange:
-    is_log = isinstance(scale, Log | Discrete) or (isinstance(scale, Integer) and scale.log)
-    return DecayRange(low=scale.min, high=scale.max, is_log=is_log)
+def _check_decay(curve: CurveSpec, batch: int, budget_steps: int) -> Iterator[str]:
+    """Warn if S may come near the shortest decay, where it would only reflect the range."""
+    scale = curve.space_at(batch).get("decay_steps")
+    if scale is None:
+        yield _say("fixed_decay", steps=curve.fixed["decay_steps"])
+        return
+    if not (isinstance(scale, Log | Discrete) or (isinstance(scale, Integer) and scale.log)):
+        yield _say("uniform_decay", scale=scale)
+    if scale.min > budget_steps / 20:
+        yield _say("long_decay", least=scale.min, budget=budget_steps, void=2 * scale.min)
 
 
 def _design(spec: StudySpec) -> Iterator[str]:
+    budget = spec.budget
     if 1 < spec.repeats < 5:
-        yield (
-            f"With repeats = {spec.repeats}, intervals need the variance pooled over batch sizes. "
-            "Use 5 for a separate estimate at each point."
-        )
-    if spec.budget.feasible < 20:
-        yield (
-            f"With trials = {spec.budget.feasible}, the best result is noisy and would improve "
-            "with more trials. Shallue et al. use 50 to 100."
-        )
-    if spec.budget.draws < 2 * spec.budget.feasible:
-        yield (
-            f"draw_limit = {spec.budget.draws} leaves room for "
-            f"{spec.budget.draws - spec.budget.feasible} diverged trials. A search with more is "
-            "excluded from the fit. The usual limit is 4 x trials."
-        )
+        yield _say("few_repeats", repeats=spec.repeats)
+    if budget.feasible < 20:
+        yield _say("few_trials", trials=budget.feasible)
+    if budget.draws < 2 * budget.feasible:
+        yield _say("few_draws", draws=budget.draws, spare=budget.draws - budget.feasible)

@@ -4,9 +4,8 @@ import os
 import sys
 from pathlib import Path
 
-from shoal.study.recipes.config import parse_command
+from shoal.study.recipes.config import match_checkpoint, parse_command
 from shoal.study.recipes.training import open_workload, train
-from shoal.study.recipes.upgrade import match_checkpoint
 
 if __name__ == "__main__":
     sys.path[0] = os.getcwd()  # This package's modules must not shadow the user's.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -44,10 +45,14 @@ class Recipe:
     is_smoke: bool = False
 
     @property
+    def is_built_in(self) -> bool:
+        """Whether the workload is one of shoal's tasks."""
+        return self.settings["workload"].startswith("shoal.recipes.tasks:")
+
+    @property
     def needs_data(self) -> bool:
         """Whether this trains a built-in task and names no data directory."""
-        is_built_in = self.settings["workload"].startswith("shoal.recipes.tasks:")
-        return is_built_in and "data" not in self.settings.get("workload_parameters", {})
+        return self.is_built_in and "data" not in self.settings.get("workload_parameters", {})
 
     @property
     def inherited_parameters(self) -> list[str]:
@@ -216,3 +221,22 @@ def _check_settings(table: ConfigTable) -> None:
     for key, value in optimizer.pick(lr=float, clip=float).items():
         if not 0 < value < math.inf:
             raise UsageError(f"optimizer.{key} must be positive and finite, got {value}.")
+
+
+# With hidden layers, VGG-16's module 2 is a dropout and has no weight.
+_LINEAR_HEAD = re.compile(rb'("|model\.)2\.weight"')
+
+
+def match_checkpoint(recipe: Recipe, run_dir: Path) -> Recipe:
+    """Keep the one-layer VGG-16 head of shoal 0.2.0 if the run's checkpoints have it."""
+    parameters = recipe.settings.get("workload_parameters", {})
+    if (
+        not recipe.is_built_in
+        or parameters.get("model") != "vgg16"
+        or "hidden_layers" in parameters
+    ):
+        return recipe
+    states = run_dir.glob("checkpoints/**/step-*/state.json")
+    if any(_LINEAR_HEAD.search(path.read_bytes()) for path in states):
+        return recipe.override({"workload_parameters": {"hidden_layers": 0}}, "ours")
+    return recipe

@@ -7,6 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -48,6 +49,32 @@ class _Evaluation(NamedTuple):
     norms: list[float]
 
 
+@dataclass
+class _Unreported:
+    """What a trial has collected for its next report: (loss, weight) by step, metrics and settings."""
+
+    losses: list[tuple[float, float]] = field(default_factory=list)
+    values: dict[str, float] = field(default_factory=dict)
+    settings: dict[int, Settings] = field(default_factory=dict)
+
+
+@dataclass
+class _GoalMetric:
+    """What a trial knows about how the script computes the request's metric.
+
+    Attributes:
+        step: The step at which it was last reported.
+        repeat: Computes it on request, if that is possible.
+        unverified: The script's own evaluation since the last step, if any.
+    """
+
+    step: int = -1
+    repeat: Callable[[], Mapping[str, float] | None] | None = None
+    unverified: _Evaluation | None = None
+    has_tried_repeat: bool = False
+    is_ambiguous: bool = False
+
+
 class TrialFleet(Fleet):
     """Pauses between steps for commands, and collects the metrics that the script reports.
 
@@ -87,27 +114,21 @@ class TrialFleet(Fleet):
         TrialFleet.instance = self
         self._command: Command | None = None
         self._has_reported = False
-        self._losses: list[tuple[float, float]] = []
-        self._values: dict[str, float] = {}
         self._resumed_at = 0.0
-        self._repeat: Callable[[], Mapping[str, float] | None] | None = None
         self._trainer: Any = None
-        self._unverified: _Evaluation | None = None
-        self._has_tried_repeat = False
-        self._is_ambiguous = False
+        self._unreported = _Unreported()
+        self._goal_metric = _GoalMetric()
         self._first_loss: float | None = None
         self._interrupts = False
         self._interrupted: BatchSource | None = None
         self._repeats_epoch = False
-        self._metric_step = -1
         self._next_record = 0
-        self._settings: dict[int, Settings] = {}
         self._session.on_step.append(self._record_loss)
 
     def _record_loss(self, step: CommittedStep) -> None:
-        self._unverified = None
+        self._goal_metric.unverified = None
         if step.weight:
-            self._losses.append((step.loss, step.weight))
+            self._unreported.losses.append((step.loss, step.weight))
             if self._first_loss is None:
                 self._first_loss = step.loss
 
@@ -115,12 +136,12 @@ class TrialFleet(Fleet):
         if self.step_count >= self._next_record:  # A script that accumulates skips some steps.
             self._next_record = self.step_count + self._request.record_every
             groups = self._session.executor.optimizer.param_groups
-            self._settings[self.step_count] = read_settings(groups)
+            self._unreported.settings[self.step_count] = read_settings(groups)
 
     def _note_values(self, values: Mapping[str, float]) -> None:
-        self._values |= values
+        self._unreported.values |= values
         if self._request.metric in values:
-            self._metric_step = self.step_count
+            self._goal_metric.step = self.step_count
 
     def has_diverged(self) -> bool:
         """Whether the weights are not finite, or the last loss is over ten times the first."""
@@ -154,7 +175,7 @@ class TrialFleet(Fleet):
 
     def _report_end(self) -> None:
         while self._request.record_every and self._session.source is not None:
-            is_due = self._metric_step < self.step_count
+            is_due = self._goal_metric.step < self.step_count
             command = Command(self.step_count, evaluate=is_due)
             self._channel.send(self._build_report(self._session.source, command, has_ended=True))
             self._wait()
@@ -194,19 +215,19 @@ class TrialFleet(Fleet):
         self._resumed_at += time.perf_counter() - began
         self._note_values(values := select_numbers(scores))
         if (value := values.get(self._request.metric or "")) is not None:
-            if self._unverified is not None and math.isfinite(value):
-                self._is_ambiguous |= value != self._unverified.value
+            if self._goal_metric.unverified is not None and math.isfinite(value):
+                self._goal_metric.is_ambiguous |= value != self._goal_metric.unverified.value
             norms = self._measure_weights()
-            self._unverified = _Evaluation(lambda: select_numbers(call()), value, norms)
+            self._goal_metric.unverified = _Evaluation(lambda: select_numbers(call()), value, norms)
         return scores
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         if self._command is None:
             self._begin()
         assert self._command is not None
-        if self._unverified is not None:
-            self._verify(self._unverified)
-            self._unverified = None
+        if self._goal_metric.unverified is not None:
+            self._verify(self._goal_metric.unverified)
+            self._goal_metric.unverified = None
         while not self._interrupt(source):
             if self.step_count < self._command.step or self._awaits_report:
                 return super().begin_step(source)
@@ -233,12 +254,12 @@ class TrialFleet(Fleet):
 
     def _verify(self, own: _Evaluation) -> None:
         if own.norms != self._measure_weights() and self._trainer is None:
-            self._repeat = None
-        elif not self._has_tried_repeat:
+            self._goal_metric.repeat = None
+        elif not self._goal_metric.has_tried_repeat:
             value = own.repeat()[self._request.metric or ""]
             if math.isclose(value, own.value, rel_tol=1e-4):
-                self._repeat = own.repeat
-        self._has_tried_repeat = True
+                self._goal_metric.repeat = own.repeat
+        self._goal_metric.has_tried_repeat = True
 
     @property
     def _awaits_report(self) -> bool:
@@ -246,17 +267,22 @@ class TrialFleet(Fleet):
         assert self._command is not None
         step, patience = self._command.step, self._command.patience
         if patience:
-            is_missing = self._repeat is None and self._metric_step < step
+            is_missing = self._goal_metric.repeat is None and self._goal_metric.step < step
             return is_missing and self.step_count < step + patience
         epoch = self._session.epochs.current
         is_over = epoch is not None and self._progress.epoch > epoch
         is_last = self._session.wants_stop  # The script would go on to its saving code.
-        return bool(self._request.metric) and self._repeat is None and is_over and not is_last
+        return (
+            bool(self._request.metric)
+            and self._goal_metric.repeat is None
+            and is_over
+            and not is_last
+        )
 
     def _begin(self) -> None:
         if self._trainer is not None:
             stops_early = bool(self._request.record_every)
-            self._repeat = prepare_trainer(self._trainer, stops_early=stops_early)
+            self._goal_metric.repeat = prepare_trainer(self._trainer, stops_early=stops_early)
         if self._request.record_every:
             first = split(self._session.executor.optimizer)[0]
             _TRIAL.track(first.register_step_pre_hook(self._record_settings).remove)
@@ -275,29 +301,28 @@ class TrialFleet(Fleet):
         self, source: BatchSource, command: Command, *, has_ended: bool = False
     ) -> TrialReport:
         seconds = time.perf_counter() - self._resumed_at
-        if command.evaluate and self._repeat is not None:
-            self._note_values(self._repeat() or {})  # A trainer logs them instead.
+        if command.evaluate and self._goal_metric.repeat is not None:
+            self._note_values(self._goal_metric.repeat() or {})  # A trainer logs them instead.
         if command.save is not None:
             torch.save(self._session.replica.snapshot()["model"], command.save)
-        weight = sum(weight for _, weight in self._losses)
+        losses = self._unreported.losses
+        weight = sum(weight for _, weight in losses)
         report = TrialReport(
-            loss=sum(loss * share for loss, share in self._losses) / weight if weight else 0.0,
+            loss=sum(loss * share for loss, share in losses) / weight if weight else 0.0,
             seconds=seconds,
-            values=self._values,
-            can_evaluate=self._repeat is not None,
-            is_ambiguous=self._is_ambiguous,
+            values=self._unreported.values,
+            can_evaluate=self._goal_metric.repeat is not None,
+            is_ambiguous=self._goal_metric.is_ambiguous,
             facts={} if self._has_reported else self._describe(source),
             step=self.step_count,
             samples=self.samples_seen,
-            metric_step=self._metric_step,
-            settings=self._settings,
+            metric_step=self._goal_metric.step,
+            settings=self._unreported.settings,
             trained_bytes=sum(p.nbytes for p in self._model.parameters() if p.requires_grad),
             has_ended=has_ended,
         )
-        self._settings = {}
         self._has_reported = True
-        self._losses = []
-        self._values = {}
+        self._unreported = _Unreported()
         return report
 
     def _describe(self, source: BatchSource) -> dict[str, Any]:

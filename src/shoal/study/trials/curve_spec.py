@@ -1,4 +1,11 @@
-"""The optimizer and search space of one curve in a study."""
+"""The optimizer, learning rate schedule and search space of one curve in a study.
+
+A schedule is constant, linear or cosine, after an optional warm-up.
+The decay's length, in optimizer steps, and its final factor are searched like the learning rate.
+Deriving the length from the budget would make S depend on the budget.
+
+Source: Shallue et al. 2019.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +17,43 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-from shoal._support.config import ConfigTable
+from shoal._support.config import ConfigTable, check_choice
 from shoal.errors import UsageError
 from shoal.scaling.schedules import MAKERS
 from shoal.study.trials.optimizer_spec import OptimizerSpec, ParameterGroup
-from shoal.study.trials.schedule import SCHEDULE_PARAMETERS
 from shoal.study.trials.space import LIMITS, Space
+
+ScheduleName = Literal["constant", "linear_decay", "cosine"]
+
+SCHEDULE_PARAMETERS: Mapping[str, tuple[str, ...]] = {
+    "constant": (),
+    "linear_decay": ("decay_steps", "end_factor"),
+    "cosine": ("decay_steps",),
+    "polynomial": ("decay_steps",),
+}
+"""The parameters that each schedule requires."""
+
+
+def lr_factor(schedule: str, step: int, parameters: Mapping[str, float]) -> float:
+    """Return a trial's learning rate factor after ``step`` completed updates.
+
+    The factor rises linearly from 0 for ``warmup_steps``. The decay starts after that. A linear
+    one is 1 - (1 - end_factor) min(1, step / decay_steps).
+    """
+    warmup = round(parameters.get("warmup_steps", 0))
+    if step < warmup:
+        return step / warmup
+    step -= warmup
+    if schedule == "constant":
+        return 1.0
+    if schedule == "cosine":
+        end, done = parameters.get("end_factor", 0.0), min(1.0, step / parameters["decay_steps"])
+        return end + (1 - end) * (1 + math.cos(math.pi * done)) / 2
+    assert schedule == "linear_decay", schedule
+    return 1 - (1 - parameters["end_factor"]) * min(1.0, step / parameters["decay_steps"])
+
 
 OptimizerName = str
 
@@ -80,10 +116,7 @@ class CurveSpec:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "groups", self._optimizer.groups)
-        if self.schedule not in MAKERS:
-            raise UsageError(
-                f"Unknown schedule {self.schedule!r}. Expected one of: {', '.join(MAKERS)}."
-            )
+        check_choice(self.schedule, MAKERS, "schedule")
         object.__setattr__(self, "fixed", dict(self.fixed))
         object.__setattr__(self, "spaces", dict(sorted(self.spaces.items())))
         for batch, space in self.spaces.items():

@@ -214,11 +214,7 @@ def hardest(goals: Sequence[Goal]) -> Goal:
         raise UsageError("A study needs at least one goal.")
     if len({(g.metric, g.larger_is_better) for g in goals}) > 1:
         raise UsageError("The goals use several metrics or directions. Run one study per metric.")
-    best = goals[0]
-    for goal in goals[1:]:
-        if goal.is_harder_than(best):
-            best = goal
-    return best
+    return (max if goals[0].larger_is_better else min)(goals, key=lambda goal: goal.value)
 
 
 def easiest_first(goals: Sequence[Goal]) -> list[Goal]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,7 +14,7 @@ from shoal.data.digits import load_digits
 from shoal.data.order import Order
 from shoal.errors import UsageError
 from shoal.study.workloads.fingerprint import versioned
-from shoal.study.workloads.workload import Split, Workload, cross_entropy
+from shoal.study.workloads.workload import SPLITS, Split, Workload, cross_entropy
 
 PIXELS = 64
 CLASSES = 10
@@ -58,38 +59,22 @@ def digits_mlp(*, widths: Sequence[int] = (32, 32)) -> Workload:
         UsageError: scikit-learn is not installed, or a hidden width is below 1.
     """
     sizes = check_widths(widths)
-    train, val, test = digits_splits()
 
     @versioned("digits_mlp", version=1, sizes=sizes)
     def model() -> nn.Module:
         return relu_net(PIXELS, [*sizes, CLASSES])
 
-    return Workload(
-        name="digits_mlp",
-        model=model,
-        loss=cross_entropy,
-        train=train,
-        val=val,
-        test=test,
-    )
+    return build_classifier("digits_mlp", model, digits_splits())
 
 
 def digits_tiny() -> Workload:
     """Create a 64-16-10 MLP on 256 / 128 / 128 digits, for tests and quick trials."""
-    train, val, test = digits_splits()
 
     @versioned("digits_tiny", version=1)
     def model() -> nn.Module:
         return relu_net(PIXELS, [16, CLASSES])
 
-    return Workload(
-        name="digits_tiny",
-        model=model,
-        loss=cross_entropy,
-        train=_first(train, 256),
-        val=_first(val, 128),
-        test=_first(test, 128),
-    )
+    return build_classifier("digits_tiny", model, digits_splits(), (256, 128, 128))
 
 
 def digits_splits() -> tuple[Split, Split, Split]:
@@ -102,5 +87,16 @@ def digits_splits() -> tuple[Split, Split, Split]:
     return train, val, test
 
 
-def _first(split: Split, count: int) -> Split:
-    return split[0][:count].clone(), split[1][:count].clone()
+def build_classifier(
+    name: str,
+    model: Callable[[], nn.Module],
+    splits: Iterable[Split],
+    counts: Sequence[int | None] = (None, None, None),
+) -> Workload:
+    """Create a workload on the first ``counts`` training, validation and test samples (None: all)."""
+    data: dict[str, Any] = {}
+    for split, (x, y), count in zip(SPLITS, splits, counts, strict=True):
+        if count is not None and not 1 <= count <= len(x):
+            raise UsageError(f"{split}_samples must be from 1 to {len(x)}, got {count}.")
+        data[split] = (x, y) if count is None else (x[:count].clone(), y[:count].clone())
+    return Workload(name=name, model=model, loss=cross_entropy, **data)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torch import Tensor, nn
+from torch import nn
 
 from shoal.data.image_tasks import image_task
 from shoal.errors import UsageError
-from shoal.study.workloads.digits import check_widths, relu_net
+from shoal.study.workloads.digits import build_classifier, check_widths, relu_net
 from shoal.study.workloads.fingerprint import versioned
-from shoal.study.workloads.workload import Split, Workload, cross_entropy
+from shoal.study.workloads.workload import Split, Workload
 
 SIDE = 28
 CLASSES = 10
@@ -31,7 +31,9 @@ def fashion_cnn(
         DataMissing: Fashion-MNIST is not cached and cannot be downloaded.
         UsageError: A size is below 1 or exceeds its split.
     """
-    first, second = _two(channels)
+    if len(check_widths(channels)) != 2:
+        raise UsageError(f"channels must list the sizes of the two convolutions, got {channels!r}.")
+    first, second = channels
     check_widths([first, second, hidden])
 
     @versioned("fashion_cnn", version=1, first=first, second=second, hidden=hidden)
@@ -55,9 +57,8 @@ def fashion_cnn(
                 nn.init.zeros_(layer.bias)
         return net
 
-    train, val, test = _splits(train_samples, val_samples)
-    return Workload(
-        name="fashion_cnn", model=model, loss=cross_entropy, train=train, val=val, test=test
+    return build_classifier(
+        "fashion_cnn", model, _load_splits(), (train_samples, val_samples, None)
     )
 
 
@@ -72,45 +73,16 @@ def fashion_fc(
     ``widths`` lists the hidden layers. See :func:`fashion_cnn` for the other arguments and errors.
     """
     sizes = check_widths(widths)
-    train, val, test = ((_flat(x), y) for x, y in _splits(train_samples, val_samples))
 
     @versioned("fashion_fc", version=1, sizes=sizes)
     def model() -> nn.Module:
         return relu_net(SIDE * SIDE, [*sizes, CLASSES])
 
-    return Workload(
-        name="fashion_fc_" + "_".join(map(str, sizes)),
-        model=model,
-        loss=cross_entropy,
-        train=train,
-        val=val,
-        test=test,
-    )
+    name = "fashion_fc_" + "_".join(map(str, sizes))
+    splits = [(images.flatten(1), labels) for images, labels in _load_splits()]
+    return build_classifier(name, model, splits, (train_samples, val_samples, None))
 
 
-def _two(channels: Sequence[int]) -> tuple[int, int]:
-    sizes = check_widths(channels)
-    if len(sizes) != 2:
-        raise UsageError(f"channels must list the sizes of the two convolutions, got {channels!r}.")
-    return sizes[0], sizes[1]
-
-
-def _flat(images: Tensor) -> Tensor:
-    return images.flatten(1)
-
-
-def _splits(train_samples: int | None, val_samples: int | None) -> tuple[Split, Split, Split]:
+def _load_splits() -> tuple[Split, Split, Split]:
     task = image_task("fashion-mnist")
-    return (
-        _first(task.train, train_samples, "train_samples"),
-        _first(task.validation, val_samples, "val_samples"),
-        task.test,
-    )
-
-
-def _first(split: Split, count: int | None, name: str) -> Split:
-    if count is None:
-        return split
-    if not 1 <= count <= len(split[0]):
-        raise UsageError(f"{name} must be from 1 to {len(split[0])}, got {count}.")
-    return split[0][:count].clone(), split[1][:count].clone()
+    return task.train, task.validation, task.test

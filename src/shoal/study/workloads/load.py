@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from shoal._support.config import suggest
 from shoal._support.user_code import load_callable, wrap_user_errors
 from shoal.errors import UsageError
 from shoal.study.workloads.registry import REGISTRY, registered_factory
-from shoal.study.workloads.workload import (
-    Workload,
-)
+from shoal.study.workloads.workload import Workload
 
 
 def load_workload(
@@ -45,28 +43,23 @@ def load_workload(
             f"Unknown workload {reference!r}. {hint} Refer to your own as package.module:function "
             "or file.py:function."
         )
-    taken = inspect.signature(factory).parameters
+    signature = inspect.signature(factory)
+    taken = signature.parameters
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values()):
         given = {key: value for key, value in given.items() if key in taken or key not in optional}
-    _check_arguments(reference, factory, {**preset, **given})
+    given = {**preset, **given}
+    try:
+        signature.bind(**given)
+    except TypeError as error:
+        takes = ", ".join(taken) or "nothing"
+        raise UsageError(
+            f"Invalid workload_parameters {given}: {reference} takes {takes} ({error})."
+        ) from error
     with wrap_user_errors(f"workload {reference!r}"):
-        workload = factory(**{**preset, **given})
+        workload = factory(**given)
     if not isinstance(workload, Workload):
         raise UsageError(
             f"The workload function {reference!r} returned {type(workload).__name__}. It must "
             "return a shoal.study.Workload."
         )
     return workload
-
-
-def _check_arguments(
-    reference: str, factory: Callable[..., object], given: Mapping[str, object]
-) -> None:
-    signature = inspect.signature(factory)
-    try:
-        signature.bind(**given)
-    except TypeError as error:
-        takes = ", ".join(signature.parameters) or "nothing"
-        raise UsageError(
-            f"Invalid workload_parameters {dict(given)}: {reference} takes {takes} ({error})."
-        ) from error

@@ -386,11 +386,10 @@ class Workload:
         for name, data in self._datasets.items():
             if not isinstance(data, tuple):
                 digest.update(f"{name}\0{len(data)}\0{self._describe_samples(name)}\0".encode())
-            else:
-                for tensor in self.split(name):
-                    digest.update(f"{name}\0{tensor.dtype}\0{tuple(tensor.shape)}\0".encode())
-                    flat = tensor.detach().cpu().contiguous().view(-1)
-                    digest.update(byte_view(flat).numpy().data)
+                continue
+            for tensor in data:
+                digest.update(f"{name}\0{tensor.dtype}\0{tuple(tensor.shape)}\0".encode())
+                digest.update(byte_view(tensor.cpu()).numpy().data)
         return (LAZY_PREFIX if self.is_lazy else "") + digest.hexdigest()
 
     def _describe_samples(self, split: str) -> str:
@@ -606,18 +605,12 @@ def _describe_model(
     return facts
 
 
-def _check_output(output: object) -> None:
-    if isinstance(output, Tensor) and output.dim() and len(output) == _PROBE_SAMPLES:
-        return
-    what = (
-        f"a tensor of shape {tuple(output.shape)}"
-        if isinstance(output, Tensor)
-        else type(output).__name__
-    )
-    raise UsageError(
-        f"workload.model returned {what} for {_PROBE_SAMPLES} samples. Wrap it to return one "
-        "tensor with the batch on the first axis."
-    )
+def _check_output(output: Tensor) -> None:
+    if output.shape[:1] != (_PROBE_SAMPLES,):
+        raise UsageError(
+            f"workload.model returned a tensor of shape {tuple(output.shape)} for {_PROBE_SAMPLES} "
+            "samples. Wrap it to return one tensor with the batch on the first axis."
+        )
 
 
 def _check_per_sample(name: str, values: object, output: Tensor, target: Tensor) -> None:
