@@ -282,6 +282,6 @@ def search_space(search: SyntheticSearch) -> dict[str, object]:
         "learning_rate_decay_steps": ("INTEGER", "", steps // 2, steps),
     }
     keys = ("type", "scale", "min_value", "max_value")
-    known = {name: dict(zip(keys, row, strict=True)) for name, row in ranges.items()}
+    known: dict[str, object] = {n: dict(zip(keys, row, strict=True)) for n, row in ranges.items()}
     known["label_smoothing"] = {"type": "DISCRETE", "feasible_points": list(_SMOOTHINGS)}
     return {name: known[name] for name in search.parameters}
