@@ -13,11 +13,16 @@ from shoal.data import Order
 from shoal.errors import UsageError
 from shoal.study.engines.contract import Engine
 from shoal.study.engines.eager import EagerEngine
-from shoal.study.engines.layers import LayersProgram
+from shoal.study.engines.layers import (
+    LayersProgram,
+    TracedConv,
+    TracedLinear,
+    TracedMaxPool,
+    trace_layers,
+)
 from shoal.study.engines.parameter_stack import NotStackable, RowLayout
 from shoal.study.engines.stacked import StackedEngine
 from shoal.study.engines.task import Task, TrialOrder
-from shoal.study.engines.tracing import TracedConv, TracedLinear, TracedMaxPool, trace_layers
 from shoal.study.engines.vmap import VmapProgram
 from shoal.study.trials.curve_spec import CurveSpec, OptimizerName
 from shoal.study.trials.space import Integer, Log, ReverseLog, Scale, Space
@@ -254,7 +259,7 @@ class _Slanted(EagerEngine):
 
     def admit(self, trial, saved=None) -> None:
         super().admit(trial, saved)
-        for group in self._optimizers[trial.id].param_groups:
+        for group in self._resident[trial.id].optimizer.param_groups:
             group["weight_decay"] = 0.0
 
 
@@ -263,7 +268,7 @@ class _Forgetful(EagerEngine):
 
     def admit(self, trial, saved=None) -> None:
         super().admit(trial, saved)
-        self._optimizers[trial.id].state.clear()
+        self._resident[trial.id].optimizer.state.clear()
 
 
 @pytest.mark.parametrize(
