@@ -54,7 +54,8 @@ class ResultCache:
             return None
         try:
             document = json.loads(path.read_text(encoding="utf-8"))
-            fingerprint, values = document["fingerprint"], document["values"]
+            fingerprint = document["fingerprint"]
+            values = document["values"]
         except (ValueError, KeyError, TypeError) as error:
             raise UsageError(
                 f"Cached result {path} is unreadable ({error}). Delete it to repeat that run."
@@ -120,7 +121,9 @@ class JobPool:
     ) -> None:
         self.finished: dict[str, JobResult] = {}
         self.remaining = limit
-        self._processes, self._cache, self._on_result = processes, cache, on_result
+        self._processes = processes
+        self._cache = cache
+        self._on_result = on_result
         self._pool: ProcessPoolExecutor | None = None
         self._other_children = set(multiprocessing.active_children())
 

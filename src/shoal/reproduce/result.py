@@ -1,4 +1,4 @@
-"""Claims, verdicts and the ``result.json`` and ``report.html`` of a reproduction."""
+"""What the experiments on a paper found, and its ``result.json``, figures and ``report.html``."""
 
 from __future__ import annotations
 
@@ -7,165 +7,151 @@ import math
 import os
 import platform
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from enum import StrEnum
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
-from shoal.report.html import PageTable, render_page
+import numpy as np
+import torch
 
-ClaimValue = float | int | str | Mapping[str, float] | None
+from shoal import __version__
+from shoal._support.fs import atomic_write, write_json
+from shoal.report.html import render_page
+from shoal.report.panels import Chart
+from shoal.report.tables import Table
+from shoal.reproduce.claims import ClaimResult, ClaimVerdict
+from shoal.reproduce.paper import Paper
 
-
-class ClaimVerdict(StrEnum):
-    """The outcome for a claim. ``not run`` never counts as success."""
-
-    SHOWN = "shown"
-    NOT_SHOWN = "not shown"
-    NOT_RUN = "not run"
-
-
-@dataclass(frozen=True, kw_only=True)
-class ClaimResult:
-    """A claim with its measured value and verdict. ``seeds`` is empty for exact calculations."""
-
-    id: str
-    claim: str
-    criterion: str
-    value: ClaimValue
-    verdict: ClaimVerdict
-    seeds: tuple[int, ...]
-
-    def to_dict(self) -> dict[str, object]:
-        return {
-            "id": self.id,
-            "claim": self.claim,
-            "criterion": self.criterion,
-            "value": to_json_value(self.value),
-            "verdict": str(self.verdict),
-            "seeds": list(self.seeds),
-        }
+# Okabe and Ito's colorblind-safe colors, and a neutral gray. Series take them in turn, or by the
+# names "C0" to "C5".
+_PALETTE = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#8A8F98", "#E69F00")
+_FIGURE_INCHES = 9.0
 
 
-@dataclass(frozen=True, kw_only=True)
-class ClaimSpec:
-    """A paper's claim and its pass criterion, committed before the experiment runs."""
-
-    id: str
-    claim: str
-    criterion: str
-
-    def judge(self, *, holds: bool, value: ClaimValue, seeds: Sequence[int] = ()) -> ClaimResult:
-        """Record the measured value and whether the criterion holds."""
-        verdict = ClaimVerdict.SHOWN if holds else ClaimVerdict.NOT_SHOWN
-        return self._build_result(value, verdict, seeds)
-
-    def not_run(self) -> ClaimResult:
-        """Record that the claim was not tested."""
-        return self._build_result(None, ClaimVerdict.NOT_RUN, ())
-
-    def _build_result(
-        self, value: ClaimValue, verdict: ClaimVerdict, seeds: Sequence[int]
-    ) -> ClaimResult:
-        return ClaimResult(
-            id=self.id,
-            claim=self.claim,
-            criterion=self.criterion,
-            value=value,
-            verdict=verdict,
-            seeds=tuple(seeds),
-        )
-
-
-def to_json_value(value: object) -> object:
-    """Convert a value to strict JSON types, replacing non-finite numbers with None."""
-    if isinstance(value, float):
-        return value if math.isfinite(value) else None
-    if isinstance(value, Mapping):
-        return {str(key): to_json_value(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [to_json_value(item) for item in value]
-    return value
-
-
-TableCell = str | float | int | None
-
-
-@dataclass(frozen=True, kw_only=True)
-class ResultTable:
-    """A table for the terminal, the report and ``result.json``."""
-
-    title: str
-    columns: tuple[str, ...]
-    rows: tuple[tuple[TableCell, ...], ...]
-    note: str = ""
-
-    def __post_init__(self) -> None:
-        for row in self.rows:
-            assert len(row) == len(self.columns), (self.title, row)
-
-    def to_dict(self) -> dict[str, object]:
-        return {
-            "title": self.title,
-            "columns": list(self.columns),
-            "rows": to_json_value(self.rows),
-            "note": self.note,
-        }
-
-
-@dataclass(frozen=True, kw_only=True)
+@dataclass
 class ReproductionResult:
-    """The results of all experiments on one paper.
+    """The results of all experiments on one paper, which add to it as they run.
 
     Attributes:
-        caveats: limits on what the results show.
-        choices: design choices that are not from the paper.
-        not_run: the reason for each untested claim, by id.
-        figures: (path relative to the output directory, caption) pairs.
-        raw: the measurements behind the tables.
+        judged: Verdicts by id. A later experiment may replace one.
+        reasons: Why a claim was not run, by id. Those of judged claims are ignored.
+        figures: The caption and the chart, by path relative to the output directory.
+        caveats: Those that depend on results. The paper's own follow them.
+        raw: The measurements behind the tables.
     """
 
-    name: str
-    title: str
-    claims: tuple[ClaimResult, ...]
-    environment: Mapping[str, object]
-    tables: tuple[ResultTable, ...] = ()
-    caveats: tuple[str, ...] = ()
-    choices: tuple[str, ...] = ()
-    not_run: Mapping[str, str] = field(default_factory=dict)
-    figures: tuple[tuple[str, str], ...] = ()
-    raw: Mapping[str, object] = field(default_factory=dict)
+    paper: Paper
+    judged: dict[str, ClaimResult] = field(default_factory=dict)
+    reasons: dict[str, str] = field(default_factory=dict)
+    tables: list[Table[Sequence[Any]]] = field(default_factory=list)
+    figures: dict[str, tuple[str, Chart]] = field(default_factory=dict)
+    caveats: list[str] = field(default_factory=list)
+    raw: dict[str, Any] = field(default_factory=dict)
+    environment: dict[str, object] = field(default_factory=dict)
 
-    def __post_init__(self) -> None:
-        ids = [claim.id for claim in self.claims]
-        assert len(set(ids)) == len(ids), ids
+    @property
+    def claims(self) -> list[ClaimResult]:
+        """The claims that an experiment lists, and any others that were judged, like smoke tests."""
+        listed = {id for experiment in self.paper.experiments for id in experiment.claims}
+        return [
+            self.judged.get(id) or claim.not_run()
+            for id, claim in self.paper.claims.items()
+            if id in listed or id in self.judged
+        ]
+
+    @property
+    def not_run(self) -> dict[str, str]:
+        """The reason for each untested claim, by id."""
+        ids = [claim.id for claim in self.claims if claim.verdict is ClaimVerdict.NOT_RUN]
+        return {id: self.reasons.get(id, "not measured") for id in ids}
+
+    @property
+    def all_caveats(self) -> list[str]:
+        return [*self.caveats, *self.paper.caveats]
 
     @property
     def all_tested_shown(self) -> bool:
         """Whether every tested claim was shown."""
         return all(claim.verdict is not ClaimVerdict.NOT_SHOWN for claim in self.claims)
 
-    def to_dict(self) -> dict[str, object]:
+    def describe_value(self, claim: ClaimResult) -> str:
+        """Format what was measured for a claim, or why it was not run."""
+        return format_value(claim.value) or self.not_run.get(claim.id, "")
+
+    def to_dict(self) -> dict[str, Any]:
         """Return the contents of ``result.json``."""
-        return {
-            "name": self.name,
-            "claims": [claim.to_dict() for claim in self.claims],
-            "environment": to_json_value(self.environment),
-            "not_run": dict(self.not_run),
-            "caveats": list(self.caveats),
-            "choices": list(self.choices),
-            "tables": [table.to_dict() for table in self.tables],
-            "figures": [path for path, _ in self.figures],
-            "raw": to_json_value(self.raw),
+        document = {
+            "name": self.paper.name,
+            "claims": [asdict(claim) for claim in self.claims],
+            "environment": self.environment,
+            "not_run": self.not_run,
+            "caveats": self.all_caveats,
+            "choices": self.paper.choices,
+            "tables": [
+                {"title": t.title, "columns": t.head, "rows": t.values, "note": t.note}
+                for t in self.tables
+            ],
+            "figures": list(self.figures),
+            "raw": self.raw,
         }
+        return to_json_value(document)
+
+    def write(self, directory: Path) -> None:
+        """Write the figures, ``result.json``, and ``report.html`` with the figures embedded."""
+        figures = [
+            (_save_figure(chart, directory / path), caption)
+            for path, (caption, chart) in self.figures.items()
+        ]
+        write_json(directory / "result.json", self.to_dict())
+        verdicts = [claim.verdict for claim in self.claims]
+        shown, not_shown, not_run = (verdicts.count(verdict) for verdict in ClaimVerdict)
+        page = render_page(
+            Path(__file__).with_name("page.html.j2"),
+            name=self.paper.title,
+            lead=self.paper.title,
+            rest=f"{shown} claims shown, {not_shown} not shown, {not_run} not run.",
+            result=self,
+            figures=figures,
+            environment=[(key, format_value(value)) for key, value in self.environment.items()],
+        )
+        atomic_write(directory / "report.html", page)
+
+
+def _save_figure(chart: Chart, path: Path) -> str:
+    """Save and return an SVG file whose bytes do not depend on the date or on random ids."""
+    import matplotlib
+    from matplotlib.rcsetup import cycler
+
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with matplotlib.rc_context({"svg.hashsalt": "shoal", "axes.prop_cycle": cycler(c=_PALETTE)}):
+        chart.draw(_FIGURE_INCHES).savefig(path, facecolor="white", metadata={"Date": None})
+    return path.read_text("utf-8")
+
+
+def to_json_value(value: object) -> Any:
+    """Convert a value to strict JSON types, replacing non-finite numbers with None."""
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, Mapping):
+        return {str(key): to_json_value(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | np.ndarray):
+        return [to_json_value(item) for item in value]
+    return value
+
+
+def format_value(value: object) -> str:
+    """Format numbers to four significant digits and mappings as ``name value`` pairs."""
+    if isinstance(value, float):
+        return f"{value:.4g}"
+    if isinstance(value, Mapping):
+        value = [f"{str(k).replace('_', ' ')} {format_value(item)}" for k, item in value.items()]
+    if isinstance(value, list | tuple):
+        return ", ".join(format_value(item) for item in value)
+    return "" if value is None else str(value)
 
 
 def describe_environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[str, object]:
     """Describe the platform, thread count and package versions."""
-    import torch
-
-    from shoal import __version__
-
-    versions = {name: importlib.metadata.version(name) for name in packages}
     return {
         "shoal": __version__,
         "python": platform.python_version(),
@@ -173,50 +159,5 @@ def describe_environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[s
         "machine": platform.machine(),
         "processors": os.cpu_count(),
         "threads": torch.get_num_threads(),
-        "packages": versions,
+        "packages": {name: importlib.metadata.version(name) for name in packages},
     }
-
-
-def format_value(value: object) -> str:
-    """Format numbers to four significant digits and mappings as ``name value`` pairs."""
-    if value is None:
-        return ""
-    if isinstance(value, int | str):
-        return str(value)
-    if isinstance(value, float):
-        return f"{value:.4g}"
-    if isinstance(value, Mapping):
-        pairs = (
-            f"{str(key).replace('_', ' ')} {format_value(item)}" for key, item in value.items()
-        )
-        return ", ".join(pairs)
-    if isinstance(value, list | tuple):
-        return ", ".join(format_value(item) for item in value)
-    return str(value)
-
-
-def render_report(result: ReproductionResult, directory: Path) -> str:
-    """Render ``report.html``, embedding the figures saved under ``directory``."""
-    verdicts = [claim.verdict for claim in result.claims]
-    shown, not_shown, not_run = (verdicts.count(verdict) for verdict in ClaimVerdict)
-    tables = [
-        PageTable(
-            id=f"table-{number}",
-            title=table.title,
-            head=table.columns,
-            rows=[[format_value(cell) for cell in row] for row in table.rows],
-            note=table.note,
-        )
-        for number, table in enumerate(result.tables, start=1)
-    ]
-    return render_page(
-        Path(__file__).with_name("page.html.j2"),
-        name=result.title,
-        lead=result.title,
-        rest=f"{shown} claims shown, {not_shown} not shown, {not_run} not run.",
-        result=result,
-        format_value=format_value,
-        tables=tables,
-        figures=[((directory / path).read_text("utf-8"), text) for path, text in result.figures],
-        environment=[(key, format_value(value)) for key, value in result.environment.items()],
-    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,14 +11,27 @@ from numpy.typing import NDArray
 Array = NDArray[np.float64]
 
 
-def standard_error(values: Sequence[float] | Array) -> float:
-    """Return the standard error of the mean, or 0 for a single value.
+class Estimate(NamedTuple):
+    """A mean and its standard error."""
+
+    mean: float
+    error: float
+
+
+def standard_deviation(values: Sequence[float] | Array) -> float:
+    """Return the sample standard deviation, or 0 for a single value."""
+    return float(np.std(values, ddof=1)) if len(values) > 1 else 0.0
+
+
+def estimate(values: Sequence[float] | Array) -> Estimate:
+    """Estimate the mean of independent values, such as the paired differences of several seeds.
 
     Example:
-        >>> round(standard_error([1.0, 2.0, 3.0]), 4)
-        0.5774
+        >>> estimate([1.0, 3.0])
+        Estimate(mean=2.0, error=1.0)
     """
-    return float(np.std(values, ddof=1) / np.sqrt(len(values))) if len(values) > 1 else 0.0
+    error = standard_deviation(values) / np.sqrt(len(values))
+    return Estimate(float(np.mean(values)), float(error))
 
 
 def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str | None:
@@ -29,4 +43,5 @@ def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str |
     """
     if np.isnan(values).all():
         return None
-    return f"{np.mean(values):.{digits}f} ({standard_error(values):.{digits}f})"
+    mean, error = estimate(values)
+    return f"{mean:.{digits}f} ({error:.{digits}f})"

@@ -2,173 +2,133 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 
-from shoal.reproduce.batch_size import criteria
-from shoal.reproduce.batch_size.studies import GOALS, HEAVY, METRIC, AnalyzedStudy
-from shoal.reproduce.result import ClaimResult
-from shoal.study.analysis.budgets import (
-    Unit,
-    best_errors,
-    complete_trials,
-    fraction_reached,
-    scatter,
-)
+from shoal.reproduce.batch_size.studies import METRIC, AnalyzedStudy
+from shoal.reproduce.claims import Measurement
+from shoal.study.analysis import budgets
+from shoal.study.analysis.budgets import Unit
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import pooled_spread
 from shoal.study.analysis.search_summary import summarise
-from shoal.study.analysis.tables import SearchData
-from shoal.study.trials.records import Goal
+from shoal.study.trials.records import Goal, SearchKey
 
-STEP_BUDGETS = (100, 300, 1_000)
-SAMPLE_BUDGETS = (4_000, 8_000)
-SHARE_STEPS = 300
-SHARE_SAMPLES = 8_000
-SHARE_FROM = 8
-TEST_FROM = 16
+BUDGETS: Mapping[Unit, Sequence[int]] = {"steps": (100, 300, 1_000), "samples": (4_000, 8_000)}
+SHARE_BUDGETS: Mapping[Unit, int] = {"steps": 300, "samples": 8_000}
 TEST_METRIC = "test/cross_entropy_error"
-TRAIN_GOAL = Goal(metric="train/cross_entropy_error", value=GOALS[0].value)
 
 
-@dataclass(frozen=True, kw_only=True)
-class RepeatSummary:
+class RepeatSummary(NamedTuple):
     """Means by batch size and the pooled standard deviation (NaN without repeats)."""
 
     means: Mapping[int, float]
     sd: float
 
 
+BudgetTable = Mapping[tuple[Unit, int], RepeatSummary]
+
+
 def summarize_repeats(values: Mapping[int, Sequence[float]]) -> RepeatSummary:
     """Summarize repeats, skipping batch sizes with a missing value."""
-    whole = {
-        batch: row for batch, row in sorted(values.items()) if row and all(map(math.isfinite, row))
-    }
+    whole = {b: row for b, row in sorted(values.items()) if row and all(map(math.isfinite, row))}
     pooled = pooled_spread(whole.values())
-    return RepeatSummary(
-        means={batch: float(np.mean(row)) for batch, row in whole.items()},
-        sd=math.nan if pooled is None else pooled.sd,
-    )
+    means = {batch: float(np.mean(row)) for batch, row in whole.items()}
+    return RepeatSummary(means, math.nan if pooled is None else pooled.sd)
 
 
-def budget_table(full: AnalyzedStudy) -> dict[tuple[Unit, int], RepeatSummary]:
-    """Compute the best validation cross entropy for each budget and batch size."""
-    wanted: list[tuple[Unit, Sequence[int]]] = [
-        ("steps", STEP_BUDGETS),
-        ("samples", SAMPLE_BUDGETS),
-    ]
-    found: dict[tuple[Unit, int], dict[int, list[float]]] = {
-        (unit, budget): {} for unit, budgets in wanted for budget in budgets
-    }
+def list_best_errors(full: AnalyzedStudy) -> Iterator[tuple[SearchKey, Unit, int, float | None]]:
+    """Yield each search's best validation cross entropy within each budget."""
     for data in full.tables:
-        members = complete_trials(data, full.analysis.settings)
+        members = budgets.complete_trials(data, full.analysis.settings)
         column = full.tables.metric(data.key, METRIC)
-        for unit, budgets in wanted:
-            for row in best_errors(column, data.key, METRIC, members, budgets, unit):
-                batch = data.key.global_batch
-                if unit == "samples" and row.budget > batch * full.spec.budget.steps:
-                    # These trials ended before using up the sample budget.
-                    continue
-                value = math.nan if row.value is None else row.value
-                found[unit, row.budget].setdefault(batch, []).append(value)
+        for unit, sizes in BUDGETS.items():
+            for row in budgets.best_errors(column, data.key, METRIC, members, sizes, unit):
+                yield data.key, unit, row.budget, row.value
+
+
+def budget_table(full: AnalyzedStudy) -> BudgetTable:
+    """Summarize the best errors by budget and batch size."""
+    found: dict[tuple[Unit, int], dict[int, list[float]]] = {}
+    for key, unit, budget, error in list_best_errors(full):
+        by_batch = found.setdefault((unit, budget), defaultdict(list))
+        # Skip the trials that ended before using up the sample budget.
+        if unit == "steps" or budget <= key.global_batch * full.spec.budget.steps:
+            by_batch[key.global_batch].append(math.nan if error is None else error)
     return {place: summarize_repeats(values) for place, values in found.items()}
 
 
-def judge_budgets(
-    table: Mapping[tuple[Unit, int], RepeatSummary], perfect_to: float | None, seeds: Sequence[int]
-) -> ClaimResult:
-    """Judge P9. Sample budgets count only from ``perfect_to``, the end of perfect scaling."""
-    worst: dict[str, float] = {}
+def measure_budgets(data: tuple[BudgetTable, float]) -> Measurement:
+    """Measure P9. Sample budgets count only from the end of perfect scaling, which may be NaN."""
+    table, perfect_to = data
+    value: dict[str, float] = {}
     for (unit, budget), spread in table.items():
-        start = 0.0 if unit == "steps" else (math.nan if perfect_to is None else perfect_to)
-        means = [mean for batch, mean in spread.means.items() if batch >= start]
+        means = [mean for b, mean in spread.means.items() if unit == "steps" or b >= perfect_to]
         sign = 1 if unit == "steps" else -1
-        moves = [sign * (later - earlier) for earlier, later in itertools.pairwise(means)]
-        worst[f"{budget} {unit}"] = max(moves, default=math.nan) / spread.sd
-    return criteria.P9.judge(
-        holds=all(value <= 1 for value in worst.values()),
-        value={f"largest step the wrong way at {name}, sd": v for name, v in worst.items()},
-        seeds=seeds,
-    )
+        move = max(
+            (sign * (later - earlier) for earlier, later in pairwise(means)), default=math.nan
+        )
+        value[f"largest step the wrong way at {budget} {unit}, sd"] = move / spread.sd
+    return value
 
 
-def training_fit(full: AnalyzedStudy) -> TradeoffFit | None:
-    """Fit the trade-off curve for the training cross entropy goal."""
-    summaries = [summarise(data, TRAIN_GOAL, full.analysis.settings) for data in full.tables]
+def fit_training(full: AnalyzedStudy, value: float) -> TradeoffFit | None:
+    """Fit the trade-off curve for a goal of the training cross entropy."""
+    goal = Goal(metric="train/cross_entropy_error", value=value)
+    summaries = [summarise(data, goal, full.analysis.settings) for data in full.tables]
     return fit_curve(summaries, train_samples=full.analysis.settings.train_samples, resamples=0)
 
 
-def test_errors(full: AnalyzedStudy) -> RepeatSummary:
+def summarize_test_errors(full: AnalyzedStudy) -> RepeatSummary:
     """Summarize each search's test cross entropy at its best validation point."""
-    values: dict[int, list[float]] = {}
+    values: dict[int, list[float]] = defaultdict(list)
     for data in full.tables:
-        members = set(complete_trials(data, full.analysis.settings))
-        values.setdefault(data.key.global_batch, []).append(_test_at_best(data, members))
+        members = set(budgets.complete_trials(data, full.analysis.settings))
+        points = [
+            (e.metrics[METRIC].value, e.metrics[TEST_METRIC].value)
+            for trial, curve in zip(data.trials, data.curves, strict=True)
+            if trial.id in members
+            for e in curve.evaluations
+            if TEST_METRIC in e.metrics and math.isfinite(e.metrics[METRIC].value)
+        ]
+        values[data.key.global_batch].append(min(points)[1] if points else math.nan)
     return summarize_repeats(values)
 
 
-def _test_at_best(data: SearchData, members: set[int]) -> float:
-    points = [
-        (e.metrics[METRIC].value, e.metrics[TEST_METRIC].value)
-        for trial, curve in zip(data.trials, data.curves, strict=True)
-        if trial.id in members
-        for e in curve.evaluations
-        if TEST_METRIC in e.metrics and math.isfinite(e.metrics[METRIC].value)
-    ]
-    return min(points)[1] if points else math.nan
-
-
-def judge_test(spread: RepeatSummary, seeds: Sequence[int]) -> ClaimResult:
-    """Judge C5."""
-    means = {batch: mean for batch, mean in spread.means.items() if batch >= TEST_FROM}
+def measure_test(spread: RepeatSummary, smallest: int) -> Measurement:
+    """Compare the worst test error with that of the first batch from ``smallest`` on."""
+    means = {batch: mean for batch, mean in spread.means.items() if batch >= smallest}
     if len(means) < 2:
-        return criteria.C5.judge(holds=False, value=None, seeds=seeds)
+        return None
     first = means[min(means)]
-    worst = max(means, key=lambda batch: means[batch])
+    worst = max(means, key=means.__getitem__)
     excess = (means[worst] - first) / spread.sd
-    return criteria.C5.judge(
-        holds=excess <= criteria.TEST_TOLERANCE_SD,
-        value={
-            "smallest batch": first,
-            "worst": means[worst],
-            "at B": worst,
-            "excess, sd": excess,
-        },
-        seeds=seeds,
-    )
+    return {"smallest batch": first, "worst": means[worst], "at B": worst, "excess, sd": excess}
 
 
-def good_shares(full: AnalyzedStudy) -> dict[Unit, dict[int, float]]:
-    """Compute the fraction of draws that reach the easiest goal, by budget unit and batch size."""
-    easiest = max(GOALS, key=lambda goal: goal.value)
-    points: dict[Unit, dict[int, list[float]]] = {"steps": {}, "samples": {}}
+def good_shares(full: AnalyzedStudy, value: float) -> dict[Unit, dict[int, float]]:
+    """Compute the fraction of draws that reach a goal, by budget unit and batch size."""
+    shares: dict[Unit, dict[int, list[float]]] = {unit: defaultdict(list) for unit in SHARE_BUDGETS}
     for data in full.tables:
-        summary = summarise(data, easiest, full.analysis.settings)
-        batch = data.key.global_batch
-        for unit, budget in (("steps", SHARE_STEPS), ("samples", SHARE_SAMPLES)):
-            rows = scatter(summary, budget=budget, unit="steps" if unit == "steps" else "samples")
-            points["steps" if unit == "steps" else "samples"].setdefault(batch, []).append(
-                fraction_reached(rows)
-            )
+        summary = summarise(data, Goal(metric=METRIC, value=value), full.analysis.settings)
+        for unit, budget in SHARE_BUDGETS.items():
+            rows = budgets.scatter(summary, budget=budget, unit=unit)
+            shares[unit][data.key.global_batch].append(budgets.fraction_reached(rows))
+    return {unit: {b: float(np.mean(own[b])) for b in sorted(own)} for unit, own in shares.items()}
+
+
+def measure_shares(shares: Mapping[Unit, Mapping[int, float]], smallest: int) -> Measurement:
+    """Correlate the shares with the batch size: under a sample budget, from ``smallest`` on."""
+    samples = {b: share for b, share in shares["samples"].items() if b >= smallest}
     return {
-        unit: {batch: float(np.mean(shares)) for batch, shares in sorted(rows.items())}
-        for unit, rows in points.items()
+        f"within {SHARE_BUDGETS['steps']} steps": rank_correlation(shares["steps"]),
+        f"within {SHARE_BUDGETS['samples']} samples": rank_correlation(samples),
     }
-
-
-def judge_shares(shares: Mapping[Unit, Mapping[int, float]], seeds: Sequence[int]) -> ClaimResult:
-    """Judge C7."""
-    samples = {b: share for b, share in shares["samples"].items() if b >= SHARE_FROM}
-    up, down = rank_correlation(shares["steps"]), rank_correlation(samples)
-    return criteria.C7.judge(
-        holds=up >= criteria.SHARE_TREND and down <= -criteria.SHARE_TREND,
-        value={f"within {SHARE_STEPS} steps": up, f"within {SHARE_SAMPLES} samples": down},
-        seeds=seeds,
-    )
 
 
 def rank_correlation(values: Mapping[int, float]) -> float:
@@ -180,9 +140,3 @@ def rank_correlation(values: Mapping[int, float]) -> float:
     if len(ranks) < 3 or np.ptp(ranks) == 0:
         return math.nan
     return float(np.corrcoef(keys, ranks)[0, 1])
-
-
-def perfect_to(main: AnalyzedStudy) -> float | None:
-    """Return heavy ball's fitted end of perfect scaling, B_ps, if it is usable."""
-    found = main.analysis.main.regimes[HEAVY].perfect_to
-    return None if found is None else found.value

@@ -8,247 +8,112 @@ Searches stop at the goal (kappa = 1), run twice, and skip the boundary check.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import TextIO
+from contextlib import suppress
+from typing import Any
 
-from shoal._support.cpu import available_cpus
+from shoal.data import image_task
+from shoal.data.fashion_mnist import DataMissing
 from shoal.errors import UsageError
-from shoal.reproduce.batch_size import criteria
-from shoal.reproduce.batch_size.studies import HEAVY, SGD, AnalyzedStudy, analyze_tables
-from shoal.reproduce.batch_size.verdicts import judge_sizes, judge_spread
-from shoal.reproduce.harness import (
-    ExperimentContext,
-)
-from shoal.reproduce.result import ClaimResult, ResultTable
-from shoal.study import Budget, CurveSpec, Goal, Grid, Log, ReverseLog, Space, StudySpec
-from shoal.study.analysis.fit import TradeoffFit
-from shoal.study.analysis.tables import read_study
-from shoal.study.directory import StudyDirectory
+from shoal.reproduce.batch_size import report, studies, verdicts
+from shoal.reproduce.batch_size.studies import SGD, AnalyzedStudy
+from shoal.reproduce.claims import Settings
+from shoal.reproduce.context import ExperimentContext
+from shoal.study import StudySpec
 from shoal.study.execution.runner_pool import RunnersStopped
-from shoal.study.progress import StudyProgressDisplay
-from shoal.study.run import Running, run_study
+from shoal.study.spec_file import spec_from
 
 METRIC = "val/classification_error"
-BATCHES = tuple(2**k for k in range(2, 11))
-PILOT_BATCH, PILOT_STEPS, PILOT_TRIALS = 32, 512, 12
 PILOT_SLACK = 1.1
-QUARTER = 13_750
-SEED = 1814
-
-_RATES = Log(min=1e-3, max=2.0)
-_MOMENTA = ReverseLog(min=0.0, max=0.99)
 
 
-@dataclass(frozen=True, kw_only=True)
-class FashionStudy:
-    """One Fashion-MNIST study. ``pilot`` names the study whose pilot sets its goal."""
-
-    name: str
-    workload: str
-    parameters: Mapping[str, object] = field(default_factory=dict[str, object])
-    curves: Sequence[str] = (SGD,)
-    pilot: str
-
-
-_FC = "fc_128x3"
-STUDIES = (  # the fast ones come first and suffice for C2 and C8
-    FashionStudy(name=_FC, workload="fashion_fc_128x3", pilot=_FC),
-    FashionStudy(
-        name="fc_128x3_quarter",
-        workload="fashion_fc_128x3",
-        parameters={"train_samples": QUARTER},
-        pilot=_FC,
-    ),
-    FashionStudy(name="fc_64x3", workload="fashion_fc_64x3", pilot=_FC),
-    FashionStudy(name="fc_256x3", workload="fashion_fc_256x3", pilot=_FC),
-    FashionStudy(name="cnn", workload="fashion_cnn", curves=(SGD, HEAVY), pilot="cnn"),
-)
-SEARCHES = 2 * len(BATCHES) * sum(len(study.curves) for study in STUDIES)
-
-
-@dataclass(frozen=True, kw_only=True)
-class FashionStudyResults:
-    """The analysis, goal and number of finished searches of each started study."""
-
-    studies: Mapping[str, AnalyzedStudy]
-    goals: Mapping[str, float]
-    finished: Mapping[str, int]
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether every search is finished."""
-        return sum(self.finished.values()) == SEARCHES
-
-
-def _curve(name: str) -> CurveSpec:
-    if name == SGD:
-        return CurveSpec(optimizer="sgd", space=Space({"lr": _RATES}))
-    return CurveSpec(optimizer="heavy_ball", space=Space({"lr": _RATES, "momentum": _MOMENTA}))
-
-
-def pilot_spec(study: FashionStudy) -> StudySpec:
-    """Define a pilot that is evaluated each time the step count doubles."""
-    return StudySpec(
-        name=f"{study.name}-pilot",
-        workload=study.workload,
-        workload_parameters=study.parameters,
-        curves={SGD: _curve(SGD)},
-        global_batches=(PILOT_BATCH,),
-        goals=(Goal(metric=METRIC, value=1e-6),),
-        budget=Budget(feasible=PILOT_TRIALS, draws=60, steps=PILOT_STEPS, full=True),
-        grid=Grid(ratio=2.0),
-        repeats=1,
-        seed=SEED,
-    )
-
-
-def derive_goal(pilot: AnalyzedStudy) -> float:
-    """Derive the goal from a pilot."""
-    column = pilot.tables.metric(pilot.spec.searches()[0], METRIC)
-    finite = column.value[column.exact]
-    least = min(float(v) for v in finite if math.isfinite(v))
-    digits = 1 - math.floor(math.log10(least * PILOT_SLACK))
-    return round(least * PILOT_SLACK, digits)
-
-
-def long_spec(study: FashionStudy, goal: float) -> StudySpec:
-    return StudySpec(
-        name=study.name,
-        workload=study.workload,
-        workload_parameters=study.parameters,
-        curves={name: _curve(name) for name in study.curves},
-        global_batches=BATCHES,
-        goals=(Goal(metric=METRIC, value=goal),),
-        budget=Budget(feasible=20, draws=80, steps=20_000, kappa=1.0),
-        repeats=2,
-        seed=SEED + 1,
-    )
-
-
-def run_long(context: ExperimentContext) -> FashionStudyResults:
-    """Run or resume the studies until they finish, are interrupted or reach the search limit."""
-    directory, stream = context.options.directory / "long", context.stream
-    goals: dict[str, float] = {}
-    left = context.remaining
-    try:
-        for study in STUDIES:
-            goals[study.name] = _goal(directory, study, goals, stream)
-            spec = long_spec(study, goals[study.name])
-            path = directory / study.name
-            before = _finished(path, spec)
-            if left is not None and left <= 0 and before < len(spec.searches()):
-                break
-            _run_limited(spec, path, stream, None if left is None else before + left)
-            if left is not None:
-                left -= _finished(path, spec) - before
-    except RunnersStopped:
-        pass
-    context.remaining = None if left is None else max(left, 0)
-    return load_results(directory, goals)
-
-
-def load_results(directory: Path, goals: Mapping[str, float]) -> FashionStudyResults:
-    """Load the finished searches of the studies whose goal is known."""
-    studies: dict[str, AnalyzedStudy] = {}
-    finished: dict[str, int] = {}
-    for study in STUDIES:
-        if study.name not in goals:
-            continue
-        spec, path = long_spec(study, goals[study.name]), directory / study.name
-        finished[study.name] = _finished(path, spec)
-        if finished[study.name]:
-            studies[study.name] = analyze_tables(spec, path, read_study(path))
-    return FashionStudyResults(studies=studies, goals=dict(goals), finished=finished)
-
-
-def _goal(
-    directory: Path, study: FashionStudy, known: Mapping[str, float], stream: TextIO
-) -> float:
-    if study.pilot in known:
-        return known[study.pilot]
-    own = next(one for one in STUDIES if one.name == study.pilot)
-    spec, path = pilot_spec(own), directory / f"{own.name}-pilot"
-    _run_limited(spec, path, stream, None)
-    return derive_goal(analyze_tables(spec, path, read_study(path)))
-
-
-def _run_limited(spec: StudySpec, path: Path, stream: TextIO, limit: int | None) -> None:
-    directory = StudyDirectory(path)
-    with StudyProgressDisplay(stream) as display:
-
-        def look(running: Running) -> None:
-            display.look(running)
-            done = sum(directory.end_of(key) is not None for key in spec.searches())
-            if limit is not None and limit <= done < len(spec.searches()):
-                raise RunnersStopped(
-                    f"Reached the --long-searches limit with {done} searches finished."
-                )
-
-        run_study(spec, path, processes=available_cpus(), confirm_seeds=0, look=look)
-
-
-def _finished(path: Path, spec: StudySpec) -> int:
-    directory = StudyDirectory(path)
-    return sum(directory.end_of(key) is not None for key in spec.searches())
-
-
-def check_data() -> None:
+def check_data(context: ExperimentContext) -> None:
     """Raise UsageError if Fashion-MNIST is unavailable."""
-    from shoal.data.fashion_mnist import DataMissing
-    from shoal.data.image_tasks import image_task
-
     try:
         image_task("fashion-mnist")
     except DataMissing as error:
         raise UsageError(f"--long needs Fashion-MNIST. {error}") from error
 
 
-def get_sgd_fit(long: FashionStudyResults, name: str) -> TradeoffFit | None:
-    """Return a study's SGD fit, or None if the study is unfinished."""
-    study = long.studies.get(name)
-    if study is None or long.finished.get(name, 0) < len(study.spec.searches()):
-        return None
-    return study.analysis.main.fits.get(SGD)
+def define_study(settings: Settings, name: str, goal: float | None) -> StudySpec:
+    """Define one of the ``studies``, or its pilot if there is no ``goal`` yet."""
+    own = settings["studies"][name]
+    table = {key: value for key, value in own.items() if key.startswith("workload")}
+    if goal is None:
+        return spec_from(table | settings["pilot"] | {"name": f"{name}-pilot"})
+    table["curves"] = {curve: settings["curves"][curve] for curve in own["curves"]}
+    table["goals"] = [{"metric": METRIC, "value": goal}]
+    return spec_from(table | settings["study"] | {"name": name})
 
 
-def judge_long(
-    long: FashionStudyResults | None, digits: TradeoffFit | None
-) -> tuple[ClaimResult, ClaimResult]:
-    """Judge C2 and C8 if the studies that they need are finished."""
-    if long is None:
-        return criteria.C2.not_run(), criteria.C8.not_run()
-    fits = {"digits": digits} | {study.name: get_sgd_fit(long, study.name) for study in STUDIES}
-    names = (_FC, "fc_128x3_quarter", "fc_64x3", "fc_256x3")
-    whole, quarter, narrow, wide = (fits[name] for name in names)
-    return (
-        judge_spread(fits, (SEED + 1,)),
-        judge_sizes(whole, quarter, narrow, wide, (SEED + 1,)),
-    )
+def derive_goal(pilot: AnalyzedStudy) -> float:
+    """Derive the goal from a pilot."""
+    column = pilot.tables.metric(pilot.spec.searches()[0], METRIC)
+    goal = PILOT_SLACK * min(float(v) for v in column.value[column.exact] if math.isfinite(v))
+    return round(goal, 1 - math.floor(math.log10(goal)))
 
 
-def build_table(long: FashionStudyResults) -> ResultTable:
-    """Tabulate S for both repeats of each point."""
-    rows: list[tuple[str | float | int | None, ...]] = []
-    for study in STUDIES:
-        analysis = long.studies[study.name].analysis if study.name in long.studies else None
-        for curve in study.curves:
-            cells = {c.global_batch: c for c in analysis.main.cells_of(curve)} if analysis else {}
-            columns: list[str] = []
-            for batch in BATCHES:
-                cell = cells.get(batch)
-                steps = [str(s) for s in cell.steps] if cell else []
-                steps += [f">{end}" for end in cell.censored_at] if cell else []
-                columns.append(" ".join(steps) or "-")
-            rows.append((study.name, curve, long.goals.get(study.name), *columns))
-    return ResultTable(
-        title="Fashion-MNIST: steps to the goal, each of two searches",
-        columns=("workload", "optimizer", "goal", *(str(b) for b in BATCHES)),
-        rows=tuple(rows),
-        note=(
-            "20 feasible trials per search, kappa 1, goals from the pilot. '-' marks an "
-            "unfinished search; run the same command again. '>' marks a search that had not "
-            "reached the goal by that step."
-        ),
-    )
+def run_studies(context: ExperimentContext) -> dict[str, StudySpec]:
+    """Run or resume the studies until they finish, are interrupted or reach the search limit.
+
+    Returns:
+        The studies whose goal is known.
+    """
+    directory = context.options.directory / "long"
+    specs: dict[str, StudySpec] = {}
+    with suppress(RunnersStopped):
+        for name, own in context.settings["studies"].items():
+            if own["pilot"] == name:
+                pilot = define_study(context.settings, name, None)
+                studies.run_searches(pilot, directory / pilot.name, context.stream)
+                goal = derive_goal(studies.analyze(pilot, directory / pilot.name))
+            else:
+                goal = specs[own["pilot"]].goals[0].value
+            spec = specs[name] = define_study(context.settings, name, goal)
+            before = studies.count_finished(spec, directory / name)
+            if context.remaining == 0 and before < len(spec.searches()):
+                break
+            limit = None if context.remaining is None else before + context.remaining
+            studies.run_searches(spec, directory / name, context.stream, limit)
+            if limit is not None:
+                context.remaining = max(limit - studies.count_finished(spec, directory / name), 0)
+    return specs
+
+
+def run_long(context: ExperimentContext) -> None:
+    """Run the studies and report their finished searches. C2 and C8 use only whole studies."""
+    settings = context.settings
+    batches = settings["study"]["global_batches"]
+    specs = run_studies(context)
+    main: AnalyzedStudy = context.shared["main"]
+    all_fits = dict(context.shared["fits"])  # C1 covers every study that was run.
+    sgd_fits = {"digits": main.analysis.main.fits.get(SGD)}
+    finished = 0
+    rows = []
+    for name, own in settings["studies"].items():
+        path = context.options.directory / "long" / name
+        spec = specs.get(name)
+        cells = {}
+        if spec is not None and (count := studies.count_finished(spec, path)):
+            finished += count
+            study = studies.analyze(spec, path)
+            goal = study.analysis.main
+            cells = {(cell.curve, cell.global_batch): cell for cell in goal.cells}
+            all_fits |= verdicts.list_fits(name, study)
+            if count == len(spec.searches()):
+                sgd_fits[name] = goal.fits.get(SGD)
+            report.draw_steps(context.figure("fashion", name=name, goal=goal.goal)[0], study)
+        for curve in own["curves"]:
+            steps = [_format_searches(cells.get((curve, batch))) for batch in batches]
+            rows.append((name, curve, spec and spec.goals[0].value, *steps))
+    context.table("long", rows, map(str, batches))
+    context.judge(all_fits, "C1", seeds=[main.spec.seed])
+    context.judge(sgd_fits, seeds=[settings["study"]["seed"]])
+    context.explain_not_run("too few usable fits")
+    total = len(rows) * len(batches) * settings["study"]["repeats"]
+    if finished < total:
+        context.unfinished = f"{finished} of {total} long searches are finished."
+
+
+def _format_searches(cell: Any) -> str:
+    found = [*map(str, cell.steps), *(f">{end}" for end in cell.censored_at)] if cell else []
+    return " ".join(found) or "-"

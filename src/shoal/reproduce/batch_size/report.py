@@ -1,235 +1,85 @@
-"""Figures, tables and caveats of the batch-size reproduction."""
+"""The tables and figures of a study of steps against batch size."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.batch_size.budgets import RepeatSummary
-from shoal.reproduce.batch_size.criteria import C9_ARGUED
-from shoal.reproduce.batch_size.quadratic import QuadraticStudy, fit
-from shoal.reproduce.plotting import (
-    AMBER,
-    BLUE,
-    GRAY,
-    GREEN,
-    ORANGE,
-    PINK,
-    new_figure,
-    save_figure,
-)
-from shoal.reproduce.result import ResultTable, TableCell
-from shoal.study.analysis.budgets import Unit
-from shoal.study.analysis.results import StudyAnalysis
+from shoal.report.panels import Panel
+from shoal.reproduce.batch_size.budgets import BudgetTable
+from shoal.reproduce.batch_size.studies import HEAVY, NESTEROV, SGD, AnalyzedStudy
+from shoal.reproduce.context import ExperimentContext
+from shoal.study.analysis.fit import TradeoffFit
 
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
-
-STYLES = {
-    "sgd": (BLUE, "o"),
-    "heavy_ball": (ORANGE, "^"),
-    "nesterov": (GREEN, "s"),
-}
-OTHERS = (PINK, AMBER, "#56B4E9", "#000000")
-
-CHOICES = (
-    "All batch sizes share one evaluation grid: every step up to 40, then steps 5 % apart. S "
-    "therefore has a resolution of 5 %, and is coarser below 20 steps.",
-    "A trial is feasible if it has not diverged by step S, because searches stop early. The "
-    "paper requires this for the whole budget. A trial has diverged when its loss is not "
-    "finite or ten times its initial loss.",
-    "Each point has five searches of 40 feasible trials, each with its own scrambled Halton "
-    "sequence. The paper uses one search of 100 trials.",
-    "We split the digits 1,024 / 386 / 387. The validation set is small: swapping it with the "
-    "test set changed S by 25 to 40 % in a pilot.",
-    C9_ARGUED,
-)
-
-CAVEATS = (
-    "P9 and C6 are borderline: their verdicts differ between machines.",
-    "The model is a small MLP on 1,797 images, so effect sizes do not transfer to large "
-    "networks. Label smoothing, datasets larger than Fashion-MNIST and Transformers are not "
-    "tested.",
-    "S is the minimum over many trials and is therefore optimistic. A rerun takes 1.3 to 1.5 "
-    "times as many steps. `shoal study run` measures this with fresh seeds; this command does "
-    "not.",
-    "The results count steps, not time. A plateau shows only that more workers cannot help.",
-)
+_STYLES = {SGD: ("C0", "o"), HEAVY: ("C1", "^"), NESTEROV: ("C2", "s")}
 
 
-def steps_table(analysis: StudyAnalysis, title: str) -> ResultTable:
-    """Tabulate S for the hardest goal."""
-    goal = analysis.main
+def report_steps(context: ExperimentContext, study: AnalyzedStudy) -> None:
+    """Tabulate and plot S and the best effective learning rate for the hardest goal."""
+    goal = study.analysis.main
     rates = {(o.curve, o.global_batch): o.effective_lr for o in goal.optima}
-    batches = sorted({cell.global_batch for cell in goal.cells})
-    columns = ["B"]
+    rows: dict[int, list[Any]] = {b: [str(b)] for b in sorted(c.global_batch for c in goal.cells)}
+    columns: list[Any] = []
     for curve in goal.curves:
-        name = curve.replace("_", " ")
-        columns += [name, "range", "effective lr"]
-    rows: list[tuple[TableCell, ...]] = []
-    for batch in batches:
-        row: list[TableCell] = [str(batch)]
-        for curve in goal.curves:
-            cell = next((c for c in goal.cells_of(curve) if c.global_batch == batch), None)
-            if cell is None:
+        columns += [(curve.replace("_", " "), 1), "range", "effective lr"]
+        cells = {cell.global_batch: cell for cell in goal.cells_of(curve)}
+        for batch, row in rows.items():
+            if (cell := cells.get(batch)) is None:
                 row += [None, None, None]
                 continue
             spread = f"{min(cell.steps)}-{max(cell.steps)}" if cell.steps else ""
             spread += f" >{max(cell.censored_at)}" if cell.censored_at else ""
-            centre = None if cell.centre is None else round(cell.centre, 1)
-            row += [centre, spread.strip(), rates.get((curve, batch))]
-        rows.append(tuple(row))
-    fits = "; ".join(_fit_words(analysis, curve) for curve in goal.curves)
-    return ResultTable(
-        title=title,
-        columns=tuple(columns),
-        rows=tuple(rows),
-        note=(
-            f"Steps to {goal.goal.metric} < {goal.goal.value:g}: geometric mean and range over "
-            f"searches. '>' marks a search that had not reached the goal by that step. {fits}."
-        ),
-    )
+            row += [cell.centre, spread.strip(), rates.get((curve, batch))]
+    fits = [f"{c.replace('_', ' ')}: {_describe_fit(goal.fits.get(c))}" for c in goal.curves]
+    fields = {"goal": goal.goal, "fits": "; ".join(fits), "repeats": study.spec.repeats}
+    context.table(context.experiment.name, rows.values(), columns, **fields)
+    draw_steps(context.figure("steps", goal=goal.goal)[0], study)
+    (panel,) = context.figure("rates")
+    for curve in goal.curves:
+        color, marker = _STYLES[curve]
+        points = [(batch, rate) for (name, batch), rate in rates.items() if name == curve]
+        panel.plot(points, marker=marker, color=color, lw=1, label=curve.replace("_", " "))
+        if curve == goal.curves[0] and points:
+            first, rate = points[0]
+            for label, power, line in (("linear", 1, "--"), ("root", 0.5, "-.")):
+                rule = [(batch, rate * (batch / first) ** power) for batch, _ in points]
+                panel.plot(rule, ls=line, color="C4", lw=1, label=label)
 
 
-def _fit_words(analysis: StudyAnalysis, curve: str) -> str:
-    fit = analysis.main.fits.get(curve)
-    name = curve.replace("_", " ")
-    if fit is None:
-        return f"{name}: no fit"
-    if not fit.is_usable:
-        return f"{name}: {fit.refusal}"
+def _describe_fit(fit: TradeoffFit | None) -> str:
+    if fit is None or not fit.is_usable:
+        return "no fit" if fit is None else str(fit.refusal)
     low, high = fit.b_crit.profile
-    return (
-        f"{name}: S_min {fit.s_min.value:.0f}, E_min {fit.e_min.value:.3g}, B_crit "
-        f"{fit.b_crit.value:.1f} ({low:.1f}-{high:.1f})"
-    )
+    sizes = f"S_min {fit.s_min.value:.0f}, E_min {fit.e_min.value:.3g}"
+    return f"{sizes}, B_crit {fit.b_crit.value:.1f} ({low:.1f}-{high:.1f})"
 
 
-def budgets_table(table: Mapping[tuple[Unit, int], RepeatSummary]) -> ResultTable:
-    """Tabulate the best error by budget and batch size."""
-    batches = sorted({batch for spread in table.values() for batch in spread.means})
-    rows = tuple(
-        (
-            f"{budget:,} {unit}",
-            *(round(spread.means[b], 4) if b in spread.means else None for b in batches),
-            round(spread.sd, 4),
-        )
-        for (unit, budget), spread in table.items()
-    )
-    return ResultTable(
-        title="Digits, heavy ball: best validation cross entropy within a budget",
-        columns=("budget", *(str(b) for b in batches), "sd"),
-        rows=rows,
-        note="Mean over the searches of the best of 40 trials; sd of one search, pooled over B.",
-    )
-
-
-def draw_quadratic(study: QuadraticStudy, path: Path) -> None:
-    """Plot S for both optimizers, with their fits and the perfect-scaling line."""
-    figure, axes = _axes()
-    for name, optima in (("sgd", study.sgd), ("heavy_ball", study.momentum)):
-        color, mark = STYLES[name]
-        batches = np.array([o.global_batch for o in optima], dtype=np.float64)
-        axes.plot(
-            batches, [o.steps for o in optima], mark, color=color, label=name.replace("_", " ")
-        )
-        found = fit(optima)
-        axes.plot(batches, found.s_min * (1 + found.b_crit / batches), color=color, linewidth=1)
-    _ideal(axes, study.sgd[0].global_batch, study.sgd[0].steps, study.sgd[-1].global_batch, 100)
-    _finish(figure, axes, path, "steps to risk 0.01")
-
-
-def draw_steps(analysis: StudyAnalysis, path: Path) -> None:
+def draw_steps(panel: Panel, study: AnalyzedStudy) -> None:
     """Plot S with its range over repeats and its fit. Open markers are censored searches."""
-    figure, axes = _axes()
-    goal = analysis.main
-    for index, curve in enumerate(goal.curves):
-        color, mark = STYLES.get(curve, (OTHERS[index % len(OTHERS)], "o"))
-        cells = goal.cells_of(curve)
-        known = [c for c in cells if c.centre is not None and c.steps]
-        if known:
-            x = [c.global_batch for c in known]
-            centres = np.array([c.centre for c in known], dtype=np.float64)
-            low = centres - np.array([min(c.steps) for c in known])
-            high = np.array([max(c.steps) for c in known]) - centres
-            bars = np.clip([low, high], 0, None)
-            axes.errorbar(
-                x, centres, yerr=bars, fmt=mark, color=color, label=curve.replace("_", " ")
-            )
-        for cell in cells:
+    goal = study.analysis.main
+    for curve in goal.curves:
+        color, marker = _STYLES[curve]
+        for cell in goal.cells_of(curve):
+            batch = cell.global_batch
+            if cell.centre is not None and cell.steps:
+                panel.mark(
+                    [(batch, cell.centre)], marker, color=color, label=curve.replace("_", " ")
+                )
+                panel.plot([(batch, min(cell.steps)), (batch, max(cell.steps))], color=color)
             if cell.censored_at:
-                axes.plot(
-                    [cell.global_batch],
-                    [max(cell.censored_at)],
-                    mark,
-                    color=color,
-                    fillstyle="none",
-                )
-        found = goal.fits.get(curve)
-        if found is not None:
-            x = np.geomspace(found.batches[0], found.batches[-1], 100)
-            axes.plot(x, [found.steps(b) for b in x], color=color, linewidth=1)
-    _finish(figure, axes, path, f"steps to {goal.goal.metric} < {goal.goal.value:g}")
+                panel.mark([(batch, max(cell.censored_at))], marker, color=color, fillstyle="none")
+        if (fit := goal.fits.get(curve)) is not None:
+            batches = np.geomspace(fit.batches[0], fit.batches[-1], 100)
+            panel.plot([(batch, fit.steps(batch)) for batch in batches], color=color, lw=1)
 
 
-def draw_rates(analysis: StudyAnalysis, path: Path) -> None:
-    """Plot the best effective learning rates against the linear and square-root rules."""
-    figure, axes = _axes()
-    for index, curve in enumerate(analysis.main.curves):
-        color, mark = STYLES.get(curve, (OTHERS[index % len(OTHERS)], "o"))
-        rows = [o for o in analysis.main.optima if o.curve == curve]
-        x = np.array([o.global_batch for o in rows], dtype=np.float64)
-        y = [o.effective_lr for o in rows]
-        axes.plot(x, y, mark + "-", color=color, linewidth=1, label=curve.replace("_", " "))
-        if index == 0 and rows:
-            axes.plot(x, y[0] * x / x[0], "--", color=GRAY, linewidth=1, label="linear")
-            axes.plot(x, y[0] * np.sqrt(x / x[0]), "-.", color=GRAY, linewidth=1, label="root")
-    _finish(figure, axes, path, "best lr / (1 - momentum)")
-
-
-def draw_budgets(table: Mapping[tuple[Unit, int], RepeatSummary], path: Path) -> None:
-    """Plot the best error under step and sample budgets."""
-    figure = new_figure(9, 3.6)
-    panels = figure.subplots(1, 2, sharey=True)
-    for axes, unit in zip(panels, ("steps", "samples"), strict=True):
-        for (kind, budget), spread in table.items():
-            if kind == unit:
-                axes.plot(
-                    list(spread.means),
-                    list(spread.means.values()),
-                    "o-",
-                    label=f"{budget:,} {unit}",
-                )
-        axes.set_xscale("log", base=2)
-        axes.set_yscale("log")
-        axes.set_xlabel("global batch")
-        axes.legend(frameon=False)
-    panels[0].set_ylabel("best validation cross entropy")
-    save_figure(figure, path)
-
-
-def _axes() -> tuple[Figure, Any]:
-    figure = new_figure(7, 4.2)
-    axes = figure.subplots()
-    axes.set_xscale("log", base=2)
-    axes.set_yscale("log", base=2)
-    return figure, axes
-
-
-def _ideal(axes: Any, first: float, steps: float, last: float, floor: float) -> None:
-    x: Sequence[float] = [first, min(last, first * steps / floor)]
-    axes.plot(
-        x, [steps, steps * first / x[1]], "--", color=GRAY, linewidth=1, label="perfect scaling"
-    )
-
-
-def _finish(figure: Figure, axes: Any, path: Path, label: str) -> None:
-    axes.set_xlabel("global batch")
-    axes.set_ylabel(label)
-    axes.grid(visible=True, color="#E3E5E8", linewidth=0.6)
-    if axes.get_legend_handles_labels()[0]:
-        axes.legend(frameon=False)
-    save_figure(figure, path)
+def report_budgets(context: ExperimentContext, table: BudgetTable) -> None:
+    """Tabulate and plot the best error by budget and batch size."""
+    batches = sorted({batch for spread in table.values() for batch in spread.means})
+    panels = dict(zip(("steps", "samples"), context.figure("budgets"), strict=True))
+    rows = []
+    for (unit, budget), spread in table.items():
+        rows.append((f"{budget:,} {unit}", *map(spread.means.get, batches), spread.sd))
+        panels[unit].plot(spread.means.items(), marker="o", label=f"{budget:,} {unit}")
+    context.table("budgets", rows, [(str(name), 4) for name in (*batches, "sd")])

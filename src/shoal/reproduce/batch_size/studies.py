@@ -1,122 +1,85 @@
-"""Define, run and analyze the digits studies."""
+"""Run and analyze the studies of the batch-size reproduction."""
 
 from __future__ import annotations
 
-import dataclasses
-import sys
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TextIO
 
 from shoal._support.cpu import available_cpus
-from shoal.study import Budget, CurveSpec, Goal, Log, ReverseLog, Space, StudySpec
+from shoal.study import Space, StudySpec
 from shoal.study.analysis.boundaries import RangeLocation, recenter
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of
-from shoal.study.analysis.tables import SearchData, StudyTables, read_study
+from shoal.study.analysis.tables import StudyTables, read_study
+from shoal.study.directory import StudyDirectory
+from shoal.study.execution.runner_pool import RunnersStopped
 from shoal.study.progress import StudyProgressDisplay
-from shoal.study.run import run_study
-from shoal.study.trials.records import SearchKey
+from shoal.study.run import Running, run_study
 
 METRIC = "val/cross_entropy_error"
-GOALS = tuple(Goal(metric=METRIC, value=value) for value in (0.13, 0.15, 0.17))
-SGD, HEAVY, NESTEROV = "sgd", "heavy_ball", "nesterov"
-BATCHES = tuple(2**k for k in range(11))
-QUICK_BATCHES = tuple(2**k for k in range(1, 9))
-FULL_STEPS = 1_000
+SGD = "sgd"
+HEAVY = "heavy_ball"
+NESTEROV = "nesterov"
 
-_RATES = Log(min=3e-3, max=8.0)
-_MOMENTA = ReverseLog(min=0.0, max=0.99)
+Point = tuple[str, int]
+"""A curve and a global batch."""
 
 
-def _curves(*names: str) -> dict[str, CurveSpec]:
-    spaces = {
-        SGD: Space({"lr": _RATES}),
-        HEAVY: Space({"lr": _RATES, "momentum": _MOMENTA}),
-        NESTEROV: Space({"lr": _RATES, "momentum": _MOMENTA}),
-    }
-    return {name: CurveSpec(optimizer=name, space=spaces[name]) for name in names}  # type: ignore[arg-type]
-
-
-def digits_spec(*, repeats: int = 5) -> StudySpec:
-    """Define the main study: three optimizers and three goals, from B = 1 to the full batch."""
-    return StudySpec(
-        name="digits",
-        workload="digits_mlp",
-        curves=_curves(SGD, HEAVY, NESTEROV),
-        global_batches=BATCHES,
-        goals=GOALS,
-        budget=Budget(feasible=40, draws=160, steps=40_000, kappa=3.0),
-        repeats=repeats,
-        seed=1811,
-    )
-
-
-def full_spec(*, repeats: int = 3) -> StudySpec:
-    """Define the budget study: heavy ball, with every trial trained for 1,000 steps."""
-    return StudySpec(
-        name="digits-full",
-        workload="digits_mlp",
-        curves=_curves(HEAVY),
-        global_batches=BATCHES,
-        goals=GOALS,
-        budget=Budget(feasible=40, draws=160, steps=FULL_STEPS, full=True),
-        repeats=repeats,
-        seed=1812,
-    )
-
-
-def quick_spec() -> StudySpec:
-    """Define the smoke test: one small search per point, stopped at the goal."""
-    return StudySpec(
-        name="digits-quick",
-        workload="digits_mlp",
-        curves=_curves(SGD, HEAVY),
-        global_batches=QUICK_BATCHES,
-        goals=GOALS[:1],
-        budget=Budget(feasible=20, draws=80, steps=20_000, kappa=1.0),
-        repeats=1,
-        seed=1813,
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class AnalyzedStudy:
-    """A study with its measurements and analysis."""
+    """A study with its measurements and analysis.
+
+    Attributes:
+        recentered: The follow-up study that replaced the searches of a point.
+    """
 
     spec: StudySpec
     directory: Path
     tables: StudyTables
     analysis: StudyAnalysis
+    recentered: Mapping[Point, AnalyzedStudy] = field(default_factory=dict)
 
 
-def run_and_analyze(spec: StudySpec, directory: Path, stream: TextIO = sys.stderr) -> AnalyzedStudy:
-    """Run or resume a study and analyze it. An interrupted study keeps its measurements."""
+def run_searches(spec: StudySpec, path: Path, stream: TextIO, limit: int | None = None) -> None:
+    """Run or resume a study. An interrupted study keeps its measurements.
+
+    Raises:
+        RunnersStopped: It was interrupted, or ``limit`` searches are finished and others are not.
+    """
     with StudyProgressDisplay(stream) as display:
-        run_study(spec, directory, processes=available_cpus(), confirm_seeds=0, look=display.look)
-    return analyze_tables(spec, directory, read_study(directory))
+
+        def look(running: Running) -> None:
+            display.look(running)
+            if limit is not None and limit <= (done := count_finished(spec, path)) < len(
+                spec.searches()
+            ):
+                raise RunnersStopped(
+                    f"Reached the --long-searches limit with {done} searches finished."
+                )
+
+        run_study(spec, path, processes=available_cpus(), confirm_seeds=0, look=look)
 
 
-def analyze_tables(spec: StudySpec, directory: Path, tables: StudyTables) -> AnalyzedStudy:
-    return AnalyzedStudy(
-        spec=spec,
-        directory=directory,
-        tables=tables,
-        analysis=analyse(
-            tables,
-            settings_of(spec, train_samples=spec.resolved.samples("train")),
-            name=spec.name,
-            parameters=searched_parameters(spec),
-            resamples=0,
-        ),
-    )
+def count_finished(spec: StudySpec, path: Path) -> int:
+    directory = StudyDirectory(path)
+    return sum(directory.end_of(key) is not None for key in spec.searches())
 
 
-def at_boundary(analysis: StudyAnalysis) -> list[tuple[str, int]]:
-    """List the (curve, batch) points whose optimum for the hardest goal is at a boundary."""
+def analyze(spec: StudySpec, directory: Path, tables: StudyTables | None = None) -> AnalyzedStudy:
+    """Analyze ``tables``, by default those stored in ``directory``."""
+    tables = read_study(directory) if tables is None else tables
+    settings = settings_of(spec, train_samples=spec.resolved.samples("train"))
+    parameters = searched_parameters(spec)
+    analysis = analyse(tables, settings, name=spec.name, parameters=parameters, resamples=0)
+    return AnalyzedStudy(spec, directory, tables, analysis)
+
+
+def at_boundary(study: AnalyzedStudy) -> list[Point]:
+    """List the points whose optimum for the hardest goal is at a boundary."""
     return sorted(
-        place
-        for place, edges in analysis.main.edges.items()
+        point
+        for point, edges in study.analysis.main.edges.items()
         if any(edge.place is RangeLocation.BOUNDARY for edge in edges)
     )
 
@@ -127,44 +90,32 @@ def recenter_spec(first: AnalyzedStudy) -> StudySpec | None:
     All curves of a study share its batch sizes, so the follow-up may repeat extra points. Only the
     boundary points are merged back.
     """
-    places = at_boundary(first.analysis)
+    spec = first.spec
     spaces: dict[str, dict[int, Space]] = {}
-    for curve, batch in places:
-        space = first.spec.curves[curve].space_at(batch)
+    for curve, batch in at_boundary(first):
+        space = spec.curves[curve].space_at(batch)
         proposal = recenter((curve, batch), space, first.analysis.main.edges[curve, batch])
         if proposal.changes:
             spaces.setdefault(curve, {})[batch] = proposal.space
     if not spaces:
         return None
-    return dataclasses.replace(
-        first.spec,
-        name=f"{first.spec.name}-recentred",
-        curves={
-            name: dataclasses.replace(first.spec.curves[name], spaces=changed)
-            for name, changed in spaces.items()
-        },
-        global_batches=tuple(sorted({b for changed in spaces.values() for b in changed})),
-    )
+    curves = {name: replace(spec.curves[name], spaces=moved) for name, moved in spaces.items()}
+    batches = tuple(sorted({batch for moved in spaces.values() for batch in moved}))
+    return replace(spec, name=f"{spec.name}-recentred", curves=curves, global_batches=batches)
 
 
-def merge_recentered(
-    first: AnalyzedStudy, again: AnalyzedStudy, places: Sequence[tuple[str, int]]
-) -> AnalyzedStudy:
-    """Replace the searches at ``places`` with those of the recentered study."""
-    taken = set(places)
-
-    def chosen(key: SearchKey) -> SearchData:
-        source = again if (key.curve, key.global_batch) in taken else first
-        return source.tables[key]
-
-    tables = StudyTables.of([chosen(key) for key in first.spec.searches()], first.tables.spec)
-    return analyze_tables(first.spec, first.directory, tables)
+def merge_recentered(first: AnalyzedStudy, sources: Mapping[Point, AnalyzedStudy]) -> AnalyzedStudy:
+    """Replace the searches of some points with those of their recentered study."""
+    keys = first.spec.searches()
+    chosen = [sources.get((key.curve, key.global_batch), first).tables[key] for key in keys]
+    merged = analyze(first.spec, first.directory, StudyTables.of(chosen, first.tables.spec))
+    return replace(merged, recentered=sources)
 
 
-def mean_steps(analysis: StudyAnalysis, curve: str, goal: int = 0) -> Mapping[int, float]:
+def mean_steps(study: AnalyzedStudy, curve: str, goal: int = 0) -> Mapping[int, float]:
     """Return the geometric mean of S at each batch size where all searches reached the goal."""
     return {
         cell.global_batch: cell.centre
-        for cell in analysis.goals[goal].cells_of(curve)
+        for cell in study.analysis.goals[goal].cells_of(curve)
         if cell.centre is not None and not cell.censored_at and not cell.left_out
     }

@@ -3,65 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
-from pathlib import Path
+from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.cifar10.criteria import LEVELS, Runs, final_errors, steps_to_error
-from shoal.reproduce.cifar10.training import Table
-from shoal.reproduce.harness import FigureSpec
+from shoal.reproduce.cifar10.criteria import LEVELS, final_errors, list_steps, steps_to_error
+from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobResult
-from shoal.reproduce.plotting import PALETTE, new_figure, save_figure
-from shoal.reproduce.result import ResultTable, TableCell
+from shoal.reproduce.runs import Runs, collect
 from shoal.reproduce.statistics import format_mean_error
 
-_COLUMNS = {
-    "elastic": ("error", "test_error", "steps", "samples_used", "restarts_of_survivors"),
-    "dynamic": ("lr", "test_error", "spike"),
-    "statistics": ("lr", "error"),
-    "study": ("global_batch", "steps", "steps_confirmed", "lr", "momentum", "is_at_edge"),
-}
 
-
-def tabulate(experiment: Table, runs: Runs, note: str) -> tuple[ResultTable, ...]:
-    """Summarize an experiment. Errors are in percent."""
-    title, kind = experiment["title"], experiment["kind"]
+def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:
+    """Summarize an experiment in the table of its kind. Errors are in percent."""
+    kind = context.settings["kind"]
+    links = list(context.settings.get("links", ()))
     if kind == "leader":
-        links = tuple(experiment["links"])
-        columns = ("method", "lr", "last error", "error", "steps", *(f"s at {x}" for x in links))
-        rows = tuple(_list_crossings(runs, links))
-        note += " Steps per worker and simulated seconds to an error that all seeds reach."
+        rows = list(_list_crossings(runs, links))
     else:
-        columns = ("method", *(key.replace("_", " ") for key in _COLUMNS[kind]))
-        groups = [
-            (method, group)
-            for method, own in runs.items()
-            for group in ([[run] for run in own] if kind == "study" else [own])
-        ]
-        rows = tuple(
-            (m, *(_summarize(group, key) for key in _COLUMNS[kind])) for m, group in groups
-        )
-    if len(seeds := experiment.get("seeds", ())) > 1:
-        note += f" Mean (standard error) of {len(seeds)} seeds."
-    return (ResultTable(title=title, columns=columns, rows=rows, note=note),)
+        keys = [title.replace(" ", "_") for title in context.paper.tables[kind]["columns"][1:]]
+        groups = list(runs.items())
+        if kind == "study":  # Each search has its own row.
+            groups = [(method, [run]) for method, own in groups for run in own]
+        rows = [(method, *(_summarize(own, key) for key in keys)) for method, own in groups]
+    count = len(context.settings.get("seeds", ()))
+    over = f" Mean (standard error) of {count} seeds." if count > 1 else ""
+    context.table(kind, rows, [f"s at {link}" for link in links], hours=hours, over=over)
 
 
-def _summarize(runs: Sequence[JobResult], key: str) -> TableCell:
-    if len(runs) == 1 or key == "lr":
-        return runs[0][key]
-    return format_mean_error(np.array([run[key] for run in runs], dtype=float))
+def _summarize(runs: Sequence[JobResult], key: str) -> Any:
+    return runs[0][key] if len(runs) == 1 or key == "lr" else collect(runs, key)
 
 
-def _list_crossings(runs: Runs, links: Sequence[str]) -> Iterator[tuple[TableCell, ...]]:
+def _list_crossings(runs: Runs, links: Sequence[str]) -> Iterator[tuple[Any, ...]]:
     for method, own in runs.items():
         seconds = own[0]["step_seconds"]
         for model in own[0]["curves"]:
-            head = (
-                f"{method} ({model})",
-                own[0]["lr"],
-                format_mean_error(final_errors(own, model)),
-            )
+            head = (f"{method} ({model})", own[0]["lr"], final_errors(own, model))
             for level in LEVELS:
                 steps = np.array([steps_to_error(r["curves"][model], level) for r in own], float)
                 steps += 0 * steps.sum()  # One seed that misses the level empties the row.
@@ -69,30 +47,20 @@ def _list_crossings(runs: Runs, links: Sequence[str]) -> Iterator[tuple[TableCel
                 yield (*head, level, format_mean_error(steps, 0), *times)
 
 
-def plot(name: str, experiment: Table, runs: Runs) -> FigureSpec:
+def plot(context: ExperimentContext, runs: Runs) -> None:
     """Plot steps against the batch size for a study, and otherwise each run's error."""
-    return FigureSpec(name, experiment["title"], partial(_draw, experiment["kind"], runs))
-
-
-def _draw(kind: str, runs: Runs, path: Path) -> None:
-    figure = new_figure(6.4, 3.6)
-    axes = figure.subplots()
+    kind = context.settings["kind"]
+    (panel,) = context.figure(kind, name=context.experiment.name)
     if kind == "study":
-        points = np.array(
-            [(r["global_batch"], r["steps"] or None) for r in runs["nesterov"]], float
-        )
-        axes.loglog(*points.T, "o-", color=PALETTE[0], label="measured")
-        axes.loglog(points[:, 0], points[0].prod() / points[:, 0], ":", label="perfect scaling")
-        axes.set(xlabel="Global batch", ylabel="Steps to the goal")
-    else:
-        lines = [(method, model) for method, own in runs.items() for model in own[0]["curves"]]
-        # The methods of a growing fleet take different numbers of steps, and evaluate every epoch.
-        by_epoch = kind in ("elastic", "dynamic")
-        for (method, model), color in zip(lines, PALETTE, strict=False):
-            for seed, run in enumerate(runs[method]):
-                steps, errors = np.reshape(run["curves"][model], (-1, 2)).T
-                x = np.arange(1, len(steps) + 1) if by_epoch else steps
-                axes.plot(x, errors, color=color, label=None if seed else f"{method} ({model})")
-        axes.set(xlabel="Epoch" if by_epoch else "Steps per worker", ylabel="Error (%)")
-    axes.legend(frameon=False)
-    save_figure(figure, path)
+        points = list_steps(runs)
+        panel.plot(points, marker="o", label="measured")
+        ideal = [(batch, points[0].prod() / batch) for batch, _ in points]
+        return panel.plot(ideal, ls=":", label="perfect scaling")
+    # The methods of a growing fleet take different numbers of steps, and evaluate every epoch.
+    by_epoch = kind in ("elastic", "dynamic")
+    lines = [(method, model) for method, own in runs.items() for model in own[0]["curves"]]
+    for color, (method, model) in enumerate(lines):
+        for run in runs[method]:
+            curve = run["curves"][model]
+            shown = enumerate((error for _, error in curve), start=1) if by_epoch else curve
+            panel.plot(shown, color=f"C{color}", label=f"{method} ({model})")

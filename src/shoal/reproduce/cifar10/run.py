@@ -8,14 +8,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shoal._support.config import read_toml
 from shoal.errors import UsageError
 from shoal.reproduce.cifar10 import report, training
-from shoal.reproduce.cifar10.criteria import Runs, choose_rate, list_claims
-from shoal.reproduce.cifar10.training import Table
-from shoal.reproduce.harness import Experiment, ExperimentContext, ExperimentResult, Paper
-from shoal.reproduce.jobs import JobPool, JobResult, ResultCache, TrainingJob
-from shoal.study.rate_search import Score, tune
+from shoal.reproduce.cifar10.criteria import choose_rate
+from shoal.reproduce.claims import Settings
+from shoal.reproduce.context import ExperimentContext
+from shoal.reproduce.jobs import JobPool, JobResult, TrainingJob
+from shoal.reproduce.paper import merge
+from shoal.reproduce.runs import Runs, RunTable
+from shoal.study.rate_search import Score
 
 _TRAINERS: Mapping[str, training.Trainer] = {
     "elastic": training.train_elastic,
@@ -24,135 +25,122 @@ _TRAINERS: Mapping[str, training.Trainer] = {
     "leader": training.train_simulated,
     "study": training.train_search,
 }
-_GRID_EXTENSIONS = 3
-
-
-def merge(*tables: Table) -> dict[str, Any]:
-    """Merge nested tables. Later values win."""
-    merged: dict[str, Any] = {}
-    for table in tables:
-        for key, value in table.items():
-            merged[key] = merge(merged.get(key, {}), value) if isinstance(value, dict) else value
-    return merged
-
-
-def read_experiments() -> dict[str, Table]:
-    """Return the table of each experiment, in the order in which they run."""
-    entries: dict[str, Any] = read_toml(Path(__file__).with_name("experiments.toml"), "experiments")
-    tables: dict[str, Table] = {}
-    for name, entry in entries.items():
-        tables[name] = merge(tables.get(entry.pop("extends", None), {}), entry)
-    return tables
 
 
 class _Scheduler:
     """Decides which runs an experiment needs, and takes them from the pool."""
 
-    def __init__(self, table: Table, pool: JobPool, data: Path | None, work: Path) -> None:
+    def __init__(self, table: Settings, pool: JobPool, data: Path | None, work: Path) -> None:
         self._table = table
         self._pool = pool
         self._work = work
         self._settings = table["settings"]
         if data and not table["settings"].get("workload", "").startswith("shoal.reproduce."):
-            self._settings = merge(self._settings, {"workload_parameters": {"data": str(data)}})
+            parameters = {"data": str(data.resolve())}
+            self._settings = merge(self._settings, {"workload_parameters": parameters})
 
     def collect(self) -> Runs:
         """Return each method's runs, or raise ``JobLimitError`` if one may not start."""
         table = self._table
         if table["kind"] == "elastic":
-            return {"elastic": [self._train("elastic")]}
+            return {"elastic": [self._run_once("elastic")]}
         if table["kind"] == "study":
             batches = self._settings["global_batches"]
-            return {"nesterov": [self._train(f"batch {b}", global_batches=[b]) for b in batches]}
-        shared = {method: self._time(method) for method in table["methods"]}
-        rates = {method: self._tune(method) for method in table.get("rates", {})}
-        runs: dict[str, list[JobResult]] = {method: [] for method in table["methods"]}
-        for seed in table["seeds"]:
-            for method, own in runs.items():
-                lr = rates.get(method) or rates.get("static") or self._settings["optimizer"]["lr"]
-                run = self._train_method(f"{method} lr {lr:g} seed {seed}", method, lr, seed=seed)
-                own.append({**run, **shared[method], "lr": lr})
-        return runs
+            return {"nesterov": [self._run_once(f"batch {b}", global_batches=[b]) for b in batches]}
+        seconds = {method: self._time(method) for method in table["methods"]}
+        tuned = {method: self._tune(method) for method in table.get("rates", {})}
+        default = tuned.get("static") or self._settings["optimizer"].get("lr")
+        rates = {method: tuned.get(method, default) for method in table["methods"]}
+        runs = self._open_table(RunTable.name, {}).compare(rates, table["seeds"])
+        return {
+            method: [{**run, "step_seconds": seconds[method], "lr": rates[method]} for run in own]
+            for method, own in runs.items()
+        }
 
-    def _train(self, name: str, /, **overrides: Any) -> JobResult:
-        settings = merge(self._settings, overrides)
+    def _train(self, name: str, overrides: Settings) -> JobResult:
         trainer = _TRAINERS[self._table["kind"]]
         work = self._work / name.replace(" ", "-")
-        run = partial(training.measure_cpu, trainer, self._table, settings, work)
-        return self._pool.run([TrainingJob(name=name, run=run)])[0]
+        return training.measure_cpu(trainer, self._table, merge(self._settings, overrides), work)
 
-    def _train_method(self, name: str, method: str, lr: float, /, **overrides: Any) -> JobResult:
-        own = merge(self._table["methods"][method], {"optimizer": {"lr": lr}}, overrides)
-        if self._table["kind"] == "dynamic":
-            own["grows"] = method != "static"
-        return self._train(name, **own)
+    def _run_once(self, name: str, /, **overrides: Any) -> JobResult:
+        return self._pool.run([TrainingJob(name=name, run=partial(self._train, name, overrides))])[
+            0
+        ]
 
-    def _time(self, method: str) -> dict[str, Any]:
+    def _open_table(self, name: str, overrides: Settings) -> RunTable:
+        """Open the runs of the methods, with ``overrides`` merged in last."""
+
+        def train(method: str, lr: float, seed: int) -> JobResult:
+            own = merge(self._table["methods"][method], {"optimizer": {"lr": lr}, "seed": seed})
+            if self._table["kind"] == "dynamic":
+                own["grows"] = method != "static"
+            return self._train(name.format(method=method, lr=lr, seed=seed), merge(own, overrides))
+
+        return RunTable(self._pool, train, name)
+
+    def _time(self, method: str) -> dict[str, float]:
         """Simulated step times do not depend on the batch, so runs on single samples give them."""
         seconds: dict[str, float] = {}
         for link, speed in self._table.get("links", {}).items():
             network = {"inter": {"latency_seconds": 1e-4, "bytes_per_second": speed}}
-            name = f"timing {method} {link.removesuffix('/s')}"
-            run = self._train_method(name, method, 0.0, **self._table["timing"], network=network)
+            own = merge(self._table["methods"][method], self._table["timing"], {"network": network})
+            run = self._run_once(f"timing {method} {link.removesuffix('/s')}", **own)
             seconds[link] = run["seconds_per_step"]
-        return {"step_seconds": seconds}
+        return seconds
 
     def _tune(self, method: str) -> float:
         """Try each rate and its double, and extend the grid while the choice is at its edge."""
-        errors: dict[float, float | None] = {}
 
-        def train(pairs: Sequence[tuple[str, float]]) -> list[Score]:
-            for _, lr in pairs:
-                name = f"tuning {method} lr {lr:g}"
-                errors[lr] = self._train_method(name, method, lr, **self._table["tuning"])["error"]
-            return [(errors[lr] or 0.0, 0.0) for _, lr in pairs]
+        def choose_sound(scores: Mapping[float, Score]) -> float | None:
+            return choose_rate({lr: error for lr, (error, _) in scores.items()})
 
         def choose(scores: Mapping[float, Score]) -> float:
-            rate = choose_rate(errors) or min(errors)
-            is_inside = rate > min(errors) and scores[2 * rate] < scores[rate]
+            rate = choose_sound(scores) or min(scores)
+            is_inside = rate > min(scores) and scores[2 * rate] < scores[rate]
             return 2 * rate if is_inside else rate
 
-        rates: list[float] = self._table["rates"][method]
-        tune([method], [*rates, 2 * rates[-1]], train, extensions=_GRID_EXTENSIONS, choose=choose)
-        best = choose_rate(errors)
-        if best is None:
+        tuning = self._table["tuning"]
+        rates = [*self._table["rates"][method], 2 * self._table["rates"][method][-1]]
+        found = self._open_table("tuning {method} lr {lr:g}", tuning).tune(
+            [method],
+            rates,
+            [tuning["seed"]],
+            lambda run: (run["error"], 0),
+            extensions=3,
+            choose=choose,
+        )
+        if (best := choose_sound(found.scores[method])) is None:
             raise UsageError(f"Every learning rate of {method} collapsed. Check the data set.")
         return best
 
 
-def _run_experiment(
-    name: str, table: Table, data: Path | None, context: ExperimentContext
-) -> ExperimentResult:
-    directory, claims = context.options.directory, list_claims(name)
+def run_experiment(context: ExperimentContext) -> None:
+    """Run an experiment. Without ``--data``, only judge its stored runs."""
+    name = context.experiment.name
+    table = context.settings
+    directory = context.options.directory
+    data = context.options.data
     if data is None:
         context.remaining = 0
-    cache = ResultCache(directory=directory / name, settings=table)
     runs = None
-    with context.resumable_jobs(cache, _count_runs(table)) as pool:
+    with context.resumable_jobs(name, table, _count_runs(table)) as pool:
         runs = _Scheduler(table, pool, data, directory / "work" / name).collect()
     hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
+    context.raw[name] = {"cpu_hours": hours}
     if table["kind"] == "study" and pool.finished:
         _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
-    if runs is None:
-        status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
-        return ExperimentResult(
-            unfinished=f"{name}: {status}" if data else None,
-            reasons={} if data else {c.id: f"{status} Pass --data to continue." for c in claims},
-            raw={name: {"cpu_hours": hours}},
-        )
-    judged = {spec: judge(runs) for spec, judge in claims.items()}
-    return ExperimentResult(
-        claims=tuple(
-            spec.judge(holds=holds, value=value, seeds=table.get("seeds", ()))
-            for spec, (holds, value) in judged.items()
-        ),
-        tables=report.tabulate(table, runs, f"{hours:.2f} CPU-hours."),
-        figures=(report.plot(name, table, runs),),
-        raw={name: {"cpu_hours": hours}},
-    )
+    status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
+    if runs is not None:
+        context.judge(runs)
+        report.tabulate(context, runs, hours)
+        report.plot(context, runs)
+    elif data is None:
+        context.explain_not_run(f"{status} Pass --data to continue.")
+    else:
+        context.unfinished = f"{name}: {status}"
 
 
-def _count_runs(table: Table) -> int:
+def _count_runs(table: Settings) -> int:
     tuning = sum(len(rates) + 1 for rates in table.get("rates", {}).values())
     each = len(table.get("seeds", ())) + len(table.get("links", ()))
     searches = len(table["settings"].get("global_batches", ()))
@@ -166,29 +154,3 @@ def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
         writer = csv.DictWriter(file, columns, extrasaction="ignore")
         writer.writeheader()
         writer.writerows(search for search in searches if search["steps"])
-
-
-def build_paper(data: Path | None, tables: Mapping[str, Table] | None = None) -> Paper:
-    """Build the reproduction. Without ``data``, it only judges the stored runs."""
-    if data is not None and not data.exists():
-        raise UsageError(f"--data {data} does not exist.")
-    data = data and data.resolve()
-    return Paper(
-        name="cifar10",
-        title="The three papers' claims on CIFAR-10, at full width",
-        dataset="CIFAR-10; scenes composed of Fashion-MNIST for FCN and SSD",
-        experiments=tuple(
-            Experiment(name, partial(_run_experiment, name, table, data), tuple(list_claims(name)))
-            for name, table in (tables or read_experiments()).items()
-        ),
-        caveats=(
-            "With three seeds, a difference of two standard errors is weak evidence.",
-            "The runs are much shorter than the papers', and end at higher errors.",
-            "Leader SGD's times are simulated. Runs train at 1 Gbit/s, so the times on other links "
-            "ignore how a link changes DOWNPOUR's staleness.",
-        ),
-        choices=(
-            "A step of CNN7 is assumed to take 20 ms. Each of the 4 workers has its own node.",
-            "FCN and SSD are narrow, with a ResNet-8 backbone, and their rates are not tuned.",
-        ),
-    )

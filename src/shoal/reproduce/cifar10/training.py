@@ -26,11 +26,11 @@ from shoal._support.journal import read
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.errors import DivergedError, ResumableStop, ShoalError
 from shoal.report.run import load_run
-from shoal.reproduce.batch_size.studies import analyze_tables
+from shoal.reproduce.batch_size.studies import analyze
+from shoal.reproduce.claims import Settings
 from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.result import describe_environment
-from shoal.study.analysis.tables import read_study
 from shoal.study.recipes.config import Recipe
 from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
@@ -38,8 +38,7 @@ from shoal.study.simulation.recipe import parse_recipe
 from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import spec_from
 
-Table: TypeAlias = Mapping[str, Any]
-Trainer: TypeAlias = Callable[[Table, Table, Path], dict[str, Any]]
+Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
 
 _ERROR = "classification_error"
 # These runs are meant to share a machine at low priority, where a slow worker has not failed.
@@ -53,7 +52,9 @@ _PATIENT_OPTIONS = (
 )
 
 
-def measure_cpu(trainer: Trainer, experiment: Table, settings: Table, work: Path) -> JobResult:
+def measure_cpu(
+    trainer: Trainer, experiment: Settings, settings: Settings, work: Path
+) -> JobResult:
     """Run ``trainer`` and add its CPU seconds, with those of child processes and earlier attempts."""
     work.mkdir(parents=True, exist_ok=True)
     ledger = work / "cpu_seconds.json"
@@ -67,13 +68,12 @@ def measure_cpu(trainer: Trainer, experiment: Table, settings: Table, work: Path
     return values | {"cpu_seconds": seconds, "environment": describe_environment()}
 
 
-def train_elastic(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+def train_elastic(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Run a recipe on real worker processes, with the experiment's script of events."""
     run = work / "run"
     is_resumed = _resume_or_clear(run)
-    workers, remaining = continue_script(
-        experiment, read(run / "events.jsonl") if is_resumed else []
-    )
+    log = read(run / "events.jsonl") if is_resumed else []
+    workers, remaining = continue_script(experiment, log)
     command = [sys.executable, "-m", "shoal", "run", f"--workers={workers}", f"--run-dir={run}"]
     command += [*_PATIENT_OPTIONS, *["--resume"] * is_resumed]
     if remaining:
@@ -90,14 +90,12 @@ def train_elastic(experiment: Table, settings: Table, work: Path) -> dict[str, A
         error = ResumableStop if code == ResumableStop.exit_code else ShoalError
         raise error(f"shoal run exited with {code}. Its logs are in {run / 'logs'}.")
     summary: Any = load_run(run).summary
-    return _summarize_scores(run, _ERROR) | {
-        "events": [event["kind"] for event in summary["events"]],
-        **{key: summary[key] for key in ("samples_used", "samples_repeated", "steps")},
-        "restarts_of_survivors": summary["restarts_of_survivors"],
-    }
+    kept = ("samples_used", "samples_repeated", "steps", "restarts_of_survivors")
+    events = [event["kind"] for event in summary["events"]]
+    return _summarize_scores(run, _ERROR) | {"events": events} | {key: summary[key] for key in kept}
 
 
-def continue_script(experiment: Table, log: Sequence[Table]) -> tuple[int, list[Table]]:
+def continue_script(experiment: Settings, log: Sequence[Settings]) -> tuple[int, list[Settings]]:
     """Return the workers to start and the events that remain after those in a run's ``log``.
 
     A launch plays its whole script, and numbers its workers after those of earlier launches. So
@@ -105,11 +103,11 @@ def continue_script(experiment: Table, log: Sequence[Table]) -> tuple[int, list[
     """
     played = sum(r["kind"] == "script" and bool(r["action"] == "join" or r["names"]) for r in log)
     first = sum(row["kind"] == "worker_started" for row in log)
-    past, remaining = experiment["events"][:played], experiment["events"][played:]
+    past = experiment["events"][:played]
     workers = experiment["workers"] + sum(e.get("join", 0) - e.get("kill", 0) for e in past)
     return workers, [
         event | {"name": f"w{first + int(event['name'][1:])}"} if "name" in event else event
-        for event in remaining
+        for event in experiment["events"][played:]
     ]
 
 
@@ -121,7 +119,7 @@ def _resume_or_clear(run: Path) -> bool:
     return False
 
 
-def _write_toml(path: Path, values: Table) -> Path:
+def _write_toml(path: Path, values: Settings) -> Path:
     def inline(value: Any) -> str:
         if isinstance(value, Mapping):
             return "{" + ", ".join(f"{key} = {inline(v)}" for key, v in value.items()) + "}"
@@ -144,11 +142,8 @@ def _summarize_scores(run: Path, metric: str) -> dict[str, Any]:
     for row in rows:
         errors[row["name"]][row["step"]] = _to_percent(row["scores"][metric])
     curve = sorted(errors["val"].items())
-    return {
-        "curves": {"val": curve},
-        "error": curve[-1][1],
-        "test_error": errors["test"][max(errors["test"])],
-    }
+    test_error = errors["test"][max(errors["test"])]
+    return {"curves": {"val": curve}, "error": curve[-1][1], "test_error": test_error}
 
 
 @dataclass(frozen=True)
@@ -165,7 +160,7 @@ class _OnePass:
         return self.samples_per_worker * workers
 
 
-def train_growing(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Train a recipe on a fleet of virtual workers, which grows if the settings say ``grows``."""
     before, after = experiment["workers"]
     values = {key: value for key, value in settings.items() if key != "grows"}
@@ -197,7 +192,7 @@ def train_growing(experiment: Table, settings: Table, work: Path) -> dict[str, A
     return _summarize_scores(run, experiment["metric"]) | {"spike": float(spike[0])}
 
 
-def train_simulated(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Simulate a cluster. ``error`` is the last one of the first output model."""
     (setup,) = parse_recipe(settings).setups.values()
     record = simulate(setup)
@@ -218,10 +213,10 @@ def train_simulated(experiment: Table, settings: Table, work: Path) -> dict[str,
     }
 
 
-def train_search(experiment: Table, settings: Table, work: Path) -> dict[str, Any]:
+def train_search(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Run a study of one search, and return its row of the curve table."""
     spec = spec_from(settings)
     run_study(spec, work / "study", confirm_seeds=experiment["confirm_seeds"])
-    analysis = analyze_tables(spec, work / "study", read_study(work / "study")).analysis
+    analysis = analyze(spec, work / "study").analysis
     (row,) = analysis.main.rows
     return asdict(row) | {"is_at_edge": bool(analysis.exit_status)}

@@ -2,58 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from functools import partial
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from shoal.reproduce.dynamic.methods import METHODS, SHORT_METHODS, WARMUP_EPOCHS, WORKER_SAMPLES
-from shoal.reproduce.dynamic.spikes import around_scale_outs, spikes
-from shoal.reproduce.dynamic.stepping import NoiseMeasuringStepper, RateScheduler
-from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, evaluate, losses
-from shoal.reproduce.progress import ProgressMeter
+from shoal.reproduce.claims import Measurement, Settings
+from shoal.reproduce.context import ExperimentContext, ReproductionOptions
+from shoal.reproduce.dynamic.spikes import BEFORE_STEPS, around_scale_outs, spikes
+from shoal.reproduce.dynamic.stepping import NoiseMeasuringStepper, RateScheduler, create_sgd
+from shoal.reproduce.problems.digits_mlp import (
+    DigitsTask,
+    StackedMLP,
+    evaluate,
+    load_digits_task,
+    losses,
+)
+from shoal.reproduce.statistics import Array, standard_deviation
 from shoal.scaling import schedules
 from shoal.scaling.base import At, Rule
+from shoal.scaling.registry import by_name
 
-Array = NDArray[np.float64]
+Results = Mapping[str, Mapping[str, Any]]
+"""Each method's metrics, such as its test ``accuracy`` in percent and its ``spike``, by seed."""
 
-RECORDED_SEED_BASE = 71_000
-QUICK_SEED_BASE = 52_000
-RECORDED_SEEDS = 16
-QUICK_SEEDS = 4
-
-
-@dataclass(frozen=True, kw_only=True)
-class DigitsSettings:
-    """Settings of the main comparison and the short static runs.
-
-    ``epoch_samples`` must be a multiple of every global batch used.
-    """
-
-    seeds: tuple[int, ...]
-    epochs: int = 30
-    epoch_samples: int = 4_096
-    warmup_epochs: int = WARMUP_EPOCHS
-    lr: float = 0.02
-    short_epochs: tuple[int, ...] = (4, 8)
-    short_lr: float = 0.005
-    momentum: float = 0.9
-    weight_decay: float = 1e-4
+_QUOTED_METRICS = ("accuracy", "spike", "schedule_done")
 
 
-@dataclass(frozen=True, kw_only=True)
-class TrainingHistory:
+class TrainingHistory(NamedTuple):
     """Trained models and their history.
 
     Attributes:
-        losses: training loss before each update, shape (steps, seeds).
-        batches: nominal global batch of each step.
-        schedule_done: completed fraction of the schedule; below 1 if the rule tracks its own
+        losses: Training loss before each update, shape (steps, seeds).
+        batches: Nominal global batch of each step.
+        schedule_done: Completed fraction of the schedule; below 1 if the rule tracks its own
             progress.
     """
 
@@ -63,201 +48,187 @@ class TrainingHistory:
     schedule_done: float
 
 
-@dataclass(frozen=True, kw_only=True)
-class MethodResult:
-    """One method's test accuracy (%), test loss and spike by seed, and its loss around a scale-out."""
-
-    accuracy: Array
-    test_loss: Array
-    spike: Array
-    around: list[float]
-    schedule_done: float
-
-    def to_dict(self) -> dict[str, object]:
-        return {
-            "accuracy": self.accuracy.tolist(),
-            "test_loss": self.test_loss.tolist(),
-            "spike": self.spike.tolist(),
-            "loss_around_scale_out": self.around,
-            "schedule_done": self.schedule_done,
-        }
+def list_batches(settings: Settings) -> list[int]:
+    """Return each epoch's global batch. ``workers`` take turns, for ``block_epochs`` each."""
+    workers = settings["workers"]
+    blocks = [epoch // settings["block_epochs"] for epoch in range(settings["epochs"])]
+    return [workers[block % len(workers)] * settings["local_batch"] for block in blocks]
 
 
-def train(
-    task: DigitsTask,
-    settings: DigitsSettings,
-    rule: Rule[Any],
-    workers: Callable[[int], int],
-    *,
-    epochs: int,
-    lr: float,
-    tick: Callable[[float], None] = lambda work: None,
-) -> TrainingHistory:
-    """Train one model per seed with SGD and a cosine schedule.
+def estimate_work(settings: Settings, batch: int) -> float:
+    """Estimate an epoch's cost as a fixed cost per step plus a cost per sample."""
+    return settings["epoch_samples"] / batch * (1 + batch / 100)
 
-    Args:
-        rule: a scaling rule with a reference batch of 8.
-        workers: maps an epoch to its number of virtual workers, with 8 samples each.
-        tick: called with the cost of each finished epoch.
+
+def train(task: DigitsTask, settings: Settings, tick: Callable[[float], None]) -> TrainingHistory:
+    """Train one model per seed with SGD and a cosine schedule, and ``tick`` each epoch's cost.
+
+    ``settings`` are those of the experiment, with one method's ``rule`` and ``workers``.
     """
-    size = settings.epoch_samples
-    model = StackedMLP(settings.seeds)
+    size = settings["epoch_samples"]
+    seeds = settings["seeds"]
+    rule = by_name(reference_batch=settings["local_batch"], **settings["rule"])
+    model = StackedMLP(seeds)
+    optimizer = create_sgd(model, settings)
     # A noise-based rule needs one state per seed. Other rules share one.
-    schedulers = [
-        _start(rule, settings, workers(0) * WORKER_SAMPLES, epochs)
-        for _ in (settings.seeds if rule.needs_noise else (0,))
-    ]
-    take_step = _steps(model, schedulers, settings, lr, is_measured=rule.needs_noise)
+    schedulers = [_start(rule, settings) for _ in (seeds if rule.needs_noise else seeds[:1])]
+    stepper = NoiseMeasuringStepper(model, schedulers, settings) if rule.needs_noise else None
     seen: list[Tensor] = []
     batches: list[int] = []
-    for epoch in range(epochs):
-        inputs, labels = task.epoch(settings.seeds, epoch * size, size)
-        batch = workers(epoch) * WORKER_SAMPLES
-        for start in range(0, size, batch):
-            part = slice(start, start + batch)
-            seen.append(take_step(inputs[:, part], labels[:, part]))
+    for epoch, batch in enumerate(list_batches(settings)):
+        assert size % batch == 0, f"epoch_samples must be a multiple of {batch}"
+        inputs, labels = task.epoch(seeds, epoch * size, size)
+        for x, y in zip(inputs.split(batch, dim=1), labels.split(batch, dim=1), strict=True):
+            if stepper:
+                each = stepper.take_step(x, y)
+            else:
+                each = losses(model(x), y)
+                schedulers[0].take_step(optimizer, each.sum(), settings["lr"], batch)
+            seen.append(each.detach())
             batches.append(batch)
-        tick(epoch_work(size, batch))
-    return TrainingHistory(
-        model=model,
-        losses=torch.stack(seen).double().numpy(),
-        batches=np.array(batches, dtype=np.int64),
-        schedule_done=float(np.mean([scheduler.progress for scheduler in schedulers]))
-        / (epochs * size),
-    )
+        tick(estimate_work(settings, batch))
+    done = float(np.mean([one.progress for one in schedulers])) / (settings["epochs"] * size)
+    return TrainingHistory(model, torch.stack(seen).double().numpy(), np.array(batches), done)
 
 
-def _start(
-    rule: Rule[Any], settings: DigitsSettings, first_batch: int, epochs: int
-) -> RateScheduler:
-    size, momentum = settings.epoch_samples, settings.momentum
-    at = At(step=0, samples=0, global_batch=first_batch, momentum=momentum, epoch_samples=size)
+def _start(rule: Rule[Any], settings: Settings) -> RateScheduler:
+    size = settings["epoch_samples"]
+    momentum = settings["momentum"]
+    batch = list_batches(settings)[0]
+    at = At(step=0, samples=0, global_batch=batch, momentum=momentum, epoch_samples=size)
     # Rules that have their own warm-up get none from the schedule.
     has_warmup = rule.ramp_end(rule.init(at), at) is not None
-    schedule = schedules.cosine(warmup_samples=0 if has_warmup else settings.warmup_epochs * size)
-    return RateScheduler(
-        rule,
-        schedule.resolve(epochs * size),
-        momentum=momentum,
-        epoch_samples=size,
-        global_batch=first_batch,
-    )
+    cosine = schedules.cosine(warmup_samples=0 if has_warmup else settings["warmup_epochs"] * size)
+    return RateScheduler(rule, cosine.resolve(settings["epochs"] * size), momentum, size, batch)
 
 
-def _steps(
-    model: StackedMLP,
-    schedulers: list[RateScheduler],
-    settings: DigitsSettings,
-    lr: float,
-    *,
-    is_measured: bool,
-) -> Callable[[Tensor, Tensor], Tensor]:
-    """Build a function that steps all seeds on (inputs, labels) and returns their losses."""
-    momentum, weight_decay = settings.momentum, settings.weight_decay
-    if is_measured:
-        runs = NoiseMeasuringStepper(
-            model,
-            schedulers,
-            worker_samples=WORKER_SAMPLES,
-            momentum=momentum,
-            weight_decay=weight_decay,
-        )
-        return partial(runs.take_step, base_lr=lr)
-    optimizer = torch.optim.SGD(
-        model.parameters(), lr=lr, momentum=momentum, weight_decay=weight_decay
-    )
-
-    def take_step(inputs: Tensor, labels: Tensor) -> Tensor:
-        each = losses(model(inputs), labels)
-        schedulers[0].take_step(optimizer, each.sum(), base_lr=lr, global_batch=labels.shape[1])
-        return each.detach()
-
-    return take_step
+def choose_seeds(settings: Settings, options: ReproductionOptions) -> list[int]:
+    """Return the recorded seeds, the fewer ones of ``--quick``, or as many from ``--seed-base``."""
+    chosen = settings["quick_seeds" if options.is_quick else "recorded_seeds"]
+    first = chosen["first"] if options.seed_base is None else options.seed_base
+    return list(range(first, first + chosen["count"]))
 
 
-def evaluate_history(training: TrainingHistory, task: DigitsTask) -> MethodResult:
-    accuracy, test_loss = evaluate(training.model, task)
-    return MethodResult(
-        accuracy=accuracy.numpy(),
-        test_loss=test_loss.double().numpy(),
-        spike=spikes(training.losses, training.batches),
-        around=around_scale_outs(training.losses, training.batches),
-        schedule_done=training.schedule_done,
-    )
+def run_digits(context: ExperimentContext) -> None:
+    """Train every method on every seed, in the main comparison and in the short static runs."""
+    settings = context.settings
+    seeds = choose_seeds(settings, context.options)
+    methods = dict(settings["methods"])
+    for epochs in settings["short_epochs"]:
+        for name, method in settings["short_methods"].items():
+            short = {"epochs": epochs, "lr": settings["short_lr"]}
+            methods[f"{epochs} epochs, {name}"] = method | short
+    runs = {name: {**settings, **method, "seeds": seeds} for name, method in methods.items()}
+    costs = [estimate_work(run, batch) for run in runs.values() for batch in list_batches(run)]
+    context.progress.total = sum(costs)
+    task = load_digits_task()
+    results = {name: _measure(context, task, f"digits, {name}", run) for name, run in runs.items()}
+    if len(seeds) >= settings["seeds_needed"]:
+        context.judge(results, seeds=seeds)
+    else:
+        context.judge(results, *settings["smoke_tests"], seeds=seeds)
+        needed = settings["seeds_needed"]
+        context.explain_not_run(f"needs {needed} seeds and this run had {len(seeds)}")
+    _report_main(context, results, seeds)
+    _report_short(context, results)
+    shown = settings["by_seed"]
+    columns = [results[name][metric] for metric, names in shown.items() for name in names]
+    context.table("seeds", zip(map(str, seeds), *columns, strict=True))
+    context.raw["long"] = {}  # result.json has this key even without --long
 
 
-@dataclass(frozen=True, kw_only=True)
-class DigitsResults:
-    """Results of the main comparison by method, and of the short runs by epochs and method."""
-
-    settings: DigitsSettings
-    main: dict[str, MethodResult]
-    short: dict[int, dict[str, MethodResult]]
-
-
-def epoch_work(epoch_samples: int, batch: int) -> float:
-    """Estimate an epoch's cost as a fixed cost per step plus a cost per sample."""
-    return epoch_samples / batch * (1 + batch / 100)
-
-
-def total_work(settings: DigitsSettings) -> float:
-    """Estimate the total cost, for progress reporting."""
-    runs = [(method.workers, settings.epochs) for method in METHODS]
-    runs += [
-        (method.workers, epochs) for method in SHORT_METHODS for epochs in settings.short_epochs
-    ]
-    return sum(
-        epoch_work(settings.epoch_samples, workers(epoch) * WORKER_SAMPLES)
-        for workers, epochs in runs
-        for epoch in range(epochs)
-    )
+def _measure(context: ExperimentContext, task: DigitsTask, label: str, run: Settings) -> Settings:
+    history = train(task, run, lambda work: context.progress.advance(work, label))
+    accuracy, test_loss = evaluate(history.model, task)
+    context.progress.log(f"{label}: {accuracy.mean():.2f} %")
+    return {
+        "accuracy": accuracy.numpy(),
+        "test_loss": test_loss.double().numpy(),
+        "spike": spikes(history.losses, history.batches),
+        "loss_around_scale_out": around_scale_outs(history.losses, history.batches),
+        "schedule_done": history.schedule_done,
+    }
 
 
-def run_digits(
-    task: DigitsTask,
-    settings: DigitsSettings,
-    progress: ProgressMeter,
-) -> DigitsResults:
-    """Train every method on every seed."""
-    largest = max(method.workers(epoch) for method in METHODS for epoch in range(settings.epochs))
-    assert settings.epoch_samples % (largest * WORKER_SAMPLES) == 0, settings.epoch_samples
-    main: dict[str, MethodResult] = {}
-    for method in METHODS:
-        label = f"digits, {method.name}"
-        training = train(
-            task,
-            settings,
-            method.rule(),
-            method.workers,
-            epochs=settings.epochs,
-            lr=settings.lr,
-            tick=lambda work, label=label: progress.advance(work, label),
-        )
-        main[method.name] = evaluate_history(training, task)
-        progress.log(f"{label}: {main[method.name].accuracy.mean():.2f} %")
-    short: dict[int, dict[str, MethodResult]] = {}
-    for epochs in settings.short_epochs:
-        short[epochs] = {}
-        for method in SHORT_METHODS:
-            label = f"digits, {epochs} epochs, {method.name}"
-            training = train(
-                task,
-                settings,
-                method.rule(),
-                method.workers,
-                epochs=epochs,
-                lr=settings.short_lr,
-                tick=lambda work, label=label: progress.advance(work, label),
-            )
-            short[epochs][method.name] = evaluate_history(training, task)
-            progress.log(f"{label}: {short[epochs][method.name].accuracy.mean():.2f} %")
-    return DigitsResults(settings=settings, main=main, short=short)
+def _format_accuracy(accuracy: Array) -> str:
+    return f"{accuracy.mean():.2f} ({standard_deviation(accuracy):.2f})"
 
 
-def seeds_from(base: int, count: int) -> tuple[int, ...]:
-    return tuple(range(base, base + count))
+def _report_main(context: ExperimentContext, results: Results, seeds: list[int]) -> None:
+    settings = context.settings
+    methods = settings["methods"]
+    context.raw["digits"] = {name: results[name] for name in methods}
+    (around,) = context.figure("spikes")
+    for name in settings["plotted"]:
+        if curve := results[name]["loss_around_scale_out"]:
+            around.plot(enumerate(curve, start=-BEFORE_STEPS), label=name)
+    around.add("axvline", 0, color="C4", linewidth=0.8)
+    (dots,) = context.figure("accuracies")
+    dots.add("set_yticks", range(len(methods)), list(methods))
+    dots.add("invert_yaxis")
+    rows = []
+    for place, (name, method) in enumerate(methods.items()):
+        accuracy = np.sort(results[name]["accuracy"])
+        color = method.get("color", "C4")
+        heights = place + np.linspace(-0.22, 0.22, len(accuracy))
+        dots.mark(zip(accuracy, heights, strict=True), "o", color=color, markersize=4.5, alpha=0.75)
+        dots.plot([(accuracy.mean(), place + end) for end in (-0.36, 0.36)], color=color, lw=2.4)
+        pilot = method.get("pilot", {})
+        spike = results[name]["spike"].mean()
+        row = (name, _format_accuracy(results[name]["accuracy"]), pilot.get("accuracy"))
+        row += (results[name]["test_loss"], pilot.get("test_loss"))
+        spike = None if np.isnan(spike) else "inf" if np.isinf(spike) else spike
+        rows.append((*row, spike, pilot.get("spike")))
+    context.table("digits", rows, seeds=seeds, last_seed=seeds[-1])
+    quoted = {
+        key: {metric: np.mean(results[name][metric]) for metric in _QUOTED_METRICS}
+        for key, name in settings["quoted"].items()
+    }
+    context.caveat("small_model")
+    context.caveat("v_form", **quoted)
+    context.caveat("adascale", percent=100 * quoted["adascale"]["schedule_done"])
 
 
-def sd(values: Sequence[float] | Array) -> float:
-    """Sample standard deviation; 0 for a single value."""
-    return float(np.std(values, ddof=1)) if len(values) > 1 else 0.0
+def _report_short(context: ExperimentContext, results: Results) -> None:
+    methods = context.settings["short_methods"]
+    rows: dict[str, list[Any]] = {name: [name] for name in methods}
+    columns: list[str] = []
+    (panel,) = context.figure("short")
+    panel.add("set_yticks", range(len(methods)), list(methods))
+    panel.add("invert_yaxis")
+    raw = context.raw["digits_short"] = {}
+    for index, epochs in enumerate(context.settings["short_epochs"]):
+        found = raw[epochs] = {name: results[f"{epochs} epochs, {name}"] for name in methods}
+        columns += [f"{epochs} epochs, acc % (sd)", "pilot"]
+        for name, row in rows.items():
+            pilot = methods[name].get("pilot", {}).get(str(epochs))
+            row += [_format_accuracy(found[name]["accuracy"]), pilot]
+        means = [(own["accuracy"].mean(), place) for place, own in enumerate(found.values())]
+        panel.mark(means, "D" if index % 2 else "o", label=f"{epochs} epochs")
+    context.table("short", rows.values(), columns)
+
+
+def measure_accuracy(results: Results, **methods: str) -> dict[str, float]:
+    """Measure the mean accuracy of two labeled methods, and the first minus the second."""
+    first, second = (results[name]["accuracy"] for name in methods.values())
+    means = {label: float(results[name]["accuracy"].mean()) for label, name in methods.items()}
+    # Round the paired difference, so that floating-point error cannot decide at a threshold.
+    return means | {"difference": round(float((first - second).mean()), 9)}
+
+
+def measure_wins(results: Results, **methods: str) -> Measurement:
+    """Add to :func:`measure_accuracy` the number of seeds in which the first method is better."""
+    first, second = (results[name]["accuracy"] for name in methods.values())
+    better = int((first > second + 1e-9).sum())
+    worse = int((first < second - 1e-9).sum())
+    tied = len(first) - better - worse
+    counts = {"seeds_better": better, "seeds_tied": tied, "seeds_worse": worse}
+    return measure_accuracy(results, **methods) | counts | {"_share_better": better / len(first)}
+
+
+def measure_spike(results: Results, dynamic: str, linear: str, share: float) -> Measurement:
+    """Measure by how much Dynamic's mean spike exceeds ``share`` times that of linear scaling."""
+    ours, theirs = (float(results[name]["spike"].mean()) for name in (dynamic, linear))
+    ratio = ours / theirs if theirs > 0 else np.nan
+    excess = ours - share * theirs
+    return {"dynamic": ours, "linear_at_once": theirs, "ratio": ratio, "_excess": excess}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-Array = NDArray[np.float64]
+from shoal.reproduce.statistics import Array
 
 AFTER_STEPS = 40
 BEFORE_STEPS = 50

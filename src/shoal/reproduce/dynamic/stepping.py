@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from shoal.reproduce.claims import Settings
 from shoal.reproduce.problems.digits_mlp import StackedMLP, losses
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate, StepRate
@@ -15,33 +16,25 @@ from shoal.scaling.schedules import Schedule
 from shoal.study.engines.optimizers import StackedOptimizer
 
 
+def create_sgd(model: nn.Module, settings: Settings) -> torch.optim.SGD:
+    options = {key: settings[key] for key in ("lr", "momentum", "weight_decay")}
+    return torch.optim.SGD(model.parameters(), **options)
+
+
 class RateScheduler:
-    """Tracks the step count, sample count and rule state of a run that starts at ``global_batch``."""
+    """Tracks the step count, sample count and rule state of a run that starts at ``batch``."""
 
     def __init__(
-        self,
-        rule: Rule[Any],
-        schedule: Schedule,
-        *,
-        momentum: float,
-        epoch_samples: int,
-        global_batch: int,
+        self, rule: Rule[Any], schedule: Schedule, momentum: float, epoch_samples: int, batch: int
     ) -> None:
         self._rate = LearningRate(rule=rule, schedule=schedule)
-        self._momentum = momentum
-        self._epoch_samples = epoch_samples
+        self._constants = partial(At, momentum=momentum, epoch_samples=epoch_samples)
         self.step = 0
         self.samples = 0
-        self._state = rule.init(self._at(global_batch))
+        self._state = rule.init(self._at(batch))
 
     def _at(self, global_batch: int) -> At:
-        return At(
-            step=self.step,
-            samples=self.samples,
-            global_batch=global_batch,
-            momentum=self._momentum,
-            epoch_samples=self._epoch_samples,
-        )
+        return self._constants(step=self.step, samples=self.samples, global_batch=global_batch)
 
     @property
     def progress(self) -> float:
@@ -62,8 +55,7 @@ class RateScheduler:
         noise: GradientNoise | None = None,
     ) -> None:
         """Commit a step. Pass ``samples`` if the batch was smaller than the nominal ``global_batch``."""
-        at = self._at(global_batch)
-        self._state = self._rate.rule.commit(rate.state, at, noise)
+        self._state = self._rate.rule.commit(rate.state, self._at(global_batch), noise)
         self.step += 1
         self.samples += global_batch if samples is None else samples
 
@@ -71,7 +63,6 @@ class RateScheduler:
         self,
         optimizer: torch.optim.Optimizer,
         loss: Tensor,
-        *,
         base_lr: float,
         global_batch: int,
         samples: int | None = None,
@@ -94,17 +85,13 @@ class NoiseMeasuringStepper:
     """Steps stacked models under a noise-based rule, with a separate scheduler for each model."""
 
     def __init__(
-        self,
-        model: StackedMLP,
-        schedulers: Sequence[RateScheduler],
-        *,
-        worker_samples: int,
-        momentum: float,
-        weight_decay: float,
+        self, model: StackedMLP, schedulers: list[RateScheduler], settings: Settings
     ) -> None:
-        self._model, self._schedulers = model, schedulers
-        self._worker_samples = worker_samples
-        self._numbers = torch.tensor([[momentum], [weight_decay]]).unsqueeze(1).unbind(0)
+        self._model = model
+        self._schedulers = schedulers
+        self._lr = settings["lr"]
+        self._worker_samples = settings["local_batch"]
+        self._numbers = [torch.tensor([[settings[key]]]) for key in ("momentum", "weight_decay")]
         self._parameters = dict(model.named_parameters())
         self._gradients = {name: torch.zeros_like(p) for name, p in self._parameters.items()}
         runs = len(schedulers)
@@ -119,13 +106,13 @@ class NoiseMeasuringStepper:
             for name, parameter in self._parameters.items()
         ]
 
-    def take_step(self, inputs: Tensor, labels: Tensor, *, base_lr: float) -> Tensor:
+    def take_step(self, inputs: Tensor, labels: Tensor) -> Tensor:
         """Step on inputs of shape (runs, samples, pixels) and return each run's loss before the update."""
         batch = labels.shape[1]
         rates = [scheduler.next(batch) for scheduler in self._schedulers]
         assert all(rate.momentum_factor == 1.0 for rate in rates), "buffer scaling is unsupported"
         each, noise = self._measure(inputs, labels)
-        sizes = torch.tensor([[-rate.lr(base_lr)] for rate in rates])
+        sizes = torch.tensor([[-rate.lr(self._lr)] for rate in rates])
         for update in self._updates:
             update.apply_coefficients((sizes, *self._numbers), len(rates))
         for scheduler, rate, seen in zip(self._schedulers, rates, noise, strict=True):

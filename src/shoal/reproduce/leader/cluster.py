@@ -1,318 +1,209 @@
-"""E11 and E12: inter-node traffic and stragglers on a simulated cluster."""
+"""E10-E12 and E14: a faulty worker, several leaders, stragglers and failures on a simulated cluster.
+
+An experiment's ``recipe`` has the keys of ``shoal simulate``. Each of its ``scenarios`` and
+``methods`` replaces some of them.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.harness import ExperimentResult
-from shoal.reproduce.leader import criteria
-from shoal.reproduce.leader.methods import CONTROL, MODELS, MODELS_NOTE, format_number
+from shoal.reproduce.claims import Measurement, Settings
+from shoal.reproduce.context import ExperimentContext
+from shoal.reproduce.jobs import JobResult
+from shoal.reproduce.leader.methods import CONTROL, LSGD, MODELS
 from shoal.reproduce.leader.training import (
     ERROR,
+    LOSS,
     TrainedFleet,
+    collect_errors,
+    configure,
     count_model_bytes,
-    error_columns,
+    reseed,
     train,
 )
-from shoal.reproduce.result import ClaimResult, ResultTable, TableCell
-from shoal.reproduce.statistics import standard_error
-from shoal.study.simulation.clock import StepTimeModel
+from shoal.reproduce.runs import Runs, RunTable, collect
+from shoal.reproduce.statistics import estimate
 from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.network import NetworkTopology
-from shoal.study.simulation.training import OptimizerConfig
-from shoal.study.simulation.triggers import TRIGGERS
-from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import Workload
-from shoal.sync import AllReduce, Independent, Leader
-from shoal.sync.base import SyncRule
-from shoal.sync.traffic import TransferRecord, link_bytes
+from shoal.sync import Leader
+from shoal.sync.traffic import SCORE_BYTES, TransferRecord, link_bytes
 
-STRAGGLER_WORKERS, STRAGGLER_PERIOD, STRAGGLER_ROUNDS = 16, 64, 8
-STRAGGLER_SEED = 5
+BASELINE = "undisturbed"
 
 
-def straggler_setup(
-    workload: Workload, trigger: Any, slowdown: float, rule: Any = None
-) -> SimulationConfig:
-    """Configure 16 workers, of which the last is slower."""
-    return SimulationConfig(
-        workload=workload,
-        rule=Leader(sync_every=STRAGGLER_PERIOD) if rule is None else rule,
-        samples=STRAGGLER_WORKERS * STRAGGLER_PERIOD * STRAGGLER_ROUNDS * 2,
-        workers=STRAGGLER_WORKERS,
-        local_batch=2,
-        optimizer=OptimizerConfig(kind="sgd", lr=0.05),
-        pace=StepTimeModel(step_seconds=0.05, jitter=0.1, seed=STRAGGLER_SEED),
-        trigger=trigger,
-        slowdowns={STRAGGLER_WORKERS - 1: slowdown},
-        seed=STRAGGLER_SEED,
-        models=(),
-    )
+def train_scenarios(context: ExperimentContext) -> dict[tuple[str, str], list[TrainedFleet]]:
+    """Train on every seed, by scenario and method. A scenario may have its own ``methods``."""
+    settings = context.settings
+    trained: dict[tuple[str, str], list[TrainedFleet]] = {}
+    for scenario, table in settings["scenarios"].items():
+        changes = dict(table)
+        for name, method in (changes.pop("methods", None) or settings["methods"]).items():
+            setup = configure(settings["recipe"], changes, method)
+            trained[scenario, name] = [train(reseed(setup, seed)) for seed in settings["seeds"]]
+            context.tick(f"{context.experiment.name}, {scenario}, {name}")
+    return trained
 
 
-def run_stragglers(tick: Callable[[str], None]) -> ExperimentResult:
-    """Run every trigger with a 2x and a 4x straggler, twice each to check determinism."""
-    workload = load_workload("digits_tiny")
-    idle: dict[tuple[str, float], float] = {}
-    same, rows = True, list[tuple[TableCell, ...]]()
-    for slowdown in criteria.FIXED_IDLE:
-        for trigger in TRIGGERS:
-            setup = straggler_setup(workload, trigger, slowdown)
-            found, again = train(setup), train(setup)
-            same = same and found.record.to_dict() == again.record.to_dict()
-            same = same and found.test == again.test
-            idle[trigger, slowdown] = found.record.idle_share
-            rows.append(_straggler_row(f"leader, {trigger}", slowdown, found))
-            tick(f"E12, {trigger}, {slowdown:g}x")
-        for name, rule in (("all-reduce", AllReduce()), (CONTROL, Independent())):
-            found = train(straggler_setup(workload, "fixed", slowdown, rule))
-            rows.append(_straggler_row(name, slowdown, found))
-            tick(f"E12, {name}, {slowdown:g}x")
-    table = ResultTable(
-        title="E12: one of 16 workers is slower, tau 64 (simulated clock)",
-        columns=(
-            "method",
-            "slower",
-            *(f"{m}, %" for m in MODELS),
-            "idle share",
-            "slow worker's steps",
-        ),
-        rows=tuple(rows),
-        note=(
-            "Test error of each model after the same samples; the slow worker's steps relative to the others'. "
-            + MODELS_NOTE
-        ),
-    )
-    return ExperimentResult(
-        claims=(judge_stragglers(idle, same=same),),
-        tables=(table,),
-        raw={"E12": {f"{t} {s:g}x": value for (t, s), value in idle.items()}},
-    )
+def run_faulty_worker(context: ExperimentContext) -> None:
+    """E10: run every method with every fault, then the leader rules with a misreported loss."""
+    rows = []
+    impacts = context.raw["E10"] = {}
+    for (scenario, method), runs in train_scenarios(context).items():
+        led = [run.leaders.count(context.settings["faulty_worker"]) for run in runs]
+        refused = sum(len(run.events("refused")) for run in runs)
+        counts = (sum(led), refused) if runs[0].leaders else (None, None)
+        *_, best, leader = errors = collect_errors(runs)
+        rows.append((scenario, method, *errors, *counts))
+        if method.startswith(LSGD):
+            name = scenario if method == LSGD else method.replace(LSGD, "lie")
+            impacts[name] = {"leader": leader, "best_worker": best, "led": led}
+    context.table("E10", rows)
+    context.judge(impacts)
 
 
-def _straggler_row(name: str, slowdown: float, found: TrainedFleet) -> tuple[TableCell, ...]:
-    steps = [worker.steps for worker in found.record.workers]
-    share = steps[-1] / (sum(steps[:-1]) / (len(steps) - 1))
-    return (
-        name,
-        f"{slowdown:g}x",
-        *error_columns(found),
-        format_number(found.record.idle_share),
-        round(share, 2),
-    )
+def measure_impacts(impacts: Mapping[str, Mapping[str, Sequence[float]]]) -> Measurement:
+    """Measure LSGD's test error above that of the clean run. Under a lie, the best worker's counts."""
+    clean = {key: float(np.mean(values)) for key, values in impacts["clean"].items()}
+    value: dict[str, Any] = {"clean, %": clean["leader"], "_excess": []}
+    for name, found in impacts.items():
+        model = "best_worker" if name.startswith("lie") else "leader"
+        excess = float(np.mean(found[model])) - clean[model]
+        if model == "best_worker":
+            value[f"{name}, excess"] = excess
+        elif name != "clean":
+            value |= {f"{name}, excess": excess, f"{name}, rounds led": sum(found["led"])}
+            value["_excess"].append(excess)
+    return value
 
 
-def judge_stragglers(idle: Mapping[tuple[str, float], float], *, same: bool) -> ClaimResult:
-    """Judge E12 from the idle fractions and whether repeated runs were identical."""
-    fixed = all(
-        abs(idle["fixed", slowdown] - expected) <= criteria.FIXED_IDLE_WITHIN
-        for slowdown, expected in criteria.FIXED_IDLE.items()
-    )
-    total = all(
-        idle["total-count", slowdown] <= criteria.TOTAL_IDLE_AT_MOST
-        for slowdown in criteria.FIXED_IDLE
-    )
-    value = {f"{trigger}_{slowdown:g}x": share for (trigger, slowdown), share in idle.items()}
-    value["same_seed_same_run"] = float(same)
-    return criteria.E12.judge(holds=fixed and total and same, value=value, seeds=(STRAGGLER_SEED,))
+def run_stragglers(context: ExperimentContext) -> None:
+    """E12: run every trigger with a 2x and a 4x straggler, twice each to check determinism."""
+    idle: dict[str, float] = {}
+    is_same = True
+    rows = []
+    for (slower, method), (run,) in train_scenarios(context).items():
+        *others, slow = (worker.steps for worker in run.record.workers)
+        share = slow / (sum(others) / len(others))
+        rows.append((method, slower, *collect_errors([run]), run.record.idle_share, share))
+        if isinstance(run.setup.rule, Leader):
+            again = train(run.setup)
+            is_same &= run.record.to_dict() == again.record.to_dict()
+            is_same &= (run.errors, run.validation) == (again.errors, again.validation)
+            idle[f"{run.setup.trigger} {slower}"] = run.record.idle_share
+    context.table("E12", rows)
+    context.raw["E12"] = idle
+    value = {name.replace(" ", "_"): share for name, share in idle.items()}
+    context.judge(value | {"same_seed_same_run": float(is_same)})
 
 
-GROUPS, GROUP_WORKERS = 4, 4
-GROUP_PERIOD = 4
-GROUP_SEEDS = (94_000, 94_001, 94_002, 94_003, 94_004, 94_005)
-GROUP_TUNING_SEEDS = (93_000, 93_001)
-GROUP_RATES = (0.05, 0.1, 0.2, 0.4, 0.8)
-GROUP_SAMPLES = 32_768
-TARGET = 0.05
-_STEP_SECONDS = 0.002
-
-
-@dataclass(frozen=True, kw_only=True)
-class GroupMethod:
-    """A method in E11. ``global_every`` counts the rounds per global round, or is None for one group."""
-
-    name: str
-    rule: SyncRule[Any]
-    groups: int = 1
-    global_every: int | None = None
-
-
-def group_methods() -> tuple[GroupMethod, ...]:
-    """List the methods: one leader, four leaders at two global periods, and the control."""
-    several = [
-        GroupMethod(
-            name=f"4 leaders, tau_G = {every} tau",
-            rule=Leader(
-                sync_every=GROUP_PERIOD, global_sync_every=every * GROUP_PERIOD, groups=GROUPS
-            ),
-            groups=GROUPS,
-            global_every=every,
+def run_groups(context: ExperimentContext) -> None:
+    """E11: compare one leader with one leader per node, each at its own learning rate."""
+    settings = context.settings
+    with context.jobs() as pool:
+        trials = RunTable(
+            pool, partial(train_groups, settings, []), "E11, tuning {method} lr {lr:g} seed {seed}"
         )
-        for every in (2, 4)
-    ]
-    return (
-        GroupMethod(name=SINGLE, rule=Leader(sync_every=GROUP_PERIOD)),
-        *several,
-        GroupMethod(name=CONTROL, rule=Independent()),
-    )
+        methods = list(settings["methods"])
+        rates = trials.tune(methods, settings["rates"], settings["tuning_seeds"], extensions=0).best
+        finals = RunTable(pool, partial(train_groups, settings, ["leader", "best"]))
+        runs = finals.compare(rates, settings["seeds"])
+    rows = []
+    raw = context.raw["E11"] = {}
+    for name, own in runs.items():
+        models = {model: collect(own, model) for model in MODELS if model in own[0]}
+        seconds = collect(own, "seconds")
+        rows.append((name, rates[name], *map(models.get, MODELS), own[-1]["per_sample"], seconds))
+        raw[name] = {"lr": rates[name], "models": models, "seconds": seconds}
+    context.table("E11", rows)
+    context.judge(runs)
 
 
-SINGLE = "1 leader"
+def train_groups(
+    settings: Settings, watched: list[str], name: str, lr: float, seed: int
+) -> JobResult:
+    """Return the test error of each model, the inter-node traffic and the time to the target.
 
-
-def group_setup(workload: Workload, method: GroupMethod, lr: float, seed: int) -> SimulationConfig:
-    """Configure 16 workers on 4 nodes. Steps take 2 ms so that the links matter for this small model."""
-    return SimulationConfig(
-        workload=workload,
-        rule=method.rule,
-        samples=GROUP_SAMPLES,
-        workers=GROUPS * GROUP_WORKERS,
-        local_batch=4,
-        optimizer=OptimizerConfig(kind="sgd", lr=lr),
-        pace=StepTimeModel(step_seconds=_STEP_SECONDS, jitter=0.1, seed=seed),
-        network=NetworkTopology(workers_per_node=GROUP_WORKERS),
-        seed=seed,
-        models=(),
-        evaluate_every_samples=512,
-        target=(ERROR, TARGET),
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
-class GroupRuns:
-    """The results of one E11 method, with one list entry per seed.
-
-    Attributes:
-        models: test error in percent, by model.
-        seconds: virtual time to the target, or the run's duration if it was not reached.
-        inter_bytes, formula_bytes: measured and predicted inter-node traffic.
-        per_sample: inter-node bytes per sample.
+    A run that does not reach the target counts with its duration.
     """
-
-    lr: float
-    models: Mapping[str, list[float]]
-    seconds: list[float]
-    inter_bytes: list[int]
-    formula_bytes: list[int]
-    per_sample: float
-
-
-def run_groups(
-    tick: Callable[[str], None], *, seeds: Sequence[int] = GROUP_SEEDS
-) -> ExperimentResult:
-    """Compare one leader with one leader per node."""
-    workload = load_workload("digits_mlp")
-    found = {m.name: _group_runs(workload, m, seeds, tick) for m in group_methods()}
-    rows = tuple(
-        (
-            name,
-            format_number(runs.lr),
-            *(_mean(runs.models.get(model)) for model in MODELS),
-            format_number(runs.per_sample),
-            format_number(float(np.mean(runs.seconds))),
-        )
-        for name, runs in found.items()
-    )
-    table = ResultTable(
-        title="E11: 16 workers on 4 nodes, tau 4 (simulated clock)",
-        columns=(
-            "method",
-            "lr",
-            *(f"{m}, %" for m in MODELS),
-            "inter-node bytes / sample",
-            "s to 5 %",
-        ),
-        rows=rows,
-        note=(
-            f"Test error; virtual seconds until the leader's validation error is 5 %, {len(seeds)} seeds, "
-            "steps of 2 ms. " + MODELS_NOTE
-        ),
-    )
-    raw = {
-        name: {"lr": r.lr, "models": r.models, "seconds": r.seconds} for name, r in found.items()
+    changes = {"optimizer": {"name": "sgd", "lr": lr}, "models": watched}
+    run = train(reseed(configure(settings["recipe"], settings["methods"][name], changes), seed))
+    record = run.record
+    at = record.reached.get("best" if name == CONTROL else "leader")
+    seconds = None if at is None else at.virtual_seconds
+    return {
+        **run.errors,
+        "score": (run.validation["leader"][ERROR], run.validation["leader"][LOSS]),
+        "seconds": record.virtual_seconds if seconds is None else seconds,
+        "bytes": record.counted_bytes["inter"],
+        "predicted_bytes": predict_inter_bytes(run.setup, record.rounds),
+        "per_sample": record.counted_bytes["inter"] / record.used,
     }
-    return ExperimentResult(claims=(judge_groups(found, seeds),), tables=(table,), raw={"E11": raw})
 
 
-def _mean(values: list[float] | None) -> TableCell:
-    return None if not values else round(float(np.mean(values)), 2)
-
-
-def _group_runs(
-    workload: Workload, method: GroupMethod, seeds: Sequence[int], tick: Callable[[str], None]
-) -> GroupRuns:
-    lr = _tuned(workload, method, tick)
-    models: dict[str, list[float]] = {}
-    seconds, counted, formula = list[float](), list[int](), list[int]()
-    per_sample = 0.0
-    for seed in seeds:
-        setup = replace(group_setup(workload, method, lr, seed), models=("leader", "best"))
-        trained = train(setup)
-        for model in MODELS:
-            error = trained.error(model)
-            if error is not None:
-                models.setdefault(model, []).append(error)
-        watched = "best" if isinstance(method.rule, Independent) else "leader"
-        reached = trained.record.reached[watched].virtual_seconds
-        seconds.append(trained.record.virtual_seconds if reached is None else reached)
-        counted.append(trained.record.counted_bytes["inter"])
-        formula.append(inter_formula(setup, method, trained.record.rounds))
-        per_sample = counted[-1] / trained.record.used
-        tick(f"E11, {method.name}, seed {seed}")
-    return GroupRuns(
-        lr=lr,
-        models=models,
-        seconds=seconds,
-        inter_bytes=counted,
-        formula_bytes=formula,
-        per_sample=per_sample,
-    )
-
-
-def _tuned(workload: Workload, method: GroupMethod, tick: Callable[[str], None]) -> float:
-    """Pick the learning rate with the lowest validation error, breaking ties by loss."""
-    scores: dict[float, tuple[float, float]] = {}
-    for lr in GROUP_RATES:
-        runs = [train(group_setup(workload, method, lr, seed)) for seed in GROUP_TUNING_SEEDS]
-        found = [run.validation["leader"] for run in runs]
-        means = [float(np.mean([f[key] for f in found])) for key in (ERROR, "cross_entropy_error")]
-        scores[lr] = (means[0], means[1] if np.isfinite(means[1]) else np.inf)
-        tick(f"E11, tuning {method.name}")
-    return min(scores, key=scores.__getitem__)
-
-
-def inter_formula(setup: SimulationConfig, method: GroupMethod, rounds: int) -> int:
+def predict_inter_bytes(setup: SimulationConfig, rounds: int) -> int:
     """Predict inter-node bytes: (nodes - 1) N per global broadcast, plus the scores."""
-    if isinstance(method.rule, Independent):
+    rule = setup.rule
+    if not isinstance(rule, Leader):
         return 0
-    everyone = tuple(range(setup.workers))
-    nodes = {worker: setup.resolved_network.node(worker) for worker in everyone}
-    scores = link_bytes(TransferRecord(kind="scores", workers=everyone, size=12), nodes)["inter"]
-    broadcasts = rounds if method.global_every is None else rounds // method.global_every
-    return rounds * scores + broadcasts * (GROUPS - 1) * count_model_bytes(setup.workload)
+    nodes = {worker: setup.resolved_network.node(worker) for worker in range(setup.workers)}
+    scores = TransferRecord(kind="scores", workers=tuple(nodes), size=SCORE_BYTES)
+    broadcasts = rounds // ((rule.global_sync_every or rule.sync_every) // rule.sync_every)
+    broadcast_bytes = (len(set(nodes.values())) - 1) * count_model_bytes(setup.workload)
+    return rounds * link_bytes(scores, nodes)["inter"] + broadcasts * broadcast_bytes
 
 
-def judge_groups(found: Mapping[str, GroupRuns], seeds: Sequence[int]) -> ClaimResult:
-    """Judge E11."""
-    single = found[SINGLE]
-    holds = all(runs.inter_bytes == runs.formula_bytes for runs in found.values())
-    value: dict[str, float] = {"bytes_exact": float(holds)}
-    for name, runs in found.items():
-        if not name.startswith("4 leaders"):
-            continue
-        time = float(np.mean(runs.seconds) / np.mean(single.seconds))
-        difference = np.array(runs.models["leader"]) - np.array(single.models["leader"])
-        error = standard_error(difference)
-        holds = holds and time < 1
-        holds = holds and float(difference.mean()) <= criteria.STANDARD_ERRORS_EQUAL * error
-        value |= {
-            f"{name}, time ratio": time,
-            f"{name}, error less that of 1 leader": float(difference.mean()),
-            f"{name}, its standard error": error,
-            f"{name}, inter-node bytes ratio": runs.per_sample / single.per_sample,
-        }
-    return criteria.E11.judge(holds=holds, value=value, seeds=seeds)
+def measure_groups(runs: Runs, single: str) -> Measurement:
+    """Compare the time, error and traffic of several leaders with those of the method ``single``."""
+    is_exact = all(run["bytes"] == run["predicted_bytes"] for own in runs.values() for run in own)
+    value: dict[str, Any] = {"bytes_exact": float(is_exact)}
+    base = runs[single]
+    for name, own in runs.items():
+        if name not in (single, CONTROL):
+            found = value[f"_{name}"] = estimate(collect(own, "leader") - collect(base, "leader"))
+            ratio = collect(own, "seconds").mean() / collect(base, "seconds").mean()
+            value[f"{name}, time ratio"] = float(ratio)
+            value[f"{name}, error less that of 1 leader"] = found.mean
+            value[f"{name}, its standard error"] = found.error
+            value[f"{name}, inter-node bytes ratio"] = (
+                own[-1]["per_sample"] / base[-1]["per_sample"]
+            )
+    return value
+
+
+def run_faults(context: ExperimentContext) -> None:
+    """E14: inject failures, using the fault-free run to pick the victim and the time."""
+    settings = context.settings
+    base = reseed(configure(settings["recipe"]), settings["seeds"][0])
+    trained = {BASELINE: train(base)}
+    context.tick(f"E14, {BASELINE}")
+    hit = trained[BASELINE].events("round")[settings["fault_round"]]
+    for name, changes in settings["faults"].items():
+        events = []
+        for event in map(dict, changes.get("events", ())):
+            event["at_seconds"] += hit["virtual_seconds"]
+            if "worker" in event:
+                event["worker"] = (hit["leader"] + event["worker"]) % base.workers
+            events.append(event)
+        setup = configure(settings["recipe"], changes, {"events": events})
+        trained[name] = train(reseed(setup, base.seed))
+        context.tick(f"E14, {name}")
+    rows = []
+    raw = context.raw["E14"] = {}
+    for name, run in trained.items():
+        record = run.record
+        counts = (None, None) if name == CONTROL else (record.lost_rounds, len(run.leaders))
+        rows.append((name, *collect_errors([run]), *counts, record.ended, record.virtual_seconds))
+        if name != CONTROL:
+            raw[name] = {"rounds_lost": record.lost_rounds, "ended": record.ended}
+            raw[name]["virtual_seconds"] = record.virtual_seconds
+    context.table("E14", rows)
+    longest = max(found["virtual_seconds"] for found in raw.values())
+    value = {f"{name}, rounds lost": found["rounds_lost"] for name, found in raw.items()}
+    value["longest / undisturbed"] = longest / raw[BASELINE]["virtual_seconds"]
+    value["_ended"] = [found["ended"] for found in raw.values()]
+    value["_samples_left"] = [base.samples - trained[name].record.used for name in raw]
+    context.judge(value)

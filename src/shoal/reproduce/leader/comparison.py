@@ -1,50 +1,54 @@
-"""Tune and train all methods on digits for E7-E9. All times are simulated."""
+"""Tune and train all methods on a grid of worker counts and periods. All times are simulated.
+
+The digits (E7-E9) and Fashion-MNIST (L1-L3) share this comparison.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache, partial
-from math import inf, log
+from itertools import product
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.jobs import JobPool, ResultCache, TrainingJob
+from shoal.report.panels import Panel
+from shoal.reproduce.jobs import JobPool, JobResult, ResultCache
 from shoal.reproduce.leader.methods import (
     CONTROL,
     OUTPUT_MODEL,
     PERIODIC,
     SYNC,
     MethodConfig,
-    PeriodicIndependent,
-    cases,
     choose_trigger,
+    make_case,
     make_rule,
 )
-from shoal.reproduce.leader.training import (
-    ERROR,
-    LOSS,
-    TrainedFleet,
-    count_model_bytes,
-    leader_shares,
-    train,
-)
-from shoal.study.rate_search import Score, TuningResult, tune
+from shoal.reproduce.leader.training import ERROR, LOSS, count_model_bytes, round_bytes, train
+from shoal.reproduce.runs import RunTable
+from shoal.reproduce.statistics import Array
+from shoal.study.rate_search import TuningResult
 from shoal.study.simulation.clock import StepTimeModel
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.training import OptimizerConfig
 from shoal.study.workloads.load import load_workload
 from shoal.study.workloads.workload import Workload
 
-_WATCHED = ("leader", "mean", "best", "center")
-_NAMES = {"best": "best worker"}
+DIGITS_METHODS = ("LSGD", SYNC, "Local SGD", "EASGD", CONTROL)
+FINAL_NAME = "final {method} lr {lr:g} seed {seed}"
+
+Cell = tuple[int, int]
+"""A worker count p and a period tau."""
+Configure = Callable[[MethodConfig, float, int], SimulationConfig]
+"""Configures a run from its case, learning rate and seed."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ComparisonSettings:
-    """Settings of the digits comparison. The field names are part of the cache key.
+    """Settings of a comparison, by default that on digits. The field names are part of its cache key.
 
     Attributes:
         rates: the initial learning-rate grid.
@@ -53,28 +57,116 @@ class ComparisonSettings:
         evaluate_every: samples between evaluations; at least one round is used.
     """
 
-    workers: tuple[int, ...] = (4, 8, 16)
-    periods: tuple[int, ...] = (4, 16, 64)
+    workers: Sequence[int] = (4, 8, 16)
+    periods: Sequence[int] = (4, 16, 64)
     samples: int = 49_152
     local_batch: int = 4
-    rates: tuple[float, ...] = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
+    rates: Sequence[float] = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8)
     extensions: int = 1
-    tuning_seeds: tuple[int, ...] = (91_000, 91_001)
-    seeds: tuple[int, ...] = (92_000, 92_001, 92_002, 92_003, 92_004, 92_005)
+    tuning_seeds: Sequence[int] = (91_000, 91_001)
+    seeds: Sequence[int] = (92_000, 92_001, 92_002, 92_003, 92_004, 92_005)
     target: float = 0.05
     evaluate_every: int = 1024
 
+    @property
+    def cells(self) -> list[Cell]:
+        return list(product(self.workers, self.periods))
 
-@cache
-def digits() -> Workload:
-    return load_workload("digits_mlp")
+    def list_cases(self, methods: Sequence[str]) -> list[MethodConfig]:
+        """List what is tuned: periodic methods for each (p, tau), then the others for each p."""
+        ordered = sorted(methods, key=lambda method: method not in PERIODIC)
+        grid = product(self.workers, ordered, self.periods)
+        return list(dict.fromkeys(make_case(method, p, tau) for p, method, tau in grid))
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunMetrics:
+    """The measurements of one run. The field names are stored in the cache.
+
+    Attributes:
+        errors: test error in percent, by model.
+        steps: optimizer steps per worker.
+        seconds: virtual duration.
+        curve: (samples, bytes, virtual seconds, {model: validation error in percent}) points.
+        reached: (steps, virtual seconds) to the target by model, or None if not reached.
+        shares: fraction of rounds led by each worker.
+        switches: number of leader changes.
+    """
+
+    errors: Mapping[str, float]
+    steps: float
+    seconds: float
+    bytes: int
+    rounds: int
+    curve: Sequence[Sequence[Any]]
+    reached: Mapping[str, Sequence[float] | None] = field(default_factory=dict)
+    shares: Mapping[Any, float] = field(default_factory=dict)
+    switches: int = 0
+
+    def to_values(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class MethodComparison:
+    """The finished runs of a comparison.
+
+    Attributes:
+        model_bytes: model size N in bytes.
+        runs: results by method, (p, tau) and seed. Methods without a period appear under every tau.
+    """
+
+    settings: ComparisonSettings
+    model_bytes: int
+    tuned: TuningResult[MethodConfig]
+    runs: Mapping[str, Mapping[Cell, Sequence[RunMetrics]]]
+
+    def rows(self) -> Iterator[tuple[int, int, str, Sequence[RunMetrics]]]:
+        """Yield p, tau, the method and its runs, in the order of the tables."""
+        for (p, tau), method in product(self.settings.cells, self.runs):
+            yield p, tau, method, self.runs[method][p, tau]
+
+    def errors(self, method: str, cell: Cell, model: str = "") -> Array:
+        """Return a model's test errors in percent by seed, by default the method's output model's."""
+        model = model or OUTPUT_MODEL[method]
+        return np.array([run.errors[model] for run in self.runs[method][cell]], dtype=float)
+
+    def differences(self, method: str, other: str, cells: Sequence[Cell], model: str = "") -> Array:
+        """Return one method's test error minus another's, of shape (cells, seeds)."""
+        return np.array(
+            [self.errors(method, c, model) - self.errors(other, c, model) for c in cells]
+        )
+
+    def has_exact_bytes(self, method: str) -> bool:
+        """Return whether each run of a leader rule held every round and sent the predicted bytes."""
+        return all(
+            run.rounds == run.steps / tau
+            and run.bytes == run.rounds * round_bytes(p, self.model_bytes)
+            for (p, tau), runs in self.runs[method].items()
+            for run in runs
+        )
+
+    def draw_curves(self, panels: Sequence[Panel], cell: Cell, model: str = "") -> None:
+        """Plot a model's mean validation error against samples, bytes and virtual seconds."""
+        panels[1].add("set_xscale", "symlog")  # The control sends no bytes.
+        for color, (method, by_cell) in enumerate(self.runs.items()):
+            if curves := [read_curve(run, model or OUTPUT_MODEL[method]) for run in by_cell[cell]]:
+                length = min(map(len, curves))
+                mean = np.mean([curve[:length] for curve in curves], axis=0)
+                for axis, panel in enumerate(panels):
+                    panel.plot(mean[:, [axis, 3]], color=f"C{color}", label=method)
+
+
+def read_curve(run: RunMetrics, model: str) -> Array:
+    """Return (samples, bytes, seconds, error) rows. The mean stands in for a missing model."""
+    return np.array([(*at, found.get(model, found["mean"])) for *at, found in run.curve], float)
 
 
 def make_setup(
-    case: MethodConfig, settings: ComparisonSettings, workload: Workload, lr: float, seed: int
+    settings: ComparisonSettings, workload: Workload, case: MethodConfig, lr: float, seed: int
 ) -> SimulationConfig:
     """Configure a run without periodic evaluation."""
-    rule = make_rule(case.method, case.sync_every)
+    rule = make_rule(case.method, case.tau)
     return SimulationConfig(
         workload=workload,
         rule=rule,
@@ -90,238 +182,104 @@ def make_setup(
     )
 
 
-def with_evaluation(
-    setup: SimulationConfig, settings: ComparisonSettings, sync_every: int
-) -> SimulationConfig:
-    """Add periodic evaluation, at the same interval for all methods with this period."""
-    every = max(settings.evaluate_every, setup.workers * sync_every * setup.local_batch)
-    return replace(
-        setup,
-        models=_WATCHED,
-        evaluate_every_samples=every,
-        target=(ERROR, settings.target),
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
-class RunMetrics:
-    """The measurements of one run. The field names are stored in the cache.
-
-    Attributes:
-        errors: test error in percent, by model.
-        steps: optimizer steps per worker.
-        seconds: virtual duration.
-        reached: (steps, virtual seconds) to the target by model, or None if not reached.
-        shares: fraction of rounds led by each worker.
-        switches: number of leader changes.
-        curve: (samples, bytes, virtual seconds, {model: validation error in percent}) points.
-    """
-
-    errors: Mapping[str, float]
-    steps: float
-    seconds: float
-    bytes: int
-    rounds: int
-    reached: Mapping[str, tuple[float, float] | None]
-    shares: Mapping[int, float] = field(default_factory=dict[int, float])
-    switches: int = 0
-    curve: tuple[tuple[int, int, float, Mapping[str, float]], ...] = ()
-
-    def to_values(self) -> dict[str, object]:
-        return asdict(self)
-
-    @classmethod
-    def from_values(cls, values: Mapping[str, Any]) -> RunMetrics:
-        """Restore a cached result."""
-        held = dict(values)
-        held["reached"] = {
-            n: None if at is None else tuple(at) for n, at in held["reached"].items()
-        }
-        held["shares"] = {int(who): share for who, share in held["shares"].items()}
-        held["curve"] = tuple(tuple(point) for point in held["curve"])
-        return cls(**held)
-
-    @property
-    def entropy(self) -> float:
-        """Entropy of the leader distribution in nats, from 0 to ln p."""
-        if len(self.shares) < 2:
-            return 0.0
-        return -sum(share * log(share) for share in self.shares.values())
-
-
-def extract_metrics(trained: TrainedFleet, setup: SimulationConfig) -> RunMetrics:
-    """Extract the measurements of a run with periodic evaluation."""
-    record = trained.record
-    has_leader = bool(trained.rounds)
-    per_step = setup.workers * setup.local_batch
-
-    def known(name: str) -> bool:
-        return name != "leader" or has_leader
-
-    reached: dict[str, tuple[float, float] | None] = {}
-    for name, found in record.reached.items():
-        if known(name):
-            both = (found.samples, found.virtual_seconds)
-            samples, seconds = both
-            reached[_NAMES.get(name, name)] = (
-                None if samples is None or seconds is None else (samples / per_step, seconds)
-            )
-    curve = tuple(
-        (
-            at.samples,
-            at.bytes,
-            at.virtual_seconds,
-            {
-                _NAMES.get(name, name): 100 * scores[ERROR]
-                for name, scores in at.scores.items()
-                if known(name)
-            },
-        )
-        for at in record.evaluations
-    )
-    return RunMetrics(
-        errors={name: 100 * scores[ERROR] for name, scores in trained.test.items()},
-        steps=record.steps / setup.workers,
-        seconds=record.virtual_seconds,
-        bytes=sum(record.counted_bytes.values()),
-        rounds=record.rounds if has_leader else 0,
-        reached=reached,
-        shares=leader_shares(trained) if has_leader else {},
-        switches=int(trained.rounds[-1]["switches"]) if has_leader else 0,
-        curve=curve,
-    )
-
-
-@dataclass(frozen=True, kw_only=True)
-class MethodComparison:
-    """All runs of the digits comparison.
-
-    Attributes:
-        model_bytes: model size N in bytes.
-        runs: results by method, (p, tau) and seed. Methods without a period appear under every tau.
-    """
-
-    settings: ComparisonSettings
-    model_bytes: int
-    tuned: TuningResult[MethodConfig]
-    runs: Mapping[str, Mapping[tuple[int, int], tuple[RunMetrics, ...]]]
-
-    @property
-    def cells(self) -> list[tuple[int, int]]:
-        """All (p, tau) pairs."""
-        return [(p, tau) for p in self.settings.workers for tau in self.settings.periods]
-
-    def lr(self, method: str, cell: tuple[int, int]) -> float:
-        tau = cell[1] if method in PERIODIC else 1
-        return self.tuned.best[MethodConfig(method=method, workers=cell[0], sync_every=tau)]
-
-    def errors(self, method: str, cell: tuple[int, int], model: str) -> list[float]:
-        """Return test errors in percent by seed; empty if the method has no such model."""
-        runs = self.runs[method][cell]
-        return [run.errors[model] for run in runs if model in run.errors]
-
-    def output_errors(
-        self, method: str, cell: tuple[int, int]
-    ) -> np.ndarray[Any, np.dtype[np.float64]]:
-        """Return the test errors of the method's output model."""
-        return np.array(self.errors(method, cell, OUTPUT_MODEL[method]))
-
-
-def score(trained: Sequence[TrainedFleet], model: str) -> Score:
-    """Return a model's mean validation error and loss."""
-    found = [run.validation[model] for run in trained]
-    return (
-        float(np.mean([scores[ERROR] for scores in found])),
-        float(np.mean([scores[LOSS] for scores in found])),
-    )
-
-
-def open_cache(directory: Path, settings: ComparisonSettings) -> ResultCache:
-    known = asdict(settings)
-    for name in ("workers", "periods", "rates", "extensions", "seeds"):
-        known.pop(name)
-    return ResultCache(directory=directory, settings=known)
-
-
-def run_comparison(settings: ComparisonSettings, pool: JobPool) -> MethodComparison:
-    """Tune each method's learning rate, then train it for every (p, tau) and seed."""
-    trials = partial(run_tuning_jobs, pool, _trial, settings)
-    wanted = cases(settings.workers, settings.periods, (SYNC, CONTROL))
-    tuned = tune(wanted, settings.rates, trials, extensions=settings.extensions)
-    finals = {
-        (case, tau, seed): _final_job(case, settings, tuned.best[case], seed, tau)
-        for case in wanted
-        for tau in _evaluation_periods(case, settings)
-        for seed in settings.seeds
-    }
-    values = dict(zip(finals, pool.run(list(finals.values())), strict=True))
-    found: dict[str, dict[tuple[int, int], tuple[RunMetrics, ...]]] = {}
-    for case in wanted:
-        watched_as = _evaluation_periods(case, settings)
-        for tau in (case.sync_every,) if case.method in PERIODIC else settings.periods:
-            at = tau if tau in watched_as else watched_as[0]
-            found.setdefault(case.method, {})[case.workers, tau] = tuple(
-                RunMetrics.from_values(values[case, at, seed]) for seed in settings.seeds
-            )
-    model_bytes = count_model_bytes(digits())
-    return MethodComparison(settings=settings, model_bytes=model_bytes, tuned=tuned, runs=found)
-
-
-def run_tuning_jobs(
-    pool: JobPool,
-    trial: Callable[..., Mapping[str, object]],
-    settings: object,
-    pairs: Sequence[tuple[MethodConfig, float]],
-) -> list[Score]:
-    """Score each (case, lr) pair by running ``trial(case, settings, lr)`` in the pool."""
-    jobs = [
-        TrainingJob(name=f"tune {case.name} lr {lr:g}", run=partial(trial, case, settings, lr))
-        for case, lr in pairs
-    ]
-    return [read_score(values) for values in pool.run(jobs)]
-
-
-def read_score(values: Mapping[str, Any]) -> Score:
-    """Read a cached tuning score, in which null means not finite."""
-    error, loss = values["error"], values["loss"]
-    return error if error is not None else inf, loss if loss is not None else inf
-
-
-def _evaluation_periods(case: MethodConfig, settings: ComparisonSettings) -> tuple[int, ...]:
-    """Return the evaluation periods. The control uses each tau; synchronous SGD uses the first."""
-    if case.method in PERIODIC:
-        return (case.sync_every,)
-    return settings.periods if case.method == CONTROL else settings.periods[:1]
-
-
-def _trial(case: MethodConfig, settings: ComparisonSettings, lr: float) -> dict[str, object]:
-    trained = [train(make_setup(case, settings, digits(), lr, s)) for s in settings.tuning_seeds]
-    error, loss = score(trained, OUTPUT_MODEL[case.method])
+def run_trial(setup: Configure, case: MethodConfig, lr: float, seeds: Sequence[int]) -> JobResult:
+    """Return the output model's validation error and loss, averaged over the tuning seeds."""
+    found = [train(setup(case, lr, seed)).validation[OUTPUT_MODEL[case.method]] for seed in seeds]
+    error, loss = (float(np.mean([scores[key] for scores in found])) for key in (ERROR, LOSS))
     return {"error": error, "loss": loss}
 
 
-def _final_job(
-    case: MethodConfig, settings: ComparisonSettings, lr: float, seed: int, tau: int
-) -> TrainingJob:
-    watch = f" watched as tau {tau}" if case.method == CONTROL else ""
-    return TrainingJob(
-        name=f"final {case.name}{watch} lr {lr:g} seed {seed}",
-        run=partial(_final, case, settings, lr, seed, tau),
+def tune_cases(
+    pool: JobPool,
+    trial: Callable[..., JobResult],
+    settings: ComparisonSettings,
+    methods: Sequence[str],
+) -> TuningResult[MethodConfig]:
+    """Tune all cases on one grid. A single job trains all tuning seeds of a rate."""
+    table = RunTable(pool, trial, "tune {method} lr {lr:g}")
+    cases = settings.list_cases(methods)
+    score = itemgetter("error", "loss")
+    seeds = [settings.tuning_seeds]
+    return table.tune(cases, settings.rates, seeds, score, extensions=settings.extensions)
+
+
+def measure_run(setup: SimulationConfig) -> RunMetrics:
+    """Train with periodic evaluation."""
+    trained = train(setup)
+    record = trained.record
+    rounds = trained.events("round")
+    names = {model: "best worker" if model == "best" else model for model in setup.models}
+    if not rounds:  # Only a leader rule has a leader during training.
+        del names["leader"]
+    reached: dict[str, Sequence[float] | None] = {}
+    for model in (model for model in record.reached if model in names):
+        at = record.reached[model]
+        reached[names[model]] = None
+        if at.samples is not None and at.virtual_seconds is not None:
+            steps = at.samples / (setup.workers * setup.local_batch)
+            reached[names[model]] = [steps, at.virtual_seconds]
+    curve = []
+    for at in record.evaluations:
+        errors = {names[m]: 100 * scores[ERROR] for m, scores in at.scores.items() if m in names}
+        curve.append([at.samples, at.bytes, at.virtual_seconds, errors])
+    return RunMetrics(
+        errors=trained.errors,
+        steps=record.steps / setup.workers,
+        seconds=record.virtual_seconds,
+        bytes=sum(record.counted_bytes.values()),
+        rounds=record.rounds if rounds else 0,
+        curve=curve,
+        reached=reached,
+        shares={str(worker): share for worker, share in trained.shares.items()},
+        switches=int(rounds[-1]["switches"]) if rounds else 0,
     )
 
 
-def _final(
-    case: MethodConfig, settings: ComparisonSettings, lr: float, seed: int, tau: int
-) -> dict[str, object]:
-    setup = with_evaluation(make_setup(case, settings, digits(), lr, seed), settings, tau)
-    if case.method == CONTROL:
-        setup = replace(setup, rule=PeriodicIndependent(sync_every=tau))
-    return extract_metrics(train(setup), setup).to_values()
+@cache
+def _load_digits() -> Workload:
+    return load_workload("digits_mlp")
 
 
-def count_jobs(settings: ComparisonSettings) -> int:
-    """Count the jobs, assuming that the learning-rate grid is not extended."""
-    cells = len(settings.workers) * len(settings.periods)
-    tuned = cells * len(PERIODIC) + 2 * len(settings.workers)
-    final = cells * (len(PERIODIC) + 1) + len(settings.workers)
-    return tuned * len(settings.rates) + final * len(settings.seeds)
+def _setup_digits(settings: ComparisonSettings, *run: Any) -> SimulationConfig:
+    return make_setup(settings, _load_digits(), *run)
+
+
+def _run_digits(
+    settings: ComparisonSettings, case: MethodConfig, lr: float, seed: int
+) -> JobResult:
+    """Evaluate all methods of a period at the same interval. Synchronous SGD uses the first period."""
+    round_samples = case.workers * (case.tau or settings.periods[0]) * settings.local_batch
+    setup = replace(
+        _setup_digits(settings, case, lr, seed),
+        models=("leader", "mean", "best", "center"),
+        evaluate_every_samples=max(settings.evaluate_every, round_samples),
+        target=(ERROR, settings.target),
+    )
+    return measure_run(setup).to_values()
+
+
+def open_cache(directory: Path, settings: ComparisonSettings) -> ResultCache:
+    """Open the cache of the digits. Its key leaves out the grid, which only selects runs."""
+    key = ("samples", "local_batch", "tuning_seeds", "target", "evaluate_every")
+    return ResultCache(
+        directory=directory, settings={name: getattr(settings, name) for name in key}
+    )
+
+
+def run_comparison(settings: ComparisonSettings, pool: JobPool) -> MethodComparison:
+    """Tune each method's learning rate on digits, then train it for every (p, tau) and seed."""
+    trial = partial(run_trial, partial(_setup_digits, settings))
+    tuned = tune_cases(pool, trial, settings, DIGITS_METHODS)
+    # The control is tuned once per p, but trained for each tau to be evaluated like the others.
+    finals = {
+        (method, p, tau): MethodConfig(method, p, 0 if method == SYNC else tau)
+        for method, (p, tau) in product(DIGITS_METHODS, settings.cells)
+    }
+    rates = {case: tuned.best[make_case(*place)] for place, case in finals.items()}
+    found = RunTable(pool, partial(_run_digits, settings), FINAL_NAME).compare(
+        rates, settings.seeds
+    )
+    runs: dict[str, dict[Cell, list[RunMetrics]]] = {method: {} for method in DIGITS_METHODS}
+    for (method, p, tau), case in finals.items():
+        runs[method][p, tau] = [RunMetrics(**values) for values in found[case]]
+    return MethodComparison(settings, count_model_bytes(_load_digits()), tuned, runs)

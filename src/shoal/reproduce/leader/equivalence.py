@@ -4,33 +4,28 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from shoal.data.order import Order
-from shoal.reproduce.harness import ExperimentResult
-from shoal.reproduce.leader import criteria
+from shoal.reproduce.claims import Measurement, Settings
+from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.leader.methods import PeriodicIndependent
-from shoal.reproduce.result import ClaimResult, ResultTable
+from shoal.reproduce.leader.training import configure
 from shoal.study.simulation.cluster import SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.synchronous import SynchronousScheduler
-from shoal.study.simulation.training import OptimizerConfig
-from shoal.study.workloads.load import load_workload
 from shoal.study.workloads.workload import Workload
-from shoal.sync import Leader
+from shoal.sync import Independent
 from shoal.sync.base import Signals, SyncRule
 from shoal.sync.stacked import Stacked
 
-SEED = 98_000
-LR, MOMENTUM, LOCAL_BATCH = 0.05, 0.9, 8
-STEPS, PERIOD, WORKERS = 40, 7, 3
-PAUSE_AT = 24
-"""Not a multiple of the period, so that the checkpoint falls between rounds."""
+VECTORIZED = "vectorised and loop, 20 steps"
+"""The one check that may differ by rounding. All others need the same bits."""
 
 
 def weights_hash(x: Tensor) -> str:
@@ -48,26 +43,22 @@ Batches = Callable[[int, int], Tensor]
 """(worker, step) -> indices of training samples."""
 
 
-@dataclass(kw_only=True)
 class PlainFleet:
-    """A single-process reference with a plain module and torch optimizer for each worker."""
+    """A single-process reference with a plain module and torch optimizer for each worker.
 
-    workload: Workload
-    rule: SyncRule[Any]
-    batches: Batches
-    workers: int
-    lr: float = LR
-    momentum: float = MOMENTUM
-    model_seed: int = SEED
+    It shares no code with the simulator. ``sgd`` holds the arguments of ``torch.optim.SGD``.
+    """
 
-    def __post_init__(self) -> None:
-        self.models = [self.workload.build(self.model_seed).train() for _ in range(self.workers)]
-        self.optimizers = [
-            torch.optim.SGD(model.parameters(), lr=self.lr, momentum=self.momentum)
-            for model in self.models
-        ]
-        self.exchange = Stacked(self.workers)
-        self.state = self.rule.init(self.x, self.exchange)
+    def __init__(
+        self, workload: Workload, rule: SyncRule[Any], workers: int, seed: int, **sgd: Any
+    ) -> None:
+        self.workload = workload
+        self.rule = rule
+        self.lr = sgd["lr"]
+        self.models = [workload.build(seed).train() for _ in range(workers)]
+        self.optimizers = [torch.optim.SGD(model.parameters(), **sgd) for model in self.models]
+        self.exchange = Stacked(workers)
+        self.state = rule.init(self.x, self.exchange)
         self.step = 0
 
     @property
@@ -76,220 +67,110 @@ class PlainFleet:
         rows = [nn.utils.parameters_to_vector(model.parameters()) for model in self.models]
         return torch.stack(rows).detach()
 
-    def advance(self, steps: int) -> None:
-        """Step every worker ``steps`` times, synchronizing when a round is due."""
+    def advance(self, steps: int, batches: Batches) -> Tensor:
+        """Step every worker ``steps`` times, synchronizing when a round is due. Return the weights."""
         inputs, targets = self.workload.split("train")
         for _ in range(steps):
             losses: list[Tensor] = []
-            for worker, (model, optimizer) in enumerate(
-                zip(self.models, self.optimizers, strict=True)
-            ):
-                rows = self.batches(worker, self.step)
-                optimizer.zero_grad(set_to_none=True)
+            for worker, model in enumerate(self.models):
+                rows = batches(worker, self.step)
+                model.zero_grad()
                 loss = self.workload.loss(model(inputs[rows]), targets[rows]).mean()
                 loss.backward()
-                optimizer.step()
+                self.optimizers[worker].step()
                 losses.append(loss.detach())
             signals = Signals(lr=self.lr, losses=torch.stack(losses).double())
             outcome = self.rule.after_step(self.state, self.x, self.exchange, signals)
             self.state = outcome.state
             self.step += 1
             if outcome.is_round:
-                self._write(outcome.x)
+                for model, row in zip(self.models, outcome.x, strict=True):
+                    nn.utils.vector_to_parameters(row.clone(), model.parameters())
+        return self.x
 
-    def _write(self, x: Tensor) -> None:
-        for model, row in zip(self.models, x, strict=True):
-            nn.utils.vector_to_parameters(row.clone(), model.parameters())
-
-    def pause(self) -> bytes:
-        """Serialize the training state."""
-        held = {
-            "models": [model.state_dict() for model in self.models],
-            "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
-            "rule": self.rule.state_dict(self.state),
-            "step": self.step,
-        }
+    def resume_from(self, other: PlainFleet) -> None:
+        """Take another fleet's training state, through a serialized checkpoint."""
+        parts = [part.state_dict() for part in (*other.models, *other.optimizers)]
         file = io.BytesIO()
-        torch.save(held, file)
-        return file.getvalue()
-
-    def resume(self, written: bytes) -> None:
-        """Load the state saved by :meth:`pause`."""
-        held = torch.load(io.BytesIO(written), weights_only=True)
-        for model, values in zip(self.models, held["models"], strict=True):
-            model.load_state_dict(values)
-        for optimizer, values in zip(self.optimizers, held["optimizers"], strict=True):
-            optimizer.load_state_dict(values)
-        self.state = self.rule.load_state_dict(held["rule"])
-        self.step = held["step"]
+        torch.save((parts, other.rule.state_dict(other.state), other.step), file)
+        parts, rule, self.step = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+        for part, values in zip((*self.models, *self.optimizers), parts, strict=True):
+            part.load_state_dict(values)
+        self.state = self.rule.load_state_dict(rule)
 
 
-def round_robin(samples: int, workers: int, local_batch: int, seed: int) -> Batches:
+def round_robin(setup: SimulationConfig) -> Batches:
     """Assign batches round-robin: worker w gets batch s * workers + w at step s."""
+    count = setup.workload.samples("train")
 
     def batch(worker: int, step: int) -> Tensor:
-        first = (step * workers + worker) * local_batch
-        rows = [
-            int(Order(n=samples, seed=seed, epoch=at // samples)[at % samples])
-            for at in range(first, first + local_batch)
-        ]
-        return torch.tensor(rows)
+        first = (step * setup.workers + worker) * setup.local_batch
+        places = (divmod(at, count) for at in range(first, first + setup.local_batch))
+        rows = [Order(n=count, seed=setup.seed, epoch=epoch)[at] for epoch, at in places]
+        return torch.tensor(list(map(int, rows)))
 
     return batch
 
 
-@dataclass(frozen=True, kw_only=True)
-class EquivalenceCheck:
-    """Two sets of weights that must match, bitwise if ``is_exact``."""
-
-    name: str
-    left: Tensor
-    right: Tensor
-    is_exact: bool = True
-
-    @property
-    def difference(self) -> float:
-        return relative_difference(self.left, self.right)
-
-    @property
-    def holds(self) -> bool:
-        """Whether the weights match."""
-        if self.is_exact:
-            return weights_hash(self.left) == weights_hash(self.right)
-        return self.difference <= criteria.ROUNDING
-
-
-def run_equivalence() -> ExperimentResult:
-    """Run E13."""
-    workload = load_workload("digits_tiny")
-    checks = (
-        check_single_worker(workload),
-        check_zero_pull(workload),
-        check_full_pull(workload),
-        check_resume(workload),
-        check_vectorized(workload),
-    )
-    table = ResultTable(
-        title="E13: equivalent configurations, one process",
-        columns=("check", "hash", "hash", "largest difference", "needed", "holds"),
-        rows=tuple(
-            (
-                check.name,
-                weights_hash(check.left),
-                weights_hash(check.right),
-                f"{check.difference:.2g}",
-                "same bits" if check.is_exact else f"{criteria.ROUNDING:g}",
-                "yes" if check.holds else "no",
-            )
-            for check in checks
-        ),
-        note="Each row compares the final weights of two runs.",
-    )
-    return ExperimentResult(
-        claims=(judge_equivalence(checks),),
-        tables=(table,),
-        raw={"E13": {check.name: check.difference for check in checks}},
-    )
-
-
-def judge_equivalence(checks: Sequence[EquivalenceCheck]) -> ClaimResult:
-    """Judge E13."""
-    value: Mapping[str, float] = {
-        "checks_that_hold": sum(check.holds for check in checks),
-        "of": len(checks),
-        "largest_difference_vectorised": max(c.difference for c in checks if not c.is_exact),
-    }
-    return criteria.E13.judge(
-        holds=all(check.holds for check in checks), value=value, seeds=(SEED,)
-    )
-
-
-def _setup(
-    workload: Workload, rule: SyncRule[Any], *, workers: int, steps: int
-) -> SimulationConfig:
-    return SimulationConfig(
-        workload=workload,
-        rule=rule,
-        samples=steps * workers * LOCAL_BATCH,
-        workers=workers,
-        local_batch=LOCAL_BATCH,
-        optimizer=OptimizerConfig(kind="heavy_ball", lr=LR, momentum=MOMENTUM),
-        seed=SEED,
-        mode="loop",
-        models=(),
-    )
-
-
-def _simulated(setup: SimulationConfig) -> Tensor:
+def _simulate(setup: SimulationConfig) -> Tensor:
     cluster = SimulatedCluster(setup)
     SynchronousScheduler(cluster).run()
     return cluster.x.clone()
 
 
-def _leader(**settings: Any) -> Leader:
-    every = settings.pop("sync_every", PERIOD)
-    return Leader(sync_every=every, global_sync_every=every, **settings)
+def list_pairs(settings: Settings) -> dict[str, tuple[Tensor, Tensor]]:
+    """Return the pairs of final weights that must match, by the name of the check."""
+    setups = {name: configure(settings["recipe"], own) for name, own in settings["runs"].items()}
 
+    def create_plain(setup: SimulationConfig, **sgd: Any) -> PlainFleet:
+        sgd |= {key: settings["recipe"]["optimizer"][key] for key in ("lr", "momentum")}
+        return PlainFleet(setup.workload, setup.rule, setup.workers, setup.seed, **sgd)
 
-def check_single_worker(workload: Workload) -> EquivalenceCheck:
-    """Compare one Leader worker with a plain torch loop."""
-    found = _simulated(_setup(workload, _leader(sync_every=8), workers=1, steps=STEPS))
-    model = workload.build(SEED).train()
+    steps = settings["steps"]
+    single = setups["single"]
     # The simulator uses the fused kernel. Other kernels round differently.
-    optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM, fused=True)
-    inputs, targets = workload.split("train")
-    batches = round_robin(len(inputs), 1, LOCAL_BATCH, SEED)
-    for step in range(STEPS):
-        rows = batches(0, step)
-        optimizer.zero_grad()
-        workload.loss(model(inputs[rows]), targets[rows]).mean().backward()
-        optimizer.step()
-    plain = nn.utils.parameters_to_vector(model.parameters()).detach().unsqueeze(0)
-    return EquivalenceCheck(name="p = 1 and a plain torch loop", left=found, right=plain)
+    plain = create_plain(replace(single, rule=Independent()), fused=True)
+    loop = plain.advance(steps, round_robin(single))
+    unpulled = setups["zero_pull"]
+    alone = replace(unpulled, rule=PeriodicIndependent(sync_every=unpulled.rule.period or 1))
+    pulled = _simulate(setups["full_pull"])
+    whole, paused, resumed = (create_plain(setups["paused"]) for _ in range(3))
+    batches = round_robin(setups["paused"])
+    paused.advance(settings["pause_at"], batches)
+    resumed.resume_from(paused)
+    resumed.advance(steps - settings["pause_at"], batches)
+    short = setups["short"]
+    return {
+        "p = 1 and a plain torch loop": (_simulate(single), loop),
+        "lambda = 0 and independent workers": (_simulate(unpulled), _simulate(alone)),
+        "lambda = 1, tau = 1: every worker and the first": (pulled, pulled[:1].expand_as(pulled)),
+        "paused in mid-period and not": (resumed.x, whole.advance(steps, batches)),
+        VECTORIZED: (_simulate(replace(short, mode="vectorised")), _simulate(short)),
+    }
 
 
-def check_zero_pull(workload: Workload) -> EquivalenceCheck:
-    """Compare pull 0 with independent workers."""
-    setup = _setup(workload, _leader(sync_every=8, pull=0.0), workers=WORKERS, steps=STEPS)
-    other = replace(setup, rule=PeriodicIndependent(sync_every=8))
-    return EquivalenceCheck(
-        name="lambda = 0 and independent workers", left=_simulated(setup), right=_simulated(other)
-    )
+def is_match(name: str, pair: tuple[Tensor, Tensor], rounding: float) -> bool:
+    if name == VECTORIZED:
+        return relative_difference(*pair) <= rounding
+    return weights_hash(pair[0]) == weights_hash(pair[1])
 
 
-def check_full_pull(workload: Workload) -> EquivalenceCheck:
-    """Check that pull 1 on every step makes all workers equal."""
-    rule = _leader(sync_every=1, pull=1.0)
-    found = _simulated(_setup(workload, rule, workers=WORKERS, steps=STEPS))
-    return EquivalenceCheck(
-        name="lambda = 1, tau = 1: every worker and the first",
-        left=found,
-        right=found[:1].expand_as(found).clone(),
-    )
+def run_equivalence(context: ExperimentContext) -> None:
+    """Run E13."""
+    pairs = list_pairs(context.settings)
+    rounding = context.paper.claims["E13"].arguments["rounding"]
+    differences = context.raw["E13"] = {name: relative_difference(*pairs[name]) for name in pairs}
+    rows = []
+    for name, pair in pairs.items():
+        needed = f"{rounding:g}" if name == VECTORIZED else "same bits"
+        holds = "yes" if is_match(name, pair, rounding) else "no"
+        rows.append((name, *map(weights_hash, pair), differences[name], needed, holds))
+    context.table("E13", rows)
+    context.judge(pairs)
 
 
-def check_resume(workload: Workload) -> EquivalenceCheck:
-    """Compare a run resumed between rounds with an uninterrupted one."""
-    batches = round_robin(workload.samples("train"), WORKERS, LOCAL_BATCH, SEED)
-
-    def fleet() -> PlainFleet:
-        return PlainFleet(workload=workload, rule=_leader(), batches=batches, workers=WORKERS)
-
-    whole, first, second = fleet(), fleet(), fleet()
-    whole.advance(STEPS)
-    first.advance(PAUSE_AT)
-    second.resume(first.pause())
-    second.advance(STEPS - PAUSE_AT)
-    return EquivalenceCheck(name="paused in mid-period and not", left=second.x, right=whole.x)
-
-
-def check_vectorized(workload: Workload) -> EquivalenceCheck:
-    """Compare vectorized and sequential training."""
-    steps = criteria.ROUNDING_STEPS
-    setup = _setup(workload, _leader(sync_every=5), workers=WORKERS, steps=steps)
-    return EquivalenceCheck(
-        name="vectorised and loop, 20 steps",
-        left=_simulated(replace(setup, mode="vectorised")),
-        right=_simulated(setup),
-        is_exact=False,
-    )
+def measure_pairs(pairs: Mapping[str, tuple[Tensor, Tensor]], rounding: float) -> Measurement:
+    matches = [is_match(name, pair, rounding) for name, pair in pairs.items()]
+    difference = relative_difference(*pairs[VECTORIZED])
+    value = {"checks_that_hold": sum(matches), "of": len(matches), "_matches": matches}
+    return value | {"largest_difference_vectorised": difference}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
@@ -15,31 +15,15 @@ from shoal.sync.states import Counters
 MODELS = ("center", "mean", "best worker", "leader")
 """The model columns of every table."""
 
-CONTROL = "no communication"
-"""Independent workers, the control of every table."""
-
-MODELS_NOTE = (
-    "'center' is the rule's center variable, if any (for LSGD, the paper's center is the "
-    "mean). 'leader' is chosen by the rule, or otherwise by the loss on a probe of training "
-    "samples. 'best worker' is chosen by validation error."
-)
-
-
-def format_number(value: float) -> str:
-    """Format a number to four significant digits."""
-    return f"{value:.4g}"
-
-
 LSGD = "LSGD"
 SYNC = "synchronous SGD"
 LOCAL = "Local SGD"
 ELASTIC = "EASGD"
 DOWNPOUR = "DOWNPOUR"
+CONTROL = "no communication"
+"""Independent workers, the control of every table."""
 PERIODIC = (LSGD, LOCAL, ELASTIC)
 """Methods with a period tau."""
-
-BETA = 0.43
-PULL = 0.1
 
 OUTPUT_MODEL = {
     LSGD: "leader",
@@ -52,17 +36,17 @@ OUTPUT_MODEL = {
 """Each method's output model, which is also used for tuning."""
 
 
-def make_rule(method: str, sync_every: int) -> SyncRule[Any]:
-    """Create a method's sync rule. Methods without a period ignore ``sync_every``."""
-    rules: dict[str, SyncRule[Any]] = {
-        LSGD: Leader(sync_every=sync_every, global_sync_every=sync_every, pull=PULL),
-        SYNC: AllReduce(),
-        LOCAL: LocalSGD(sync_every=sync_every),
-        ELASTIC: EASGD(sync_every=sync_every, beta=BETA, synchronous=True),
-        DOWNPOUR: Downpour(sync_every=1),
-        CONTROL: Independent(),
-    }
-    return rules[method]
+def make_rule(method: str, tau: int) -> SyncRule[Any]:
+    """Create a method's sync rule. The control gets empty rounds unless ``tau`` is 0."""
+    if method == LSGD:
+        return Leader(sync_every=tau, global_sync_every=tau, pull=0.1)
+    if method == LOCAL:
+        return LocalSGD(sync_every=tau)
+    if method == ELASTIC:
+        return EASGD(sync_every=tau, beta=0.43, synchronous=True)
+    if method == CONTROL:
+        return PeriodicIndependent(sync_every=tau) if tau else Independent()
+    return {SYNC: AllReduce(), DOWNPOUR: Downpour(sync_every=1)}[method]
 
 
 def choose_trigger(rule: SyncRule[Any]) -> TriggerName:
@@ -86,28 +70,18 @@ class PeriodicIndependent(Independent):
         return Outcome(x=x, state=replace(state, since=0))
 
 
-@dataclass(frozen=True, kw_only=True, order=True)
-class MethodConfig:
-    """A method, a worker count and a period (1 for methods without one)."""
+class MethodConfig(NamedTuple):
+    """A method, a worker count and a period (0 for none). Its string is part of cache file names."""
 
     method: str
     workers: int
-    sync_every: int = 1
+    tau: int = 0
 
-    @property
-    def name(self) -> str:
-        period = f" tau {self.sync_every}" if self.method in PERIODIC else ""
-        return f"{self.method} p {self.workers}{period}"
+    def __str__(self) -> str:
+        words = "tau" if self.method in PERIODIC else "watched as tau"
+        return f"{self.method} p {self.workers}" + (f" {words} {self.tau}" if self.tau else "")
 
 
-def cases(
-    workers: tuple[int, ...], periods: tuple[int, ...], others: tuple[str, ...]
-) -> list[MethodConfig]:
-    """List the periodic methods for each (p, tau) and the ``others`` for each p."""
-    found: list[MethodConfig] = []
-    for p in workers:
-        found += [
-            MethodConfig(method=m, workers=p, sync_every=tau) for m in PERIODIC for tau in periods
-        ]
-        found += [MethodConfig(method=m, workers=p) for m in others]
-    return found
+def make_case(method: str, workers: int, tau: int) -> MethodConfig:
+    """Return the configuration that is tuned for a method at (p, tau)."""
+    return MethodConfig(method, workers, tau if method in PERIODIC else 0)

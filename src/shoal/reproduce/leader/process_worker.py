@@ -13,6 +13,7 @@ import argparse
 import os
 import time
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -23,7 +24,9 @@ from shoal.study.workloads.workload import cross_entropy
 from shoal.sync import Leader
 
 SEED = 98_500
-LR, MOMENTUM, LOCAL_BATCH, SYNC_EVERY = 0.05, 0.9, 4, 5
+SGD: dict[str, Any] = {"lr": 0.05, "momentum": 0.9}
+LOCAL_BATCH = 4
+SYNC_EVERY = 5
 WORKLOAD = "digits_mlp"
 EPOCHS = 1000
 """An upper bound that no run reaches."""
@@ -50,7 +53,7 @@ def main() -> None:
     x, y = workload.split("train")
     data = (x, y, torch.arange(len(x)))
     model = workload.build(SEED)
-    optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM)
+    optimizer = torch.optim.SGD(model.parameters(), **SGD)
     arrived = options.directory / f"{options.awaited}.arrived"
     started = time.monotonic()
 

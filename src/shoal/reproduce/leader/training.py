@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from math import inf, isfinite
 from typing import Any, Literal
 
 from torch import Tensor
 
 from shoal.errors import DivergedError
+from shoal.reproduce.claims import Settings
 from shoal.reproduce.leader.methods import MODELS
-from shoal.reproduce.result import TableCell
 from shoal.study.simulation.asynchronous import ParameterServerScheduler
 from shoal.study.simulation.cluster import SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.recipe import parse_recipe
 from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.simulate import run_cluster
 from shoal.study.simulation.synchronous import SynchronousScheduler
@@ -26,30 +27,33 @@ ERROR = "classification_error"
 LOSS = "cross_entropy_error"
 
 
-@dataclass(frozen=True, kw_only=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class TrainedFleet:
     """The final metrics of a simulated fleet.
 
     Attributes:
-        validation, test: metrics by model (see ``MODELS``), with errors as fractions.
-        workers: each worker's validation error.
-        leader: the leader's worker number.
+        validation: Metrics by model (see ``MODELS``), with errors as fractions.
+        errors: The test error in percent of each model that the method has.
     """
 
+    setup: SimulationConfig
     record: SimulatedRun
     validation: Mapping[str, Mapping[str, float]]
-    test: Mapping[str, Mapping[str, float]]
-    workers: tuple[float, ...]
-    leader: int
+    errors: Mapping[str, float]
 
-    def error(self, model: str) -> float | None:
-        """Return a model's test error in percent, or None if the method has no such model."""
-        return 100 * self.test[model][ERROR] if model in self.test else None
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        return [event for event in self.record.events if event["kind"] == kind]
 
     @property
-    def rounds(self) -> list[dict[str, Any]]:
-        """The events of the leader rounds."""
-        return [event for event in self.record.events if event["kind"] == "round"]
+    def leaders(self) -> list[int]:
+        """The leader of each round. It is empty for rules without one."""
+        return [int(event["leader"]) for event in self.events("round")]
+
+    @property
+    def shares(self) -> dict[int, float]:
+        """The fraction of rounds led by each worker that led any."""
+        leaders = self.leaders
+        return {who: leaders.count(who) / len(leaders) for who in sorted(set(leaders))}
 
 
 def train(setup: SimulationConfig) -> TrainedFleet:
@@ -58,20 +62,33 @@ def train(setup: SimulationConfig) -> TrainedFleet:
     record, center = _run(cluster)
     assert cluster.members, "no workers survived"
     x = cluster.x.clone()
-    validation = [cluster.judge.metrics(row, {}, "val") for row in x]
+    workers = [cluster.judge.metrics(row, {}, "val") for row in x]
     leader, mean = _leader_and_mean(cluster, x, record)
-    errors = [m[ERROR] if isfinite(m[LOSS]) else inf for m in validation]
-    vectors = {"mean": mean, "best worker": x[min(range(len(x)), key=errors.__getitem__)]}
-    vectors["leader"] = x[leader]
+    errors = [m[ERROR] if isfinite(m[LOSS]) else inf for m in workers]
+    models = {"mean": mean, "best worker": x[errors.index(min(errors))], "leader": x[leader]}
     if center is not None:
-        vectors["center"] = center[0]
-    return TrainedFleet(
-        record=record,
-        validation={n: cluster.judge.metrics(v, {}, "val") for n, v in vectors.items()},
-        test={n: cluster.judge.metrics(v, {}, "test") for n, v in vectors.items()},
-        workers=tuple(errors),
-        leader=cluster.members[leader].number,
-    )
+        models["center"] = center[0]
+    validation = {name: cluster.judge.metrics(row, {}, "val") for name, row in models.items()}
+    test = {
+        name: 100 * cluster.judge.metrics(row, {}, "test")[ERROR] for name, row in models.items()
+    }
+    return TrainedFleet(setup, record, validation, test)
+
+
+def configure(*tables: Settings) -> SimulationConfig:
+    """Read a recipe of ``shoal simulate`` from tables of settings. Later keys replace earlier ones."""
+    (setup,) = parse_recipe({k: v for table in tables for k, v in table.items()}).setups.values()
+    return setup
+
+
+def reseed(setup: SimulationConfig, seed: int) -> SimulationConfig:
+    """Set the seed of the training and that of the step times."""
+    return replace(setup, seed=seed, pace=replace(setup.pace, seed=seed))
+
+
+def collect_errors(runs: Sequence[Any]) -> list[list[float]]:
+    """Return each of ``MODELS``' test errors by run. A model that the method lacks has none."""
+    return [[run.errors[model] for run in runs if model in run.errors] for model in MODELS]
 
 
 def evaluate_model(setup: SimulationConfig, model: Literal["mean", "center"]) -> dict[str, Any]:
@@ -80,8 +97,8 @@ def evaluate_model(setup: SimulationConfig, model: Literal["mean", "center"]) ->
     record, center = _run(cluster)
     rows = cluster.x if model == "mean" else center
     assert rows is not None, "the rule has no center"
-    weights, buffers = rows.mean(dim=0), cluster.stack.row_buffers(0)
-    if buffers:
+    weights = rows.mean(dim=0)
+    if buffers := cluster.stack.row_buffers(0):
         buffers = cluster.judge.recomputed(weights, buffers, cluster.probe)
     val, test = (cluster.judge.metrics(weights, buffers, split) for split in ("val", "test"))
     return {
@@ -114,20 +131,6 @@ def _leader_and_mean(
     chosen = [event["leader"] for event in record.events if event["kind"] == "round"]
     row = cluster.rank(int(str(chosen[-1]))) if chosen else None
     return output.leader_rank if row is None else row, output.mean[0]
-
-
-def error_columns(trained: TrainedFleet) -> tuple[TableCell, ...]:
-    """Return test errors in percent, in the order of ``MODELS``."""
-    return tuple(
-        None if error is None else round(error, 2)
-        for error in (trained.error(model) for model in MODELS)
-    )
-
-
-def leader_shares(trained: TrainedFleet) -> dict[int, float]:
-    """Return the fraction of rounds led by each worker that led any."""
-    leaders = [int(event["leader"]) for event in trained.rounds]
-    return {who: leaders.count(who) / len(leaders) for who in sorted(set(leaders))}
 
 
 def round_bytes(workers: int, model_bytes: int) -> int:

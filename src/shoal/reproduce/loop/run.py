@@ -11,175 +11,129 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from shoal.reproduce.harness import (
-    Experiment,
-    ExperimentContext,
-    ExperimentResult,
-    FigureSpec,
-    Paper,
-)
-from shoal.reproduce.jobs import JobResult, ResultCache, TrainingJob
-from shoal.reproduce.loop import criteria
-from shoal.reproduce.loop.criteria import ADVISED, METHODS, LoopDesign
+from shoal.reproduce.claims import Measurement
+from shoal.reproduce.context import ExperimentContext
+from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.loop.virtual_training import load_study, model_step_time, train_on_trace
-from shoal.reproduce.plotting import PALETTE, new_figure, save_figure
-from shoal.reproduce.result import ResultTable
+from shoal.reproduce.runs import RunTable, collect
 from shoal.study import run_study
 from shoal.study.advise.advice import Advice, advise_workers
 from shoal.study.advise.recipe import build_training_advice
 from shoal.study.advise.step_time import StepTime
-from shoal.study.advise.steps import StepsPredictor, select_curve
+from shoal.study.advise.steps import select_curve
 from shoal.study.advise.timing_run import count_devices, launch_run, measure_step_times
 from shoal.study.spec_file import spec_from
 from shoal.study.summary import summarize_study
 
+BASELINES = ("dynamic", "linear", "constant")
+
 
 def _median(runs: Sequence[JobResult], key: str) -> float:
+    """A missed goal counts as infinite."""
     return median(run[key] or math.inf for run in runs)
 
 
-def _write_advice(
-    design: LoopDesign, study: Path, predictor: StepsPredictor, step_time: StepTime, out: Path
-) -> Advice:
-    advice = advise_workers(predictor, step_time, design.local_batch)
-    stored = build_training_advice(load_study(study), predictor, advice)
+def _write_advice(context: ExperimentContext, step_time: StepTime, out: Path) -> Advice:
+    predictor = context.shared["predictor"]
+    advice = advise_workers(predictor, step_time, context.settings["local_batch"])
+    stored = build_training_advice(load_study(context.shared["study"]), predictor, advice)
     assert stored is not None
     stored.write(out)
     return advice
 
 
-def _measure(design: LoopDesign, context: ExperimentContext) -> ExperimentResult:
-    study = (context.options.directory / "study").resolve()
+def measure_study(context: ExperimentContext) -> None:
+    """Run the study and advise on the simulated cluster. ``--seed-base`` changes the design."""
+    design = context.raw["design"] = dict(context.settings)
+    if context.options.seed_base is not None:
+        design["seed_base"] = context.options.seed_base
+    study = context.shared["study"] = (context.options.directory / "study").resolve()
     context.progress.log(f"Running the study. Follow it with `shoal study status {study}`.")
-    spec = spec_from({**design.study, "seed": design.seed_base})
+    spec = spec_from({**design["study"], "seed": design["seed_base"]})
     directory = run_study(spec, study, processes=context.processes)
-    predictor = select_curve(summarize_study(directory, goals=()).analysis)
-    advice = _write_advice(design, study, predictor, model_step_time(design, spec), study)
-    table = ResultTable(
-        title="Advice for the simulated cluster",
-        columns=("workers", "global batch", "lr", "steps", "seconds"),
-        rows=tuple(
-            (o.workers, o.global_batch, o.settings["lr"], o.steps.value, o.seconds.value)
-            for o in advice.options
-        ),
-        note=f"{advice.headline} The policy keeps at most {advice.max_workers}.",
-    )
-    raw = {"design": asdict(design), "advice": asdict(advice)}
-    return ExperimentResult(tables=(table,), raw=raw, data=(study, predictor, advice))
+    context.shared["predictor"] = select_curve(summarize_study(directory, goals=()).analysis)
+    advice = _write_advice(context, model_step_time(design, spec), study)
+    context.raw["advice"] = asdict(advice)
+    rows = [
+        (o.workers, o.global_batch, o.settings["lr"], o.steps.value, o.seconds.value)
+        for o in advice.options
+    ]
+    context.table("advice", rows, advice=advice)
 
 
-def _compare(design: LoopDesign, context: ExperimentContext) -> ExperimentResult:
-    study, _, advice = context.results["study"].data
-    seeds = range(design.seed_base, design.seed_base + design.seeds)
-    tuning_seeds = range(seeds.stop, seeds.stop + design.tuning_seeds)
-    cache = ResultCache(directory=context.options.directory / "runs", settings=asdict(design))
-    total = len(METHODS) * len(seeds) + 3 * len(design.tuning_batches) * len(tuning_seeds)
-    batches = {ADVISED: advice.max_workers * design.local_batch}
+def compare_on_traces(context: ExperimentContext) -> None:
+    """Tune each baseline's batch, then train all methods on the same traces of availability."""
+    design = context.raw["design"]
+    seeds = range(design["seed_base"], design["seed_base"] + design["seeds"])
+    tuning_seeds = range(seeds.stop, seeds.stop + design["tuning_seeds"])
+    candidates = design["tuning_batches"]
+    total = len(seeds) + len(BASELINES) * (len(seeds) + len(candidates) * len(tuning_seeds))
+    batches = {"advised": context.raw["advice"]["max_workers"] * design["local_batch"]}
     tuning: dict[str, dict[int, float]] = {}
-    runs: dict[str, list[JobResult]] = {}
-    with context.resumable_jobs(cache, total) as pool:
-
-        def train(method: str, batch: int, seeds: range) -> list[JobResult]:
-            run = partial(train_on_trace, design, study, method, batch)
-            return pool.run(
-                [TrainingJob(name=f"{method} {batch} seed {s}", run=partial(run, s)) for s in seeds]
-            )
-
-        for method in METHODS[1:]:
-            tuning[method] = {
-                b: _median(train(method, b, tuning_seeds), "seconds") for b in design.tuning_batches
-            }
-            batches[method] = min(tuning[method], key=tuning[method].__getitem__)
-        runs = {method: train(method, batches[method], seeds) for method in METHODS}
+    runs = {}
+    with context.resumable_jobs("runs", design, total) as pool:
+        # The batch takes the place of the learning rate as the setting that is tuned.
+        train = partial(train_on_trace, design, context.shared["study"])
+        table = RunTable(pool, train, "{method} {lr} seed {seed}")
+        for method in BASELINES:
+            trials = table.run([(method, batch) for batch in candidates], tuning_seeds)
+            seconds = [_median(own, "seconds") for own in trials]
+            tuning[method] = dict(zip(candidates, seconds, strict=True))
+            batches[method] = candidates[seconds.index(min(seconds))]
+        runs = table.compare(batches, seeds)
     if not runs:
-        return ExperimentResult(unfinished=f"{len(pool.finished)} of {total} runs are finished.")
-    steps, seconds, cost = (
-        {method: _median(runs[method], key) for method in METHODS}
-        for key in ("steps", "seconds", "worker_seconds")
-    )
-    reached = {m: sum(run["steps"] is not None for run in runs[m]) for m in METHODS}
-    table = ResultTable(
-        title=f"Medians of {len(seeds)} traces of 1 to {design.most_workers} virtual workers",
-        columns=("method", "batch", "reached", "steps", "seconds", "worker-seconds"),
-        rows=tuple((m, batches[m], reached[m], steps[m], seconds[m], cost[m]) for m in METHODS),
-        note="The batch is the advised limit, or the tuned reference or constant batch.",
-    )
-    caption = "Workers held on the first trace, and the time and cost of each run."
-    return ExperimentResult(
-        claims=criteria.judge_trace(seconds, cost, seeds),
-        tables=(table,),
-        figures=(FigureSpec("trace", caption, partial(_plot, runs)),),
-        raw={"tuning_seconds": tuning, "trace": runs},
-    )
+        context.unfinished = f"{len(pool.finished)} of {total} runs are finished."
+        return
+    held, outcome = context.figure("trace")
+    medians: dict[str, dict[str, float]] = {}
+    rows = []
+    for method, own in runs.items():
+        medians[method] = {key: _median(own, key) for key in ("steps", "seconds", "worker_seconds")}
+        reached = sum(run["steps"] is not None for run in own)
+        rows.append((method, batches[method], reached, *medians[method].values()))
+        held.plot(own[0]["history"], drawstyle="steps-pre", label=method)
+        outcome.add("scatter", collect(own, "seconds"), collect(own, "worker_seconds"))
+    held.add("set_ylim", 0)
+    outcome.add("set", xlim=0, ylim=0)
+    context.table("trace", rows, count=len(seeds))
+    context.judge(medians, seeds=seeds)
+    context.raw |= {"tuning_seconds": tuning, "trace": runs}
 
 
-def _plot(runs: Mapping[str, Sequence[JobResult]], path: Path) -> None:
-    figure = new_figure(10, 3.8)
-    held, outcome = figure.subplots(1, 2)
-    for (method, results), color in zip(runs.items(), PALETTE, strict=False):
-        history = results[0]["history"]
-        held.step([t for t, _ in history], [w for _, w in history], color=color)
-        x, y = ([run[key] or math.nan for run in results] for key in ("seconds", "worker_seconds"))
-        outcome.scatter(x, y, color=color, label=method)
-    held.set(xlabel="simulated seconds", ylabel="workers", ylim=0)
-    outcome.set(xlabel="simulated seconds to the goal", ylabel="worker-seconds", xlim=0, ylim=0)
-    outcome.legend()
-    save_figure(figure, path)
-
-
-def _time_real_workers(design: LoopDesign, context: ExperimentContext) -> ExperimentResult:
-    study, predictor, _ = context.results["study"].data
+def time_real_workers(context: ExperimentContext) -> None:
+    """Calibrate the step time, then time the advice on one and on two real workers."""
+    design = context.raw["design"]
+    study = context.shared["study"]
     most = min(2, count_devices())
-    measured = measure_step_times(load_study(study), predictor, design.local_batch, most)
-    step_time = StepTime(compute_seconds=0).calibrate(measured)
+    predictor = context.shared["predictor"]
+    measured = measure_step_times(load_study(study), predictor, design["local_batch"], most)
     context.tick("step times")
-    seeds = range(design.seed_base, design.seed_base + design.real_seeds)
+    seeds = range(design["seed_base"], design["seed_base"] + design["real_seeds"])
     script = Path(__file__).with_name("timing_worker.py")
-    claims, rows, raw = [], [], {}
+    context.raw |= {"step_seconds": measured, "real": {}}
+    rows = []
     with TemporaryDirectory(prefix="shoal-loop-") as name:
-        advice = _write_advice(design, study, predictor, step_time, Path(name))
-        for option in advice.options[:most]:
-            workers, predicted = option.workers, option.seconds.value
+        advice = _write_advice(context, StepTime(compute_seconds=0).calibrate(measured), Path(name))
+        for option, claim in zip(advice.options[:most], context.experiment.claims, strict=False):
+            workers = option.workers
             launch_run(Path(name, f"run-{workers}"), workers, script, name, study, *map(str, seeds))
-            runs = raw[workers] = json.loads(Path(name, "times.json").read_text())
-            seconds = _median(runs, "seconds")
-            claims.append(criteria.judge_prediction(workers, predicted, seconds, seeds))
-            rows.append((workers, option.steps.value, _median(runs, "steps"), predicted, seconds))
+            runs = context.raw["real"][workers] = json.loads(Path(name, "times.json").read_text())
+            seconds = (option.seconds.value, _median(runs, "seconds"))
+            context.judge(seconds, claim, seeds=seeds)
+            rows.append((workers, option.steps.value, _median(runs, "steps"), *seconds))
             context.tick(f"real workers: {workers}")
-    table = ResultTable(
-        title=f"Medians of {len(seeds)} seeds on real workers",
-        columns=("workers", "predicted steps", "steps", "predicted seconds", "seconds"),
-        rows=tuple(rows),
-    )
-    return ExperimentResult(
-        claims=tuple(claims),
-        tables=(table,),
-        raw={"step_seconds": measured, "real": raw},
-        reasons={criteria.PREDICTIONS[2].id: "two workers need two cores or two GPUs"},
-    )
+    context.table("real", rows, count=len(seeds))
+    context.explain_not_run("two workers need two cores or two GPUs")
 
 
-def build_paper(design: LoopDesign) -> Paper:
-    """List the experiments of a design."""
-    predictions = tuple(criteria.PREDICTIONS.values())
-    return Paper(
-        name="loop",
-        title="Measure, advise, train",
-        dataset="Fashion-MNIST",
-        experiments=(
-            Experiment("study", partial(_measure, design)),
-            Experiment("trace", partial(_compare, design), (criteria.TIME, criteria.COST)),
-            Experiment("real", partial(_time_real_workers, design), predictions, ticks=3),
-        ),
-        caveats=(
-            "On the trace, training is real and time is simulated, with the step time that the advice "
-            "assumes. Resizes take no time, and the study's cost is not counted.",
-            "Real times exclude startup and evaluation, and need an otherwise idle machine.",
-        ),
-        choices=(
-            f"A local batch of {design.local_batch} takes {design.compute_seconds:g} s, plus a ring "
-            f"all-reduce over {design.link}. Availability changes every {design.change_seconds:g} s.",
-            "Baselines use the study's learning rates, are tuned on separate seeds, and hold every "
-            "available worker. A released worker is charged for one step.",
-        ),
-    )
+def measure_ratio(pair: tuple[float, float]) -> Measurement:
+    """Divide a value by its baseline. A baseline that missed the goal supports no claim."""
+    value, baseline = pair
+    return {"value": value / baseline if math.isfinite(baseline) else math.nan}
+
+
+def measure_advice(
+    medians: Mapping[str, Mapping[str, float]], key: str, baselines: list[str]
+) -> Measurement:
+    """Divide a median of the advised runs by the best of the baselines'."""
+    return measure_ratio((medians["advised"][key], min(medians[m][key] for m in baselines)))

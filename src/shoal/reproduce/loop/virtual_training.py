@@ -15,7 +15,7 @@ from torch import nn
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError
 from shoal.fleet.init import init
-from shoal.reproduce.loop.criteria import ADVISED, CONSTANT, DYNAMIC, LINEAR, LoopDesign
+from shoal.reproduce.claims import Settings
 from shoal.scaling import Dynamic, Linear, Measured
 from shoal.scaling.measured import interpolate_lr
 from shoal.study.advise.step_time import StepTime
@@ -38,13 +38,13 @@ def has_reached_goal(spec: StudySpec, model: nn.Module, step: int) -> bool:
     )
 
 
-def model_step_time(design: LoopDesign, spec: StudySpec) -> StepTime:
+def model_step_time(design: Settings, spec: StudySpec) -> StepTime:
     size = sum(p.nbytes for p in spec.resolved.build(0).parameters())
-    return StepTime(compute_seconds=design.compute_seconds).with_link(design.link, size)
+    return StepTime(compute_seconds=design["compute_seconds"]).with_link(design["link"], size)
 
 
 def train_on_trace(
-    design: LoopDesign, study: Path, method: str, batch: int, seed: int
+    design: Settings, study: Path, method: str, batch: int, seed: int
 ) -> dict[str, object]:
     """Return the simulated time and cost to the goal, which are None if the run missed it.
 
@@ -53,18 +53,18 @@ def train_on_trace(
     spec, rule = load_study(study), Measured(study)
     workload, advice, step_time = spec.resolved, rule.advice, model_step_time(design, spec)
     options: dict[str, Any] = {
-        ADVISED: {"scaling": rule, "batch_policy": "advised"},
-        DYNAMIC: {"scaling": Dynamic(reference_batch=batch)},
-        LINEAR: {"scaling": Linear(reference_batch=batch)},
-        CONSTANT: {"batch_policy": f"constant:{batch}"},
+        "advised": {"scaling": rule, "batch_policy": "advised"},
+        "dynamic": {"scaling": Dynamic(reference_batch=batch)},
+        "linear": {"scaling": Linear(reference_batch=batch)},
+        "constant": {"batch_policy": f"constant:{batch}"},
     }[method]
     settings = dict(advice.optimizer)
-    if method != ADVISED:
+    if method != "advised":
         effective = interpolate_lr(advice.global_batches, advice.effective_lrs, batch)
         settings["lr"] = effective * (1 - settings.get("momentum", 0.0))
 
     def count_available(period: int) -> int:
-        return Random(f"{seed} {period}").randint(1, design.most_workers)
+        return Random(f"{seed} {period}").randint(1, design["most_workers"])
 
     model, world = workload.build(seed), VirtualWorld(count_available(0))
     optimizer = create_optimizer(model, **settings)
@@ -80,8 +80,8 @@ def train_on_trace(
         )
         for samples in fleet.steps(
             workload.dataset("train"),
-            max_steps=math.ceil(design.limit_seconds / design.compute_seconds),
-            local_batch=design.local_batch,
+            max_steps=math.ceil(design["limit_seconds"] / design["compute_seconds"]),
+            local_batch=design["local_batch"],
             drop_last=True,
         ):
             workers, passes = fleet.workers, passes + 1
@@ -92,12 +92,12 @@ def train_on_trace(
             taken += step_time.communication_seconds(workers)
             seconds, cost, passes = seconds + taken, cost + workers * taken, 0
             history.append((seconds, workers))
-            if seconds > design.limit_seconds:
+            if seconds > design["limit_seconds"]:
                 fleet.stop()
             elif has_reached_goal(spec, model, fleet.step_count):
                 result = {"seconds": seconds, "worker_seconds": cost, "steps": fleet.step_count}
                 fleet.stop()
-            elif (now := int(seconds / design.change_seconds)) != period:
+            elif (now := int(seconds / design["change_seconds"])) != period:
                 period = now
                 world.resize(count_available(period))
     return {**result, "history": history}

@@ -1,9 +1,11 @@
-"""The size of each experiment, and the training runs that it compares."""
+"""The training runs that ``shoal reproduce models`` compares, and what its claims measure.
+
+Each function takes an experiment's ``training`` table, a method's table, a learning rate and a seed.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator
 from math import isfinite, nan
 from typing import Any
 
@@ -11,108 +13,83 @@ import numpy as np
 import torch
 from torch import nn
 
+from shoal.reproduce.claims import Measurement, Settings
+from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.dynamic.stepping import RateScheduler
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.leader.methods import choose_trigger, make_rule
 from shoal.reproduce.leader.training import ERROR, LOSS, evaluate_model
 from shoal.reproduce.models.workloads import build_workload
-from shoal.scaling import Dynamic, Linear, Unscaled, schedules
-from shoal.scaling.base import Rule
+from shoal.reproduce.runs import Runs, collect, describe_difference, measure_slopes
+from shoal.scaling import Unscaled, schedules
+from shoal.scaling.registry import by_name
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.training import OptimizerConfig
 from shoal.study.workloads.workload import Workload
 
-STATIC, LINEAR, DYNAMIC = "static", "immediate linear", "Dynamic SGD"
-BATCHES = {f"batch {batch}": batch for batch in (2, 8, 32, 128, 512)}
-SMOOTHING = {f"batch {b} smoothing {s:g}": (b, s) for b in (32, 512) for s in (0.0, 0.1)}
-MOMENTUM, WEIGHT_DECAY = 0.9, 1e-4
+MOMENTUM = 0.9
+WEIGHT_DECAY = 1e-4
 
 
-@dataclass(frozen=True)
-class ModelSettings:
-    """The size of one experiment.
+def _load(size: Settings) -> Workload:
+    return build_workload(size["model"], size["width"], size["side"])
 
-    Attributes:
-        side: Image size in pixels, or sequence length.
-        samples: Training samples per run. A run toward a goal gives up after
-            samples (B / 512 + 1 / 8), since a small batch B needs fewer.
-        lr: The learning rate, or where its tuning starts.
-        goal: The validation ``metric`` to reach.
-    """
 
-    model: str
-    width: int
-    side: int
-    samples: int
-    lr: float
-    metric: str = ERROR
-    local_batch: int = 128
-    sync_every: int = 16
-    goal: float = 0.0
-
-    @property
-    def workload(self) -> Workload:
-        return build_workload(self.model, self.width, self.side)
+def check_data(context: ExperimentContext) -> None:
+    _load(context.settings["training"])
 
 
 def _take_steps(
-    workload: Workload,
-    model: nn.Module,
-    batches: list[int],
-    lr: float,
-    seed: int,
-    *,
-    rule: Callable[..., Rule[Any]] = Unscaled,
-    decay: bool = True,
-    **options: Any,
+    workload: Workload, model: nn.Module, batches: list[int], lr: float, seed: int, **options: Any
 ) -> Iterator[float]:
-    """Train with momentum and yield each step's loss. One pass per global batch synchronizes BatchNorm."""
-    count, total, random = workload.samples("train"), sum(batches), np.random.default_rng(seed)
+    """Train with momentum and yield each step's loss. One pass per global batch synchronizes BatchNorm.
+
+    ``options`` may name a scaling ``rule`` and turn off the cosine ``decay``. Others go to SGD.
+    """
+    count = workload.samples("train")
+    total = sum(batches)
+    random = np.random.default_rng(seed)
     order = np.concatenate([random.permutation(count) for _ in range(total // count + 1)])
-    schedule = schedules.cosine(warmup_samples=total // 20) if decay else schedules.constant()
-    scheduler = RateScheduler(
-        rule(reference_batch=batches[0]),
-        schedule.resolve(total),
-        momentum=MOMENTUM,
-        epoch_samples=count,
-        global_batch=batches[0],
-    )
+    cosine = schedules.cosine(warmup_samples=total // 20)
+    schedule = cosine if options.pop("decay", True) else schedules.constant()
+    rule = by_name(options.pop("rule", Unscaled.name), reference_batch=batches[0])
+    scheduler = RateScheduler(rule, schedule.resolve(total), MOMENTUM, count, batches[0])
     optimizer = torch.optim.SGD(model.parameters(), lr, MOMENTUM, foreach=True, **options)
     for size in batches:
         (batch,) = workload.batches("train", order[scheduler.samples :][:size])
         loss, _ = workload.batch_loss(model, batch)
-        scheduler.take_step(optimizer, loss, base_lr=lr, global_batch=size)
+        scheduler.take_step(optimizer, loss, lr, size)
         yield loss.item()
 
 
-def train_elastic(settings: ModelSettings, method: str, lr: float, seed: int) -> JobResult:
-    """Train on 8 workers. Unless the method is static, grow to 128 after a quarter of the samples."""
-    workload, small = settings.workload, 8 * settings.local_batch
-    large, quarter = small if method == STATIC else 16 * small, settings.samples // 4
+def train_elastic(size: Settings, method: Settings, lr: float, seed: int) -> JobResult:
+    """Train on 8 workers, and on the method's ``workers`` after a quarter of the samples."""
+    workload = _load(size)
+    small, large = (workers * size["local_batch"] for workers in (8, method["workers"]))
+    quarter = size["samples"] // 4
     batches = [small] * (quarter // small) + [large] * (3 * quarter // large)
-    model, rule = workload.build(seed), Dynamic if method == DYNAMIC else Linear
-    losses = [
-        *_take_steps(workload, model, batches, lr, seed, rule=rule, weight_decay=WEIGHT_DECAY)
-    ]
+    model = workload.build(seed)
+    options = {"rule": method["rule"], "weight_decay": WEIGHT_DECAY}
+    losses = list(_take_steps(workload, model, batches, lr, seed, **options))
     return {
-        "error": 100 * workload.evaluate(model, "test")[settings.metric],
+        "error": 100 * workload.evaluate(model, "test")[size["metric"]],
         "spike": float(spikes(np.array(losses)[:, None], np.array(batches))[0]),
     }
 
 
-def train_workers(settings: ModelSettings, method: str, lr: float, seed: int) -> JobResult:
+def train_workers(size: Settings, method: Settings, lr: float, seed: int) -> JobResult:
     """Train 4 workers under a sync rule. As in Teng et al., only CNN7 has a constant learning rate."""
-    rule = make_rule(method, settings.sync_every)
+    rule = make_rule(method["rule"], size["sync_every"])
     setup = SimulationConfig(
-        workload=settings.workload,
+        workload=_load(size),
         rule=rule,
         trigger=choose_trigger(rule),
-        samples=settings.samples,
+        samples=size["samples"],
         workers=4,
-        local_batch=settings.local_batch,
+        local_batch=size["local_batch"],
         optimizer=OptimizerConfig(kind="sgd", lr=lr, weight_decay=WEIGHT_DECAY),
-        schedule=None if settings.model == "cnn7" else schedules.step([3 * settings.samples // 4]),
+        schedule=None if size["model"] == "cnn7" else schedules.step([3 * size["samples"] // 4]),
         seed=seed,
         probe_samples=1024,
         models=(),
@@ -120,27 +97,48 @@ def train_workers(settings: ModelSettings, method: str, lr: float, seed: int) ->
     return evaluate_model(setup, "mean")
 
 
-def train_to_goal(settings: ModelSettings, method: str, lr: float, seed: int) -> JobResult:
-    """Count the steps to the goal at a constant learning rate, evaluating after every 15 % more."""
-    workload, batch = settings.workload, BATCHES[method]
-    batches = [batch] * int(settings.samples * (1 / 512 + 1 / (8 * batch)))
-    model, due, value = workload.build(seed), len(batches) / 16, nan
+def train_to_goal(size: Settings, method: Settings, lr: float, seed: int) -> JobResult:
+    """Count the steps to the goal at a constant learning rate, evaluating after every 15 % more.
+
+    The run gives up after samples (B / 512 + 1 / 8), since a small batch B needs fewer.
+    """
+    workload = _load(size)
+    batches = [method["batch"]] * int(size["samples"] * (1 / 512 + 1 / (8 * method["batch"])))
+    model = workload.build(seed)
+    due = len(batches) / 16
+    value = nan
     losses = _take_steps(workload, model, batches, lr, seed, decay=False, nesterov=True)
     for step, loss in enumerate(losses, start=1):
         if not isfinite(loss):
             return {"steps": nan, "score": (nan, nan)}
         if step >= due:
-            due, value = 1.15 * step, workload.evaluate(model)[settings.metric]
-            if value < settings.goal:
+            due = 1.15 * step
+            value = workload.evaluate(model)[size["metric"]]
+            if value < size["goal"]:
                 return {"steps": step, "score": (step, value)}
     return {"steps": nan, "score": (nan, value)}
 
 
-def train_smoothed(settings: ModelSettings, method: str, lr: float, seed: int) -> JobResult:
+def train_smoothed(size: Settings, method: Settings, lr: float, seed: int) -> JobResult:
     """Train for a fixed number of samples, with or without label smoothing."""
-    batch, smoothing = SMOOTHING[method]
-    workload = settings.workload.tuned({"label_smoothing": smoothing})
-    model, batches = workload.build(seed), [batch] * (settings.samples // batch)
+    workload = _load(size).tuned({"label_smoothing": method["smoothing"]})
+    model = workload.build(seed)
+    batches = [method["batch"]] * (size["samples"] // method["batch"])
     list(_take_steps(workload, model, batches, lr, seed, nesterov=True))
     val, test = (workload.evaluate(model, split) for split in ("val", "test"))
     return {"error": 100 * test[ERROR], "score": (val[ERROR], val[LOSS])}
+
+
+def measure_curve(runs: Runs) -> Measurement:
+    """Measure the slopes of the mean log steps of methods named "batch B"."""
+    batches = [int(name.split()[1]) for name in runs]
+    log_steps = np.log([collect(own, "steps") for own in runs.values()])
+    return measure_slopes(batches, log_steps.mean(axis=1))
+
+
+def measure_smoothing(runs: Runs) -> Measurement:
+    """Measure by how much more smoothing changes the error at the large batch than at the small one."""
+    small, small_smoothed, large, large_smoothed = (collect(own, "error") for own in runs.values())
+    change = large_smoothed - large
+    found = describe_difference(change - (small_smoothed - small))
+    return found | {"change_at_large_batch": float(change.mean())}

@@ -9,7 +9,7 @@ batched matrix products. Per seed the arithmetic is that of an ordinary model un
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -24,7 +24,6 @@ from shoal.reproduce.problems.counter_rng import keyed_integers
 SIDE = 8
 CLASSES = 10
 LARGEST_VALUE = 16
-TRAIN_SAMPLES = 1437
 TEST_SAMPLES = 360
 SPLIT_SEED = 0
 
@@ -129,29 +128,15 @@ class StackedMLP(nn.Module):
             self.weights.append(nn.Parameter(torch.stack(drawn) * (2 / inputs) ** 0.5))
             self.biases.append(nn.Parameter(torch.zeros(len(seeds), 1, outputs)))
 
-    def _layers(self) -> Iterator[tuple[Tensor, Tensor]]:
-        return zip(self.weights, self.biases, strict=True)
-
     def forward(self, inputs: Tensor) -> Tensor:
         """Map inputs of shape (seeds or 1, samples, 64) to logits of shape (seeds, samples, 10)."""
         hidden = inputs.expand(len(self.weights[0]), -1, -1)
         last = len(self.weights) - 1
-        for layer, (weight, bias) in enumerate(self._layers()):
+        for layer, (weight, bias) in enumerate(zip(self.weights, self.biases, strict=True)):
             hidden = torch.baddbmm(bias, hidden, weight)
             if layer != last:
                 hidden = hidden.relu()
         return hidden
-
-    def member(self, row: int) -> nn.Sequential:
-        """A copy of the run at ``row`` as an ordinary model of ``nn.Linear`` and ``nn.ReLU``."""
-        modules: list[nn.Module] = []
-        for weight, bias in self._layers():
-            linear = nn.Linear(weight.shape[1], weight.shape[2])
-            with torch.no_grad():
-                linear.weight.copy_(weight[row].T)
-                linear.bias.copy_(bias[row, 0])
-            modules += [linear, nn.ReLU()]
-        return nn.Sequential(*modules[:-1])
 
 
 def losses(logits: Tensor, labels: Tensor) -> Tensor:

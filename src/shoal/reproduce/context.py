@@ -1,0 +1,183 @@
+"""What an experiment is given, and how it reports claims, tables, figures and caveats."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TextIO
+
+import numpy as np
+
+from shoal.report.panels import Axis, Chart, Panel
+from shoal.report.tables import Table
+from shoal.reproduce.claims import Settings
+from shoal.reproduce.jobs import (
+    JobLimitError,
+    JobPool,
+    ResultCache,
+    TrainingJob,
+    resolve_processes,
+    stop_on_sigterm,
+)
+from shoal.reproduce.paper import Paper
+from shoal.reproduce.progress import ProgressMeter
+from shoal.reproduce.result import ReproductionResult, format_value
+from shoal.reproduce.statistics import format_mean_error
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReproductionOptions:
+    """Command-line options. ``long_limit`` caps the new runs of all long experiments together."""
+
+    directory: Path
+    is_quick: bool = False
+    is_long: bool = False
+    long_limit: int | None = None
+    processes: int | None = None
+    seed_base: int | None = None
+    only: Sequence[str] = ()
+    data: Path | None = None
+
+
+class ExperimentContext:
+    """The state of a reproduction, which its experiments receive in turn.
+
+    The text of tables, figures and caveats comes from the paper's TOML file. Its ``{fields}`` are
+    filled from the paper's ``text``, the experiment's settings, ``seed_count`` and the keyword
+    arguments of the call.
+
+    Attributes:
+        experiment: The one that is running.
+        progress: Its meter. Set ``total`` if that is known only at run time.
+        remaining: How many new long runs may still start, or None for no limit.
+        shared: Objects for later experiments. They are not saved.
+        unfinished: An experiment that stops early sets a sentence that says how far it got.
+    """
+
+    def __init__(self, paper: Paper, options: ReproductionOptions, stream: TextIO) -> None:
+        self.paper = paper
+        self.options = options
+        self.stream = stream
+        self.experiment = paper.experiments[0]
+        self.processes = resolve_processes(options.processes)
+        self.progress = ProgressMeter(1, stream=stream)
+        self.remaining = options.long_limit
+        self.result = ReproductionResult(paper)
+        self.raw = self.result.raw
+        self.shared: dict[str, Any] = {}
+        self.unfinished: str | None = None
+
+    @property
+    def settings(self) -> Settings:
+        return self.experiment.settings
+
+    def tick(self, label: str) -> None:
+        """Report one unit of progress."""
+        self.progress.advance(1, label)
+
+    def jobs(self, cache: ResultCache | None = None) -> JobPool:
+        """Create a pool that ticks once per job. The run limit does not apply to it."""
+        return JobPool(self.processes, cache, on_result=lambda job, _: self.tick(job.name))
+
+    @contextlib.contextmanager
+    def resumable_jobs(self, folder: str, key: Settings, total: int) -> Iterator[JobPool]:
+        """Yield a pool for about ``total`` jobs, cached in ``folder`` under the settings ``key``.
+
+        Ctrl-C, SIGTERM and the run limit end the block without an error. The experiment then
+        reports what is in ``pool.finished`` and sets ``unfinished``.
+        """
+
+        def report(job: TrainingJob, is_new: bool) -> None:
+            if is_new:
+                self.tick(job.name)
+            else:
+                self.progress.skip(1)
+            self.progress.log(f"{job.name}: {'done' if is_new else 'cached'}")
+
+        self.progress.total = total
+        cache = ResultCache(directory=self.options.directory / folder, settings=key)
+        pool = JobPool(self.processes, cache, limit=self.remaining, on_result=report)
+        with pool, contextlib.suppress(JobLimitError, KeyboardInterrupt), stop_on_sigterm():
+            yield pool
+        self.remaining = pool.remaining
+
+    def judge(
+        self, data: Any, *ids: str, seeds: Sequence[int] | None = None, is_valid: bool = True
+    ) -> None:
+        """Judge claims on ``data``: by default the experiment's, with the seeds of its settings."""
+        used = self.settings.get("seeds", ()) if seeds is None else seeds
+        for id in ids or self.experiment.claims:
+            self.result.judged[id] = self.paper.claims[id].judge(data, used, is_valid)
+
+    def explain_not_run(self, reason: str) -> None:
+        """Give the reason for those of the experiment's claims that get no verdict."""
+        self.result.reasons |= dict.fromkeys(self.experiment.claims, reason)
+
+    def caveat(self, name: str, /, **fields: Any) -> None:
+        """Report the caveat ``text.NAME``."""
+        self.result.caveats.append(self._fill(self.paper.text[name], fields))
+
+    def table(
+        self, name: str, rows: Iterable[Sequence[Any]], more: Iterable[Any] = (), /, **fields: Any
+    ) -> None:
+        """Report rows under the ``title``, ``columns`` and ``note`` of ``tables.NAME``.
+
+        A column is a title, or a title and a style for :func:`convert_cell`. ``more`` appends the
+        columns that are known only at run time.
+        """
+        layout = self.paper.tables[name]
+        columns = [(c, None) if isinstance(c, str) else c for c in (*layout["columns"], *more)]
+        cells = [
+            [convert_cell(cell, style) for cell, (_, style) in zip(row, columns, strict=True)]
+            for row in rows
+        ]
+        words = {key: self._fill(layout.get(key, ""), fields) for key in ("title", "note")}
+        words["id"] = f"table-{len(self.result.tables) + 1}"
+        head = [title for title, _ in columns]
+        self.result.tables.append(Table.of_rows(head, cells, format_value, "", **words))
+
+    def figure(self, name: str, /, **fields: Any) -> list[Panel]:
+        """Report ``figures.NAME``, and return its empty panels for the caller to draw on.
+
+        The entry has a ``caption``, a list of ``panels``, optionally a ``file`` name, and other
+        fields of a ``Chart``. A panel has fields of a ``Panel``, with tables for ``x`` and ``y``.
+        """
+        layout = self._fill(self.paper.figures[name], fields)
+        panels = [
+            Panel(x=Axis(**panel.pop("x", {})), y=Axis(**panel.pop("y", {})), **panel)
+            for panel in layout.pop("panels")
+        ]
+        path = f"figures/{layout.pop('file', name)}.svg"
+        self.result.figures[path] = (layout.pop("caption"), Chart(panels, **layout))
+        return panels
+
+    def _fill(self, layout: Any, fields: Settings) -> Any:
+        """Copy a string or a nested table, with the fields of every string filled in."""
+        if isinstance(layout, Mapping):
+            return {key: self._fill(value, fields) for key, value in layout.items()}
+        if isinstance(layout, list):
+            return [self._fill(value, fields) for value in layout]
+        known = {**self.paper.text, **self.settings, **fields}
+        known["seed_count"] = np.size(known.get("seeds", ()))
+        return layout.format(**known) if isinstance(layout, str) else layout
+
+
+def convert_cell(cell: Any, style: int | str | None) -> Any:
+    """Round a number to ``style`` decimals, or format it by the template ``style``.
+
+    A list or array holds one value per seed, and an empty one is a missing cell. A style applies
+    to its mean. Without a style it becomes "mean (standard error)".
+
+    Example:
+        >>> convert_cell(0.126, 2), convert_cell([1.0, 3.0], "{:g} s"), convert_cell([1, 3], None)
+        (0.13, '2 s', '2.00 (1.00)')
+    """
+    if isinstance(cell, list | np.ndarray):
+        if style is None or not len(cell):
+            return format_mean_error(cell)
+        cell = np.mean(cell)
+    if style is None or cell is None or isinstance(cell, str):
+        return cell
+    return round(float(cell), style) if isinstance(style, int) else style.format(cell)
