@@ -1,6 +1,5 @@
 """A paper defined as a plain list of experiments."""
 
-import io
 import json
 from dataclasses import replace
 from functools import partial
@@ -10,42 +9,51 @@ import pytest
 import torch
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.harness import (
-    Experiment,
-    ExperimentContext,
-    ExperimentResult,
-    Paper,
-    ReproductionOptions,
-    run_paper,
-)
-from shoal.reproduce.jobs import ResultCache, TrainingJob
-from shoal.reproduce.result import ClaimSpec, ReproductionResult
+from shoal.reproduce.claims import Claim, resolve
+from shoal.reproduce.jobs import TrainingJob
+from shoal.reproduce.paper import Experiment, Paper, load_paper
+from tests.reproduce.support import run
+
+
+def add_jobs(context) -> None:
+    name = context.experiment.name
+    jobs = [TrainingJob(name=str(n), run=partial(dict, n=n)) for n in range(3)]
+    with context.resumable_jobs(name, {}, len(jobs)) as pool:
+        context.judge({"value": sum(values["n"] for values in pool.run(jobs))})
+    if len(pool.finished) < len(jobs):
+        context.unfinished = f"{name} finished {len(pool.finished)} jobs."
+
+
+@pytest.fixture(autouse=True)
+def plain_functions(monkeypatch):
+    monkeypatch.setattr("shoal.reproduce.harness.resolve", lambda function: function)
 
 
 def resumable(name: str) -> Experiment:
-    spec = ClaimSpec(id=name, claim="The jobs add up.", criterion="their sum is 3")
-
-    def measure(context: ExperimentContext) -> ExperimentResult:
-        jobs = [TrainingJob(name=str(n), run=partial(dict, n=n)) for n in range(3)]
-        cache = ResultCache(directory=context.options.directory / name, settings={})
-        with context.resumable_jobs(cache, len(jobs)) as pool:
-            pool.run(jobs)
-        if len(pool.finished) < len(jobs):
-            return ExperimentResult(unfinished=f"{name} finished {len(pool.finished)} jobs.")
-        total = sum(values["n"] for values in pool.finished.values())
-        return ExperimentResult(claims=(spec.judge(holds=total == 3, value=total),))
-
-    return Experiment(name, measure, (spec,), when="long")
+    return Experiment(name=name, run=add_jobs, claims=[name], when="long")
 
 
-def run(directory: Path, *experiments: Experiment, **flags) -> ReproductionResult:
-    paper = Paper(name="test", title="Test", dataset="none", experiments=experiments)
-    options = ReproductionOptions(directory=directory, processes=1, **flags)
-    return run_paper(paper, options, io.StringIO())
+def run_all(directory: Path, *experiments: Experiment, **flags):
+    claims = {
+        id: Claim(id=id, claim="", criterion="", bounds={"value": {"equals": 3}}) for id in "ABC"
+    }
+    paper = Paper(name="test", title="Test", dataset="", experiments=experiments, claims=claims)
+    return run(paper, directory, **flags)
 
 
-def test_claims_of_skipped_experiments_are_not_run(tmp_path: Path) -> None:
-    result = run(tmp_path, replace(resumable("A"), when="full"), resumable("B"), is_quick=True)
+@pytest.mark.parametrize("name", ["dynamic", "batch-size", "leader", "models", "cifar10", "loop"])
+def test_a_paper_names_existing_functions_and_claims(name) -> None:
+    paper = load_paper(name)
+    names = [claim.measure for claim in paper.claims.values()]
+    names += [n for e in paper.experiments for n in (e.run, e.check, e.settings.get("train"))]
+    assert all(callable(resolve(function)) for function in names if function)
+    listed = [id for experiment in paper.experiments for id in experiment.claims]
+    assert sorted(listed) == sorted(id for id in paper.claims if not id.startswith("Q"))
+    assert all(claim.claim and claim.criterion and claim.bounds for claim in paper.claims.values())
+
+
+def test_claims_of_skipped_experiments_are_not_run_all(tmp_path: Path) -> None:
+    result = run_all(tmp_path, replace(resumable("A"), when="full"), resumable("B"), is_quick=True)
     assert [claim.verdict for claim in result.claims] == ["not run"] * 2
     assert "--quick" in result.not_run["A"] and "--long" in result.not_run["B"]
 
@@ -53,18 +61,18 @@ def test_claims_of_skipped_experiments_are_not_run(tmp_path: Path) -> None:
 def test_long_experiments_share_the_limit_and_resume(tmp_path: Path) -> None:
     experiments = [resumable(name) for name in "ABC"]
     with pytest.raises(ResumableStop, match="B finished 2 jobs"):
-        run(tmp_path, *experiments, is_long=True, long_limit=5)
+        run_all(tmp_path, *experiments, is_long=True, long_limit=5)
     assert set(json.loads((tmp_path / "result.json").read_text())["not_run"]) == {"B", "C"}
-    result = run(tmp_path, *experiments, is_long=True, long_limit=4)
+    result = run_all(tmp_path, *experiments, is_long=True, long_limit=4)
     assert [claim.verdict for claim in result.claims] == ["shown"] * 3
 
 
 def test_missing_data_fails_before_any_experiment_runs(tmp_path: Path) -> None:
-    def check() -> None:
+    def check(context) -> None:
         raise UsageError("no data")
 
     with pytest.raises(UsageError, match="no data"):
-        run(tmp_path, resumable("A"), replace(resumable("B"), check=check), is_long=True)
+        run_all(tmp_path, resumable("A"), replace(resumable("B"), check=check), is_long=True)
     assert not list(tmp_path.iterdir())
 
 
@@ -73,17 +81,17 @@ def test_thread_count_is_one_and_then_restored(
 ) -> None:
     request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(2)
-    probe = Experiment("probe", lambda _: ExperimentResult(raw={"n": torch.get_num_threads()}))
-    assert run(tmp_path, probe).raw == {"n": 1}
+    probe = Experiment(name="probe", run=lambda c: c.raw.update(n=torch.get_num_threads()))
+    assert run_all(tmp_path, probe).raw == {"n": 1}
     assert torch.get_num_threads() == 2
 
 
 def test_only_selects_experiments(tmp_path: Path) -> None:
     both = resumable("A"), resumable("B")
-    result = run(tmp_path, *both, is_long=True, only=("B",))
+    result = run_all(tmp_path, *both, is_long=True, only=("B",))
     assert [claim.verdict for claim in result.claims] == ["not run", "shown"]
     assert result.environment["command"] == "shoal reproduce test --long --only B"
     with pytest.raises(UsageError, match="--only takes A, B"):
-        run(tmp_path, *both, only=("C",))
+        run_all(tmp_path, *both, only=("C",))
     with pytest.raises(UsageError, match="--long was not given"):
-        run(tmp_path, *both, only=("B",))
+        run_all(tmp_path, *both, only=("B",))

@@ -1,7 +1,6 @@
 """The experiments on the papers' architectures, at toy size."""
 
 import json
-from dataclasses import replace
 from functools import cache
 
 import numpy as np
@@ -10,12 +9,17 @@ import torch
 from typer.testing import CliRunner
 
 from shoal.cli.reproduce import reproduce
-from shoal.reproduce.leader import followups
-from shoal.reproduce.leader.long import LeaderLongSettings
-from shoal.reproduce.models import run, training, workloads
+from shoal.reproduce.leader import long
+from shoal.reproduce.models import training, workloads
 from shoal.reproduce.models.linear_range import expected_loss
+from shoal.reproduce.paper import load_paper, merge
 from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
+from shoal.reproduce.runs import train_method
 from shoal.study.workloads.load import load_workload
+from tests.reproduce.support import shown
+
+PAPER = load_paper("models")
+SETTINGS = {e.name: e.settings for e in PAPER.experiments[1:]}
 
 
 @pytest.fixture
@@ -57,20 +61,21 @@ def test_masks_and_boxes_describe_the_scene(images):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", run.SIZES)
+@pytest.mark.parametrize("name", SETTINGS)
 def test_runs_are_finite_and_repeatable(images, name):
-    size = replace(run.SIZES[name], width=4, samples=512, sync_every=1, goal=99.0)
-    comparison = run.build_comparison(name, size)
-    first, again = (comparison.train([*comparison.rates][-1], 0.01, 0) for _ in range(2))
+    small = {"width": 4, "samples": 512, "sync_every": 1, "goal": 99.0}
+    settings = merge(SETTINGS[name], {"training": small})
+    first, again = (train_method(settings, [*settings["methods"]][-1], 0.01, 0) for _ in range(2))
     assert first == again
-    assert np.isfinite([first[metric] for metric in comparison.metrics]).all()
+    assert np.isfinite([first[metric] for metric in settings["metrics"]]).all()
 
 
 @pytest.mark.slow
 def test_leader_followups_learn(monkeypatch):
-    monkeypatch.setattr(followups, "load_images", lambda settings: load_workload("digits_tiny"))
-    for comparison in followups.list_comparisons(LeaderLongSettings(rounds=2)):
-        assert comparison.train([*comparison.rates][-1], 0.1, 0)["error"] < 50
+    monkeypatch.setattr(long, "load_images", lambda settings: load_workload("digits_tiny"))
+    for experiment in load_paper("leader").experiments[-2:]:
+        settings = merge(experiment.settings, {"training": {"rounds": 2}})
+        assert train_method(settings, [*settings["methods"]][-1], 0.1, 0)["error"] < 50
 
 
 @pytest.mark.parametrize(
@@ -83,13 +88,13 @@ def test_leader_followups_learn(monkeypatch):
     ],
 )
 def test_a_curve_needs_both_regimes_and_every_point(steps, holds):
-    found = dict(zip(training.BATCHES, np.array(steps)[:, None], strict=True))
-    assert run.judge_curve({"steps": found})[0] is holds
+    methods = zip(SETTINGS["curve-lstm"]["methods"], steps, strict=True)
+    assert shown(PAPER, "curve-lstm", {m: [{"steps": s}] for m, s in methods}) is holds
 
 
 @pytest.mark.parametrize(
     ("errors", "holds"), [([9, 9, 12, 11], True), ([9, 7, 12, 11], False), ([9, 11, 12, 13], False)]
 )
 def test_smoothing_must_help_the_large_batch_more(errors, holds):
-    found = dict(zip(training.SMOOTHING, np.array(errors)[:, None], strict=True))
-    assert run.judge_smoothing({"error": found})[0] is holds
+    methods = zip(SETTINGS["smoothing"]["methods"], errors, strict=True)
+    assert shown(PAPER, "smoothing", {m: [{"error": e}] for m, e in methods}) is holds

@@ -6,37 +6,37 @@ from pathlib import Path
 import pytest
 
 from shoal._support.fs import write_json
+from shoal.report.panels import Chart, Panel
+from shoal.reproduce.claims import Claim
+from shoal.reproduce.paper import Experiment, Paper
 from shoal.reproduce.result import (
-    ClaimSpec,
-    ClaimVerdict,
     ReproductionResult,
-    ResultTable,
     describe_environment,
     format_value,
-    render_report,
     to_json_value,
 )
 
-STATEMENT = ClaimSpec(id="X1", claim="More is more.", criterion="more >= 2")
+CLAIMS = {
+    id: Claim(id=id, claim="c", criterion="k", bounds={"*": {"at_most": 3}})
+    for id in ("X1", "X2", "X3")
+}
 
 
-def result(**changes: object) -> ReproductionResult:
-    claims = (
-        STATEMENT.judge(holds=True, value={"more": 2.5}, seeds=(1, 2)),
-        ClaimSpec(id="X2", claim="c", criterion="k").judge(holds=False, value=float("inf")),
-        ClaimSpec(id="X3", claim="c", criterion="k").not_run(),
-    )
-    values: dict[str, object] = {
-        "name": "made-up",
-        "title": "Made <up>",
-        "claims": claims,
-        "environment": describe_environment(),
-        "not_run": {"X3": "needs 9 seeds & a week"},
-        "tables": (ResultTable(title="t", columns=("a", "b"), rows=(("x", 1.5), ("y", None))),),
-        "caveats": ("small",),
-        "raw": {"numbers": [1.0, float("nan")]},
+def result(second: float = float("inf")) -> ReproductionResult:
+    experiment = Experiment(name="x", run="", claims=list(CLAIMS))
+    paper = Paper(name="x", title="Made <up>", dataset="", experiments=[experiment], claims=CLAIMS)
+    judged = {
+        "X1": CLAIMS["X1"].judge({"more": 2.5, "_hidden": 1}, (1, 2)),
+        "X2": CLAIMS["X2"].judge({"value": second}),
     }
-    return ReproductionResult(**(values | changes))  # type: ignore[arg-type]
+    return ReproductionResult(
+        paper,
+        judged,
+        {"X3": "needs 9 seeds & a week"},
+        figures={"a.svg": ("A picture", Chart([Panel()]))},
+        raw={"numbers": [1.0, float("nan")]},
+        environment=describe_environment(),
+    )
 
 
 def test_result_json_schema(tmp_path: Path) -> None:
@@ -55,16 +55,13 @@ def test_result_json_schema(tmp_path: Path) -> None:
 
 
 def test_strict_ignores_claims_that_were_not_run() -> None:
-    shown = STATEMENT.judge(holds=True, value=1)
-    missing = ClaimSpec(id="X3", claim="c", criterion="k").not_run()
     assert not result().all_tested_shown
-    assert result(claims=(shown, missing)).all_tested_shown
-    assert [shown.verdict, missing.verdict] == [ClaimVerdict.SHOWN, ClaimVerdict.NOT_RUN]
+    assert result(second=3).all_tested_shown
 
 
-def test_duplicate_claim_ids_are_rejected() -> None:
-    with pytest.raises(AssertionError):
-        result(claims=(STATEMENT.not_run(), STATEMENT.not_run()))
+def test_a_bound_on_an_unmeasured_quantity_is_an_error() -> None:
+    with pytest.raises(AssertionError, match="not measured"):
+        Claim(id="X", claim="", criterion="", bounds={"a": {"at_most": 1}}).judge({"b": 0})
 
 
 def test_conversion_to_strict_json() -> None:
@@ -75,8 +72,8 @@ def test_conversion_to_strict_json() -> None:
 
 
 def test_report_escapes_text_and_embeds_figures(tmp_path: Path) -> None:
-    (tmp_path / "a.svg").write_text("<svg xmlns='http://www.w3.org/2000/svg'/>")
-    page = render_report(result(figures=(("a.svg", "A picture"),)), tmp_path)
+    result().write(tmp_path)
+    page = (tmp_path / "report.html").read_text()
     assert "Made &lt;up&gt;" in page and "Made <up>" not in page
     assert "data:image/svg+xml;base64," in page and 'src="a.svg"' not in page
     assert "needs 9 seeds &amp; a week" in page

@@ -12,29 +12,28 @@ import numpy as np
 import pytest
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.batch_size import (
-    budgets,
-    criteria,
-    crosscheck,
-    long,
-    quadratic,
-    rederive,
-    studies,
-)
-from shoal.reproduce.batch_size.run import PAPER
-from shoal.reproduce.harness import ReproductionOptions, run_paper
-from shoal.reproduce.problems.quadratic_study import QuadraticOptimum
-from shoal.reproduce.result import ClaimVerdict, ReproductionResult
+from shoal.reproduce.batch_size import budgets, crosscheck, digits, long, rederive, studies
+from shoal.reproduce.claims import ClaimVerdict
+from shoal.reproduce.context import ReproductionOptions
+from shoal.reproduce.harness import run_paper
+from shoal.reproduce.result import ReproductionResult
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
 from shoal.study.analysis.tables import MetricColumn, read_study
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.runner import StudyRunner
 from shoal.study.run import begin, run_study
+from shoal.study.spec_file import spec_from
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
+from tests.reproduce.support import select
 
 # Keep the module on one worker so that its fixtures are built once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_run")]
 
+PAPER = select(
+    "batch-size",
+    {"quadratic": {"coordinates": 30}}
+    | {name: {} for name in ("digits-quick", "digits", "digits-full", "long")},
+)
 CURVES = SyntheticCurves(
     smallest_steps=30, fewest_samples=240, goal=0.06, luck=0.2, noise=0.05, stable_lr=2.0
 )
@@ -45,7 +44,7 @@ def run(directory: Path, **options) -> ReproductionResult:
 
 
 def synthetic_spec(is_full: bool) -> StudySpec:
-    spec = studies.full_spec(repeats=2) if is_full else studies.digits_spec(repeats=2)
+    spec = spec_from(PAPER.experiments[3 if is_full else 2].settings["study"] | {"repeats": 2})
     return dataclasses.replace(
         spec,
         workload=CURVES.workload(),
@@ -61,7 +60,7 @@ def synthetic(directory: Path, is_full: bool = False) -> studies.AnalyzedStudy:
     begin(StudyDirectory(directory), spec, confirm_seeds=0)
     factory = SyntheticWorkshop(CURVES)
     StudyRunner(StudyDirectory(directory), spec, name="one", factory=factory).work()
-    return studies.analyze_tables(spec, directory, read_study(directory))
+    return studies.analyze(spec, directory)
 
 
 @pytest.fixture(scope="module")
@@ -81,8 +80,8 @@ def copied(study: studies.AnalyzedStudy, directory: Path) -> studies.AnalyzedStu
 
 
 def compared(study: studies.AnalyzedStudy) -> crosscheck.CrossCheck:
-    differences = crosscheck.CrossCheck()
-    crosscheck.check_study(study, differences, {})
+    differences = crosscheck.CrossCheck(1e-6)
+    differences.check(study)
     return differences
 
 
@@ -93,7 +92,7 @@ def test_crosscheck_agrees_with_the_analysis(request: pytest.FixtureRequest, kin
     assert differences.found == []
     assert differences.searches == len(study.spec.searches())
     assert differences.numbers > 15 * differences.searches
-    claim = crosscheck.judge_rederived(differences, (1,))
+    claim = PAPER.claims["P11"].judge(differences, (1,))
     assert claim.verdict is ClaimVerdict.SHOWN
     assert any(fit is not None for fit in study.analysis.main.fits.values())
 
@@ -122,12 +121,14 @@ def test_crosscheck_detects_a_modified_row(
     path.write_text("".join(json.dumps(row) + "\n" for row in lines))
     differences = compared(study)
     assert any(str(summary.key) in what for what in differences.found)
-    claim = crosscheck.judge_rederived(differences, ())
+    claim = PAPER.claims["P11"].judge(differences, ())
     assert claim.verdict is ClaimVerdict.NOT_SHOWN and "differ" in str(claim.value)
 
 
 def test_empty_crosscheck_is_not_shown() -> None:
-    assert crosscheck.judge_rederived(crosscheck.CrossCheck(), ()).verdict is ClaimVerdict.NOT_SHOWN
+    assert (
+        PAPER.claims["P11"].judge(crosscheck.CrossCheck(1e-6), ()).verdict is ClaimVerdict.NOT_SHOWN
+    )
 
 
 def test_rederived_likelihood_matches_known_values() -> None:
@@ -148,28 +149,12 @@ def test_recentered_searches_replace_the_originals(
     first, again = stopped_early, copied(stopped_early, tmp_path / "again")
     # The second directory stands for a study with another range at B = 16.
     moved = [("sgd", 16)]
-    merged = studies.merge_recentered(first, again, moved)
+    merged = studies.merge_recentered(first, dict.fromkeys(moved, again))
     taken = [key for key in merged.tables.searches if (key.curve, key.global_batch) in moved]
     assert all(merged.tables[key] is again.tables[key] for key in taken) and len(taken) == 2
-    differences = crosscheck.CrossCheck()
-    crosscheck.check_study(merged, differences, {("sgd", 16): again})
+    differences = crosscheck.CrossCheck(1e-6)
+    differences.check(merged)
     assert differences.found == []
-
-
-def reference_quadratic() -> quadratic.QuadraticStudy:
-    def optima(steps: tuple[int, ...], momentum: float) -> list[QuadraticOptimum]:
-        return [
-            QuadraticOptimum(global_batch=b, steps=s, lr=0.1, momentum=momentum)
-            for b, s in zip(quadratic.BATCHES, steps, strict=True)
-        ]
-
-    sgd, heavy = (
-        optima(quadratic.REFERENCE_SGD, 0.0),
-        optima(quadratic.REFERENCE_MOMENTUM, 0.9),
-    )
-    return quadratic.QuadraticStudy(
-        sgd=sgd, momentum=heavy, cautious_sgd=sgd, cautious_momentum=heavy
-    )
 
 
 @pytest.fixture
@@ -193,12 +178,11 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
             repeats=min(spec.repeats, 2),
         )
 
-    main, whole, quick = studies.digits_spec(), studies.full_spec(), studies.quick_spec()
-    monkeypatch.setattr(quadratic, "run_quadratic", reference_quadratic)
+    sizes = {"digits": (400, 5), "digits-full": (60, 3), "digits-quick": (400, 4)}
     monkeypatch.setattr(studies, "available_cpus", lambda: 1)
-    monkeypatch.setattr(studies, "digits_spec", lambda: shrunk(main, 400, 5))
-    monkeypatch.setattr(studies, "full_spec", lambda: shrunk(whole, 60, 3))
-    monkeypatch.setattr(studies, "quick_spec", lambda: shrunk(quick, 400, 4))
+    monkeypatch.setattr(
+        digits, "spec_from", lambda table: shrunk(spec_from(table), *sizes[table["name"]])
+    )
 
 
 def test_quick_reports_skipped_claims(tmp_path: Path, small: None) -> None:
@@ -226,8 +210,7 @@ def test_default_run_judges_all_but_the_long_claims(
     out = tmp_path / "out"
     result = run(out)
     claims = {claim.id: claim for claim in result.claims}
-    statements = (*criteria.QUADRATIC, *criteria.DIGITS, *criteria.PAPER)
-    assert list(claims) == [s.id for s in statements]
+    assert list(claims) == [id for id in PAPER.claims if not id.startswith("Q")]
     not_run = {name for name, claim in claims.items() if claim.verdict is ClaimVerdict.NOT_RUN}
     assert not_run == {"C2", "C8"}
     assert result.not_run["C2"] == "--long was not given"
@@ -235,17 +218,18 @@ def test_default_run_judges_all_but_the_long_claims(
     # A second run reuses the studies and gives the same verdicts.
     shutil.rmtree(out / "figures")
     again = run(out)
-    assert [c.to_dict() for c in again.claims] == [c.to_dict() for c in result.claims]
+    assert again.to_dict()["claims"] == result.to_dict()["claims"]
     assert (out / "figures" / "steps.svg").exists()
     # An interrupted long experiment keeps those verdicts and reports its own progress.
-    pending = long.load_results(out / "long", {"cnn": 0.2})
-    monkeypatch.setattr(long, "run_long", lambda context: pending)
-    experiments = tuple(dataclasses.replace(e, check=None) for e in PAPER.experiments)
+    monkeypatch.setattr(long, "run_studies", lambda context: {})
+    experiments = tuple(dataclasses.replace(e, check="") for e in PAPER.experiments)
     options = ReproductionOptions(directory=out, is_long=True)
     with pytest.raises(ResumableStop, match="0 of 108"):
         run_paper(dataclasses.replace(PAPER, experiments=experiments), options, io.StringIO())
     document = json.loads((out / "result.json").read_text())
-    assert document["claims"] == [c.to_dict() for c in result.claims]
+    assert document["claims"] == result.to_dict()["claims"]
+    rows = document["tables"][-1]["rows"]
+    assert len(rows) == 6 and {cell for row in rows for cell in row[3:]} == {"-"}
     assert "0 of 108" in document["not_run"]["C8"]
 
 
@@ -268,14 +252,3 @@ def test_goal_is_ten_percent_above_the_best_pilot_error() -> None:
     tables = SimpleNamespace(metric=lambda key, metric: {long.METRIC: column}[metric])
     pilot = SimpleNamespace(spec=synthetic_spec(is_full=True), tables=tables)
     assert long.derive_goal(pilot) == 0.23
-
-
-def test_long_claims_need_finished_searches(tmp_path: Path) -> None:
-    assert [c.verdict for c in long.judge_long(None, None)] == [ClaimVerdict.NOT_RUN] * 2
-    there = long.load_results(tmp_path, {"cnn": 0.2})
-    assert not there.is_complete and there.finished == {"cnn": 0}
-    assert [c.verdict for c in long.judge_long(there, None)] == [ClaimVerdict.NOT_RUN] * 2
-    rows = long.build_table(there).rows
-    assert len(rows) == 6 and [row[2] for row in rows if row[0] == "cnn"] == [0.2] * 2
-    assert {cell for row in rows for cell in row[3:]} == {"-"}
-    assert long.SEARCHES == 108

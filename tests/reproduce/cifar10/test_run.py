@@ -1,6 +1,5 @@
 """The CIFAR-10 experiments, reduced to a few steps on generated data."""
 
-import io
 import json
 import shutil
 from pathlib import Path
@@ -10,10 +9,13 @@ import torch
 
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.cifar10 import criteria, training
-from shoal.reproduce.cifar10.run import build_paper, merge, read_experiments
-from shoal.reproduce.harness import ReproductionOptions, run_paper
+from shoal.reproduce.paper import load_paper, merge
 from shoal.study.recipes.smoke_data import write_smoke_data
+from tests.reproduce.support import run, select
 
+PAPER = load_paper("cifar10")
+TABLES = {experiment.name: experiment.settings for experiment in PAPER.experiments}
+SPEEDUPS = ("leader-16-center", "leader-16-mean")
 NARROW = {"settings": {"workload_parameters": {"verify": False, "width": 2, "holdout": 16}}}
 SIMULATED = {
     "seeds": [1, 2],
@@ -62,9 +64,8 @@ def reproduce(tmp_path, monkeypatch):
     monkeypatch.setattr(training, "_PATIENT_OPTIONS", ())
 
     def reproduce(name, data=tmp_path / "data", **changes):
-        table = merge(read_experiments()[name], NARROW, REDUCED[name], changes)
-        options = ReproductionOptions(directory=tmp_path / "out", processes=1)
-        return run_paper(build_paper(data, {name: table}), options, io.StringIO())
+        paper = select("cifar10", {name: merge(NARROW, REDUCED[name], changes)})
+        return run(paper, tmp_path / "out", data=data)
 
     return reproduce
 
@@ -117,7 +118,7 @@ def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monke
 @pytest.mark.slow
 def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, monkeypatch):
     data = write_smoke_data("cifar10", tmp_path) | {"holdout": 64, "width": 2}
-    table = read_experiments()["dynamic-resnet8"] | {"grow_at_samples": 256, "workers": [4, 8]}
+    table = TABLES["dynamic-resnet8"] | {"grow_at_samples": 256, "workers": [4, 8]}
     own = {"workload_parameters": data, "epochs": 2, "optimizer": {"lr": 0.01}, "seed": 0}
     settings = merge(table["settings"], own, {"grows": True})
     settings |= {
@@ -145,14 +146,15 @@ def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, m
 def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
     stored = Path(__file__).parents[3] / "results" / "cifar10"
     out = shutil.copytree(stored, tmp_path / "out", ignore=shutil.ignore_patterns("work"))
-    result = run_paper(build_paper(None), ReproductionOptions(directory=out), io.StringIO())
+    result = run(PAPER, out)
+    assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
     others = {claim.id: claim.verdict for claim in result.claims if claim.verdict != "shown"}
     documented = ("leader-16-center", "leader-4-tie", "dynamic-fcn-linear", "dynamic-ssd-linear")
     assert others == dict.fromkeys(documented, "not shown")
 
 
 def test_a_resumed_run_still_kills_its_first_worker():
-    table = read_experiments()["elastic"]
+    table = TABLES["elastic"]
     log = [{"kind": "worker_started"}] * 4 + [{"kind": "script", "action": "join", "names": []}]
     workers, (kill, *others) = training.continue_script(table, log)
     assert (workers, kill["name"], others) == (4, "w4", table["events"][2:])
@@ -186,9 +188,9 @@ def test_a_speedup_must_hold_in_every_seed(easgd_steps, verdicts):
         return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
 
     runs = {"leader": [run(100)] * 3, "easgd": [run(steps) for steps in easgd_steps]}
-    judged = [judge(runs) for judge in criteria.list_claims("leader-16").values()]
-    assert [holds for holds, _ in judged] == verdicts
-    assert judged[0][1]["level"] == 40
+    judged = [PAPER.claims[id].judge(runs) for id in SPEEDUPS]
+    assert [claim.verdict == "shown" for claim in judged] == verdicts
+    assert judged[0].value["level"] == 40
 
 
 def test_a_speedup_over_a_baseline_that_misses_the_level_is_a_lower_bound():
@@ -196,6 +198,6 @@ def test_a_speedup_over_a_baseline_that_misses_the_level_is_a_lower_bound():
         curve = [(100, error), (200, error)]
         return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
 
-    for judge in criteria.list_claims("leader-16").values():
-        _, value = judge({"leader": [run(40.0)] * 3, "easgd": [run(41.0)] * 3})
-        assert value["speedup_at_least"] == pytest.approx(2)
+    for id in SPEEDUPS:
+        claim = PAPER.claims[id].judge({"leader": [run(40.0)] * 3, "easgd": [run(41.0)] * 3})
+        assert claim.value["speedup_at_least"] == pytest.approx(2)

@@ -1,39 +1,40 @@
 """Each criterion on both sides of its threshold."""
 
-from dataclasses import replace
-
 import numpy as np
 import pytest
 
-from shoal.reproduce.dynamic.criteria import (
-    PairedRuns,
-    QuadraticPeaks,
-    judge_digits,
-    judge_quadratic,
-)
-from shoal.reproduce.result import ClaimResult, ClaimVerdict
+from shoal.reproduce.claims import ClaimVerdict
+from shoal.reproduce.dynamic.quadratic import LossResponse
+from shoal.reproduce.paper import load_paper
+from tests.reproduce.support import shown
 
-PEAKS = QuadraticPeaks(
-    linear=7.99,
-    ramp_8=2.86,
-    ramp_8r=1.02,
-    update_variance=210.4,
-    drop=1.0,
-    symmetric=12.6,
-    ratio=16,
-    momentum=0.9,
-)
+PAPER = load_paper("dynamic")
+PEAKS = {
+    "linear": 7.99,
+    "ramp_8": 2.86,
+    "ramp_8r": 1.02,
+    "drop": 1.0,
+    "symmetric": 12.6,
+    "update_variance": 210.4,
+}
+PLACES = {
+    "linear": (1, 16, "linear, at once"),
+    "ramp_8": (1, 16, "T=8"),
+    "ramp_8r": (1, 16, "T=8r"),
+    "drop": (16, 1, "linear, at once"),
+    "symmetric": (16, 1, "T=128"),
+}
 
 
-def by_id(claims: tuple[ClaimResult, ...]) -> dict[str, ClaimResult]:
+def by_id(claims):
     return {claim.id: claim for claim in claims}
 
 
-def test_reference_values_pass_the_quadratic_criteria() -> None:
-    claims = judge_quadratic(PEAKS)
-    assert [claim.id for claim in claims] == ["T1", "T2", "T3", "T4", "T5", "T6"]
-    assert {claim.verdict for claim in claims} == {ClaimVerdict.SHOWN}
-    assert PEAKS.update_variance_expected == pytest.approx(210.4)
+def judge_quadratic(peaks):
+    found = {
+        at: LossResponse([peaks[name]], peaks["update_variance"]) for name, at in PLACES.items()
+    }
+    return [PAPER.claims[f"T{n}"].judge(found) for n in range(1, 7)]
 
 
 @pytest.mark.parametrize(
@@ -53,7 +54,7 @@ def test_reference_values_pass_the_quadratic_criteria() -> None:
 )
 def test_quadratic_thresholds(claim: str, field: str, inside: float, outside: float) -> None:
     for value, verdict in ((inside, ClaimVerdict.SHOWN), (outside, ClaimVerdict.NOT_SHOWN)):
-        claims = by_id(judge_quadratic(replace(PEAKS, **{field: value})))
+        claims = by_id(judge_quadratic(PEAKS | {field: value}))
         assert claims[claim].verdict is verdict
         others = [other.verdict for id, other in claims.items() if id != claim]
         assert set(others) == {ClaimVerdict.SHOWN}
@@ -63,21 +64,33 @@ def full(value: float, seeds: int = 16) -> np.ndarray:
     return np.full(seeds, value)
 
 
-def runs(seeds: int = 16, **changes: np.ndarray) -> PairedRuns:
-    base = PairedRuns(
-        seeds=tuple(range(100, 100 + seeds)),
-        static=full(97.4, seeds),
-        linear=full(95.9, seeds),
-        dynamic=full(97.4, seeds),
-        linear_spike=full(0.8, seeds),
-        dynamic_spike=full(0.1, seeds),
-        short_linear=full(90.0, seeds),
-        short_none=full(50.0, seeds),
-    )
-    return replace(base, **changes)
+def runs(**changes: np.ndarray):
+    base = {
+        "static": 97.4,
+        "linear": 95.9,
+        "dynamic": 97.4,
+        "linear_spike": 0.8,
+        "dynamic_spike": 0.1,
+        "short_none": 50.0,
+    }
+    own = {name: full(value) for name, value in base.items()} | changes
+    return {
+        "static 1x": {"accuracy": own["static"]},
+        "linear, at once": {"accuracy": own["linear"], "spike": own["linear_spike"]},
+        "T=8r up, drop at once (default)": {
+            "accuracy": own["dynamic"],
+            "spike": own["dynamic_spike"],
+        },
+        "4 epochs, static 16x, linear": {"accuracy": full(90.0)},
+        "4 epochs, static 16x, none": {"accuracy": own["short_none"]},
+    }
 
 
-def verdicts(given: PairedRuns) -> dict[str, ClaimVerdict]:
+def judge_digits(given):
+    return [PAPER.claims[id].judge(given) for id in ALL_SHOWN]
+
+
+def verdicts(given) -> dict[str, ClaimVerdict]:
     return {claim.id: claim.verdict for claim in judge_digits(given)}
 
 
@@ -86,7 +99,6 @@ ALL_SHOWN = dict.fromkeys(("D1", "D2", "D3", "D4"), ClaimVerdict.SHOWN)
 
 def test_all_digits_claims_can_pass() -> None:
     assert verdicts(runs()) == ALL_SHOWN
-    assert all(claim.seeds == tuple(range(100, 116)) for claim in judge_digits(runs()))
 
 
 def test_kept_accuracy_allows_half_a_point() -> None:
@@ -136,24 +148,9 @@ def test_short_runs_need_twenty_points() -> None:
     assert verdicts(runs(short_none=full(70.1)))["D4"] is ClaimVerdict.NOT_SHOWN
 
 
-def test_too_few_seeds_give_only_smoke_test_verdicts() -> None:
-    found = verdicts(runs(seeds=4))
-    assert {id for id, verdict in found.items() if verdict is ClaimVerdict.NOT_RUN} == set(
-        ALL_SHOWN
-    )
-    assert {id for id, verdict in found.items() if verdict is ClaimVerdict.SHOWN} == {
-        "Q1",
-        "Q3",
-        "Q4",
-    }
-    claims = by_id(judge_digits(runs(seeds=4)))
-    assert claims["D2"].value is None and claims["D2"].seeds == ()
-    assert "4 seeds" in claims["Q1"].criterion and "16 seeds" not in claims["Q1"].criterion
-    assert claims["Q3"].claim.startswith("Smoke test of D3")
-    assert verdicts(runs(seeds=15))["D1"] is ClaimVerdict.NOT_RUN
-
-
-def test_a_smoke_test_can_fail() -> None:
-    poor = runs(seeds=4, dynamic=full(90.0, 4), dynamic_spike=full(0.7, 4))
-    found = verdicts(poor)
-    assert found["Q1"] is ClaimVerdict.NOT_SHOWN and found["Q3"] is ClaimVerdict.NOT_SHOWN
+def test_a_smoke_test_has_the_bounds_of_its_claim() -> None:
+    poor = runs(dynamic=full(90.0), dynamic_spike=full(0.7))
+    assert all(shown(PAPER, id, runs()) for id in ("Q1", "Q3", "Q4"))
+    assert not shown(PAPER, "Q1", poor) and not shown(PAPER, "Q3", poor)
+    assert "4 seeds" in PAPER.claims["Q1"].criterion
+    assert PAPER.claims["Q3"].claim.startswith("Smoke test of D3")

@@ -1,7 +1,5 @@
 """The vectorised training against an ordinary loop, one model at a time."""
 
-from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -9,23 +7,32 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.reproduce.dynamic.digits import DigitsSettings, total_work, train
-from shoal.reproduce.dynamic.methods import (
-    ADASCALE,
-    LEGW,
-    METHODS,
-    WORKER_SAMPLES,
-    alternating,
-)
+from shoal.reproduce.dynamic import digits
 from shoal.reproduce.dynamic.stepping import RateScheduler
+from shoal.reproduce.paper import load_paper
 from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, load_digits_task
-from shoal.scaling import AdaScale, Dynamic, Legw, Linear, schedules
+from shoal.scaling import Legw, schedules
 from shoal.scaling.base import GradientNoise, Rule
+from shoal.scaling.registry import by_name
+from tests.reproduce.problems.test_digits_mlp import unstack
 
 pytestmark = pytest.mark.slow
 
-SETTINGS = DigitsSettings(seeds=(31, 32, 33), epoch_samples=256, warmup_epochs=1)
 EPOCHS = 5
+WORKER_SAMPLES = 8
+FULL = load_paper("dynamic").experiments[1].settings
+SETTINGS = FULL | {
+    "seeds": (31, 32, 33),
+    "epoch_samples": 256,
+    "warmup_epochs": 1,
+    "epochs": EPOCHS,
+    "workers": (1, 4, 1, 8, 2),
+    "block_epochs": 1,
+}
+
+
+def train(task, rule, tick=lambda work: None, **changes):
+    return digits.train(task, {**SETTINGS, "rule": rule, **changes}, tick)
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +41,7 @@ def task() -> DigitsTask:
 
 
 def workers(epoch: int) -> int:
-    return (1, 4, 1, 8, 2)[epoch]
+    return SETTINGS["workers"][epoch]
 
 
 def measure(model: nn.Module, inputs: torch.Tensor, labels: torch.Tensor) -> GradientNoise:
@@ -55,23 +62,26 @@ def measure(model: nn.Module, inputs: torch.Tensor, labels: torch.Tensor) -> Gra
 
 def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequential, list[float]]:
     """Seed ``row`` alone: nn.Linear layers, torch.optim.SGD, one optimizer step at a time."""
-    size = SETTINGS.epoch_samples
-    model = StackedMLP(SETTINGS.seeds).member(row)
+    size = SETTINGS["epoch_samples"]
+    model = unstack(StackedMLP(SETTINGS["seeds"]), row)
     optimizer = torch.optim.SGD(
-        model.parameters(), lr=1.0, momentum=SETTINGS.momentum, weight_decay=SETTINGS.weight_decay
+        model.parameters(),
+        lr=1.0,
+        momentum=SETTINGS["momentum"],
+        weight_decay=SETTINGS["weight_decay"],
     )
     scheduler = RateScheduler(
         rule,
         schedules.cosine(
             warmup_samples=0 if isinstance(rule, Legw) else size, total_samples=EPOCHS * size
         ),
-        momentum=SETTINGS.momentum,
+        momentum=SETTINGS["momentum"],
         epoch_samples=size,
-        global_batch=8,
+        batch=8,
     )
     seen: list[float] = []
     for epoch in range(EPOCHS):
-        inputs, labels = task.epoch(SETTINGS.seeds, epoch * size, size)
+        inputs, labels = task.epoch(SETTINGS["seeds"], epoch * size, size)
         batch = workers(epoch) * WORKER_SAMPLES
         for x, y in zip(inputs[row].split(batch), labels[row].split(batch), strict=True):
             rate = scheduler.next(batch)
@@ -79,7 +89,7 @@ def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequenti
             loss = nn.functional.cross_entropy(model(x), y)
             optimizer.zero_grad()
             loss.backward()
-            optimizer.param_groups[0]["lr"] = SETTINGS.lr * rate.factor * rate.multiplier
+            optimizer.param_groups[0]["lr"] = SETTINGS["lr"] * rate.factor * rate.multiplier
             for parameter in model.parameters():
                 buffer = optimizer.state[parameter].get("momentum_buffer")
                 if buffer is not None:
@@ -93,71 +103,70 @@ def plain_loop(task: DigitsTask, row: int, rule: Rule[Any]) -> tuple[nn.Sequenti
 @pytest.mark.parametrize(
     "rule",
     [
-        lambda: Linear(reference_batch=8),
-        lambda: Linear(reference_batch=8, momentum_correction=False),
-        lambda: Dynamic(reference_batch=8),
-        lambda: Dynamic(reference_batch=8, ramp_steps=8, down="ramp"),
-        lambda: AdaScale(reference_batch=8),
+        {"name": "linear"},
+        {"name": "linear", "momentum_correction": False},
+        {"name": "dynamic"},
+        {"name": "dynamic", "ramp_steps": 8, "down": "ramp"},
+        {"name": "adascale"},
         # The rule's warm-up replaces the schedule's.
-        lambda: Legw(reference_batch=8, warmup_epochs=3),
+        {"name": "legw", "warmup_epochs": 3},
     ],
     ids=["linear", "without correction", "dynamic", "symmetric", "adascale", "legw"],
 )
-def test_each_seed_equals_an_ordinary_loop(task: DigitsTask, rule: Callable[[], Any]) -> None:
-    training = train(task, SETTINGS, rule(), workers, epochs=EPOCHS, lr=SETTINGS.lr)
+def test_each_seed_equals_an_ordinary_loop(task: DigitsTask, rule: dict) -> None:
+    training = train(task, rule)
     assert len(training.batches) == 32 + 8 + 32 + 4 + 16
-    for row in range(len(SETTINGS.seeds)):
-        model, seen = plain_loop(task, row, rule())
+    for row in range(len(SETTINGS["seeds"])):
+        model, seen = plain_loop(task, row, by_name(reference_batch=8, **rule))
         np.testing.assert_allclose(training.losses[:, row], seen, rtol=2e-4)
         wanted = dict(model.named_parameters())
-        for name, parameter in training.model.member(row).named_parameters():
+        for name, parameter in unstack(training.model, row).named_parameters():
             torch.testing.assert_close(parameter, wanted[name], rtol=1e-4, atol=1e-5)
 
 
 def test_the_rules_differ_where_they_should(task: DigitsTask) -> None:
     def loss_after(rule: Rule[Any]) -> np.ndarray:
-        return train(task, SETTINGS, rule, workers, epochs=EPOCHS, lr=SETTINGS.lr).losses
+        return train(task, rule).losses
 
-    linear = loss_after(Linear(reference_batch=8))
-    dynamic = loss_after(Dynamic(reference_batch=8))
+    linear = loss_after({"name": "linear"})
+    dynamic = loss_after({"name": "dynamic"})
     np.testing.assert_array_equal(linear[:33], dynamic[:33])
     assert not np.allclose(linear[34:40], dynamic[34:40], rtol=1e-3)
 
 
 def test_all_methods_see_the_same_first_batches(task: DigitsTask) -> None:
     first = {}
-    for method in METHODS:
-        if method.workers is alternating:
-            training = train(task, SETTINGS, method.rule(), method.workers, epochs=2, lr=0.02)
-            first[method.name] = training.losses
+    for name, method in FULL["methods"].items():
+        if "workers" not in method:
+            first[name] = train(task, method["rule"], epochs=2, workers=[1]).losses
     assert len(first) == 11
     # A rule with its own warm-up matches the schedule's only up to rounding.
-    np.testing.assert_array_equal(first.pop(LEGW)[0], first["none"][0])
-    np.testing.assert_allclose(first.pop(ADASCALE), first["none"], rtol=2e-4)
+    np.testing.assert_array_equal(first.pop("LEGW")[0], first["none"][0])
+    np.testing.assert_allclose(first.pop("AdaScale"), first["none"], rtol=2e-4)
     for values in first.values():
         np.testing.assert_array_equal(values, first["none"])
 
 
 def test_noise_based_rule_has_separate_state_per_seed(task: DigitsTask) -> None:
-    together = train(task, SETTINGS, AdaScale(reference_batch=8), workers, epochs=EPOCHS, lr=0.02)
-    alone = replace(SETTINGS, seeds=SETTINGS.seeds[1:2])
-    single = train(task, alone, AdaScale(reference_batch=8), workers, epochs=EPOCHS, lr=0.02)
+    together = train(task, {"name": "adascale"})
+    single = train(task, {"name": "adascale"}, seeds=(32,))
     np.testing.assert_allclose(together.losses[:, 1], single.losses[:, 0], rtol=2e-4)
     assert 0.2 < single.schedule_done < 1
     assert single.schedule_done != together.schedule_done
-    linear = train(task, SETTINGS, Linear(reference_batch=8), workers, epochs=EPOCHS, lr=0.02)
+    linear = train(task, {"name": "linear"})
     assert linear.schedule_done == 1
 
 
 def test_all_baselines_are_listed_with_pilot_values() -> None:
-    names = [method.name for method in METHODS]
-    assert len(set(names)) == len(names) == 13
-    assert {method.name for method in METHODS if not method.pilot[0]} == {LEGW, ADASCALE}
-    assert [alternating(epoch) for epoch in range(6)] == [1, 1, 16, 16, 1, 1]
+    assert len(FULL["methods"]) == 13
+    assert {name for name, own in FULL["methods"].items() if "pilot" not in own} == {
+        "LEGW",
+        "AdaScale",
+    }
+    assert digits.list_batches(FULL)[:6] == [8, 8, 128, 128, 8, 8]
 
 
-def test_progress_updates_sum_to_the_total(task: DigitsTask) -> None:
+def test_progress_updates_follow_the_cost(task: DigitsTask) -> None:
     ticks: list[float] = []
-    train(task, SETTINGS, Linear(reference_batch=8), workers, epochs=5, lr=0.02, tick=ticks.append)
+    train(task, {"name": "linear"}, ticks.append)
     assert len(ticks) == 5 and ticks[0] > ticks[3]
-    assert total_work(DigitsSettings(seeds=(1,))) > 90_000

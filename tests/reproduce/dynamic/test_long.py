@@ -1,7 +1,8 @@
 """The long experiment on a few synthetic images."""
 
-import io
+import functools
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -9,38 +10,30 @@ import torch
 from torch import nn
 
 from shoal.data import Order
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.dynamic import long
-from shoal.reproduce.dynamic.long import DynamicLongSettings, FashionImages
-from shoal.reproduce.harness import ExperimentContext, ReproductionOptions
+from shoal.reproduce.paper import load_paper, merge
 from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
-from shoal.reproduce.result import ClaimVerdict
+from shoal.reproduce.runs import train_method
+from tests.reproduce.support import run, select, shown
 
-SETTINGS = DynamicLongSettings(seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4)
+SMALL = {"seeds": [1, 2, 3], "training": {"epochs": 3, "block_epochs": 1, "worker_samples": 4}}
+PAPER = select("dynamic", {"long": SMALL})
+SETTINGS = PAPER.experiments[0].settings
+FULL = load_paper("dynamic").experiments[2].settings["training"]
 
 
 @pytest.fixture
-def images(made_up_images: FashionImages, monkeypatch: pytest.MonkeyPatch) -> FashionImages:
-    monkeypatch.setattr(long, "load_images", lambda: made_up_images)
-    return made_up_images
-
-
-@pytest.fixture(scope="module")
-def made_up_images() -> FashionImages:
-    generator = torch.Generator().manual_seed(0)
+def images(monkeypatch: pytest.MonkeyPatch):
     labels = torch.arange(90) % 10
-    pixels = torch.randn(90, 1, 28, 28, generator=generator)
-    return FashionImages(
-        train=pixels[:70], train_labels=labels[:70], test=pixels[70:], test_labels=labels[70:]
-    )
+    pixels = torch.randn(90, 1, 28, 28, generator=torch.Generator().manual_seed(0))
+    task = SimpleNamespace(train=(pixels[:70], labels[:70]), test=(pixels[70:], labels[70:]))
+    monkeypatch.setattr(long, "load_images", lambda: task)
+    return task
 
 
-def cell(scenario: str, method: str, seed: int = 1) -> long.FashionRun:
-    return long.FashionRun(scenario=scenario, method=method, seed=seed)
-
-
-def test_static_run_equals_a_plain_loop(images: FashionImages) -> None:
-    found = long.train_and_evaluate(cell("static", "1x"), SETTINGS)
+def test_static_run_equals_a_plain_loop(images) -> None:
+    found = train_method(SETTINGS, "static-1x", 0.01, 1)
     model = SmallCNN(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4)
     samples, total, warmup = 0, 210, 70
@@ -52,19 +45,19 @@ def test_static_run_equals_a_plain_loop(images: FashionImages) -> None:
             optimizer.param_groups[0]["lr"] = 0.01 * factor
             optimizer.zero_grad()
             nn.functional.cross_entropy(
-                model(images.train[chosen]), images.train_labels[chosen]
+                model(images.train[0][chosen]), images.train[1][chosen]
             ).backward()
             optimizer.step()
             samples += len(chosen)
-    accuracy, loss = evaluate(model, images.test, images.test_labels)
+    accuracy, loss = evaluate(model, *images.test)
     assert found["accuracy"] == pytest.approx(accuracy)
     assert found["test_loss"] == pytest.approx(loss, rel=1e-5)
     assert found["steps"] == 3 * 18 and found["workers"] == [[0, 1]]
 
 
-def test_large_batch_equals_sharded_workers(images: FashionImages) -> None:
+def test_large_batch_equals_sharded_workers(images) -> None:
     model = SmallCNN(5)
-    inputs, labels = images.train[:22], images.train_labels[:22]
+    inputs, labels = images.train[0][:22], images.train[1][:22]
     nn.functional.cross_entropy(model(inputs), labels).backward()
     whole = [parameter.grad.clone() for parameter in model.parameters()]
     model.zero_grad()
@@ -76,7 +69,7 @@ def test_large_batch_equals_sharded_workers(images: FashionImages) -> None:
 
 
 def test_drawn_workers_depend_on_seed_and_block_alone_and_cover_1_to_16() -> None:
-    workers = long.availability("drawn", DynamicLongSettings())
+    workers = functools.partial(long.count_workers, FULL, "drawn")
     draws = [[workers(seed, 2 * block, 0) for block in range(40)] for seed in range(20)]
     assert {number for row in draws for number in row} == set(range(1, 17))
     assert workers(7, 4, 0) == workers(7, 5, 999)
@@ -84,73 +77,54 @@ def test_drawn_workers_depend_on_seed_and_block_alone_and_cover_1_to_16() -> Non
 
 
 def test_spot_trace_drops_and_repeats() -> None:
-    first = [long.spot_workers(row * long.SPOT_ROW_STEPS) for row in range(5)]
+    first = [
+        long.count_workers(FULL, "trace", 0, 0, row * FULL["trace_row_steps"]) for row in range(5)
+    ]
     assert first == [16, 16, 10, 9, 8]
-    assert long.spot_workers(2 * long.SPOT_ROW_STEPS - 1) == 16
-    length = len(long.SPOT_TRACE) * long.SPOT_ROW_STEPS
-    assert long.spot_workers(length + 300) == long.spot_workers(300)
-    assert set(long.SPOT_TRACE) <= set(range(1, 17))
-
-
-def run(directory: Path, most_cells: int | None = None) -> tuple[long.Finished, str]:
-    stream = io.StringIO()
-    options = ReproductionOptions(directory=directory, processes=1, long_limit=most_cells)
-    finished = long.run_long(SETTINGS, ExperimentContext(options, stream))
-    return finished, stream.getvalue()
+    assert long.count_workers(FULL, "trace", 0, 0, 2 * FULL["trace_row_steps"] - 1) == 16
+    length = len(FULL["trace"]) * FULL["trace_row_steps"]
+    assert long.count_workers(FULL, "trace", 0, 0, length + 300) == long.count_workers(
+        FULL, "trace", 0, 0, 300
+    )
+    assert set(FULL["trace"]) <= set(range(1, 17))
 
 
 @pytest.mark.slow
-def test_stopped_experiment_resumes(images: FashionImages, tmp_path: Path) -> None:
-    first, _ = run(tmp_path, most_cells=2)
-    assert list(first) == ["static-1x-1", "drawn-linear-at-once-1"]
+def test_stopped_experiment_resumes_and_needs_every_run(images, tmp_path: Path) -> None:
+    with pytest.raises(ResumableStop, match="2 of 15"):
+        run(PAPER, tmp_path, is_long=True, long_limit=2)
     stamps = {path: path.stat().st_mtime_ns for path in (tmp_path / "long").iterdir()}
-    everything, output = run(tmp_path)
-    assert len(everything) == 15
-    assert output.count(": cached") == 2
+    assert {path.stem for path in stamps} == {"static-1x-1", "drawn-linear-at-once-1"}
+    with pytest.raises(ResumableStop, match="14 of 15"):
+        run(PAPER, tmp_path, is_long=True, long_limit=12)
+    assert (tmp_path / "result.json").read_text().count("14 of 15") == 4
+    result = run(PAPER, tmp_path, is_long=True)
     assert all(path.stat().st_mtime_ns == stamp for path, stamp in stamps.items())
-    alone = long.train_and_evaluate(cell("drawn", "dynamic", 3), SETTINGS)
-    kept = dict(everything["drawn-dynamic-3"])
-    assert {**alone, "seconds": None} == {**kept, "seconds": None}
-
-
-def test_cache_with_other_settings_is_rejected(images: FashionImages, tmp_path: Path) -> None:
-    run(tmp_path, most_cells=1)
-    other = DynamicLongSettings(
-        seeds=(1, 2, 3), epochs=3, block_epochs=1, worker_samples=4, lr=0.02
-    )
-    store = long.open_cache(tmp_path / "long", other, images)
+    assert {claim.seeds for claim in result.claims} == {(1, 2, 3)}
+    alone = train_method(SETTINGS, "drawn-dynamic", 0.01, 3)
+    assert alone.items() <= result.raw["long"]["drawn-dynamic-3"].items()
     with pytest.raises(UsageError, match="other settings"):
-        store.read("static-1x-1")
-    more_seeds = DynamicLongSettings(seeds=(1, 2, 3, 4), epochs=3, block_epochs=1, worker_samples=4)
-    assert long.open_cache(tmp_path / "long", more_seeds, images).read("static-1x-1")
+        run(
+            select("dynamic", {"long": merge(SMALL, {"training": {"lr": 0.02}})}),
+            tmp_path,
+            is_long=True,
+        )
+    assert not run(
+        select("dynamic", {"long": SMALL | {"seeds": [1, 2, 3, 4]}}), tmp_path, is_long=True
+    ).not_run
 
 
-def made_up(seeds: int, *, dynamic: float = 90.0, spike: float | None = 0.1) -> long.Finished:
-    finished: long.Finished = {}
-    for one in long.list_runs(SETTINGS):
-        if one.seed <= seeds:
-            is_dynamic = one.method == "dynamic"
-            finished[one.name] = {
-                "accuracy": dynamic if is_dynamic else 90.0,
-                "spike": spike if is_dynamic else 1.0,
-            }
-    return finished
-
-
-def test_verdicts_need_three_complete_seeds() -> None:
-    def verdicts(finished: long.Finished) -> list[ClaimVerdict]:
-        return [claim.verdict for claim in long.judge_long(SETTINGS, finished)]
-
-    assert verdicts({}) == [ClaimVerdict.NOT_RUN] * 4
-    assert verdicts(made_up(2)) == [ClaimVerdict.NOT_RUN] * 4
-    partial = made_up(3)
-    del partial["trace-dynamic-3"]
-    assert verdicts(partial) == [ClaimVerdict.NOT_RUN] * 4
-    assert verdicts(made_up(3)) == [ClaimVerdict.SHOWN] * 4
-    assert long.judge_long(SETTINGS, made_up(3))[0].seeds == (1, 2, 3)
-    shown, missed = ClaimVerdict.SHOWN, ClaimVerdict.NOT_SHOWN
-    assert verdicts(made_up(3, dynamic=89.5)) == [shown] * 4
-    assert verdicts(made_up(3, dynamic=89.4)) == [missed, shown, missed, shown]
-    assert verdicts(made_up(3, spike=0.5)) == [shown] * 4
-    assert verdicts(made_up(3, spike=0.51)) == [shown, missed, shown, missed]
-    assert verdicts(made_up(3, spike=None)) == [shown, missed, shown, missed]
+@pytest.mark.parametrize(
+    ("accuracy", "spike", "expected"),
+    [
+        (89.5, 0.5, [True, True]),
+        (89.4, 0.1, [False, True]),
+        (90, 0.51, [True, False]),
+        (90, None, [True, False]),
+    ],
+)
+def test_thresholds(accuracy, spike, expected) -> None:
+    runs = {name: {"accuracy": 90.0, "spike": 1.0} for name in SETTINGS["methods"]}
+    runs |= {name: {"accuracy": accuracy, "spike": spike} for name in runs if "dynamic" in name}
+    found = {name: long.collect_metrics([one] * 3) for name, one in runs.items()}
+    assert [shown(PAPER, f"L{n}", found) for n in range(1, 5)] == expected * 2

@@ -1,70 +1,50 @@
 """``shoal reproduce dynamic`` end to end, with small settings."""
 
-import io
 import json
 import os
 import signal
-from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
-import typer
-from typer.testing import CliRunner
 
-from shoal.cli.reproduce import register
-from shoal.reproduce.dynamic import digits, long, quadratic, run
-from shoal.reproduce.dynamic.digits import DigitsSettings
-from shoal.reproduce.harness import ReproductionOptions
-from shoal.reproduce.problems.digits_mlp import load_digits_task
-from shoal.reproduce.progress import ProgressMeter
+from shoal.reproduce.context import ReproductionOptions
+from shoal.reproduce.dynamic import digits, long
+from shoal.reproduce.paper import load_paper
+from tests.reproduce import support
+from tests.reproduce.support import select
 
 pytestmark = pytest.mark.slow
 
-TINY = DigitsSettings(seeds=(41, 42), epochs=4, epoch_samples=256, short_epochs=(4,))
-runner = CliRunner()
-
-
-@pytest.fixture(scope="module")
-def measured() -> tuple[quadratic.Responses, digits.DigitsResults]:
-    """Run the quadratic and a small digits experiment once."""
-    progress = ProgressMeter(digits.total_work(TINY), stream=io.StringIO())
-    return quadratic.run_quadratic(), digits.run_digits(load_digits_task(), TINY, progress)
+TINY = {"epochs": 4, "epoch_samples": 256, "short_epochs": [4], "quick_seeds": {"count": 2}}
+LONG = {"training": {"epochs": 2, "block_epochs": 1}}
 
 
 @pytest.fixture
-def tiny(
-    monkeypatch: pytest.MonkeyPatch, measured: tuple[quadratic.Responses, digits.DigitsResults]
-) -> pytest.MonkeyPatch:
-    """Use short runs, synthetic images and precomputed results."""
+def tiny(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
+    """Keep only the long experiment, with short runs on synthetic images."""
     labels = torch.arange(60) % 10
     pixels = torch.randn(60, 1, 28, 28, generator=torch.Generator().manual_seed(0))
-    images = long.FashionImages(
-        train=pixels[:32], train_labels=labels[:32], test=pixels[32:], test_labels=labels[32:]
-    )
-    monkeypatch.setattr(run, "choose_digits_settings", lambda options: TINY)
+    images = SimpleNamespace(train=(pixels[:32], labels[:32]), test=(pixels[32:], labels[32:]))
     monkeypatch.setattr(long, "load_images", lambda: images)
-    settings = long.DynamicLongSettings(epochs=2, block_epochs=1)
-    monkeypatch.setattr(long, "DynamicLongSettings", lambda: settings)
-    monkeypatch.setattr(quadratic, "run_quadratic", lambda: measured[0])
-    monkeypatch.setattr(digits, "run_digits", lambda task, settings, progress: measured[1])
+    monkeypatch.setattr(
+        "shoal.reproduce.paper.load_paper", lambda name: select(name, {"long": LONG})
+    )
     return monkeypatch
 
 
 def call(*arguments: str) -> tuple[int, str, str]:
-    """Run the command in this process, where the patches apply."""
-    app = typer.Typer()
-    register(app)
-    result = runner.invoke(app, ["reproduce", "dynamic", "--processes", "1", *arguments])
-    if result.exception is not None and not isinstance(result.exception, SystemExit):
-        raise result.exception
-    return result.exit_code, result.stdout, result.stderr
+    return support.call("dynamic", "--processes", "1", *arguments)
 
 
 def test_command_writes_files_and_prints_results(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(run, "choose_digits_settings", lambda options: TINY)
+    monkeypatch.setattr(
+        "shoal.reproduce.paper.load_paper",
+        lambda name: select(name, {"quadratic": {}, "digits": TINY, "long": {}}),
+    )
     code, shown, logs = call("--quick", "--out", str(tmp_path / "d"))
     assert code == 0
     assert "not run" in shown and "report.html" in shown and "Caveats" in shown
@@ -83,6 +63,7 @@ def test_command_writes_files_and_prints_results(
     assert [verdicts[f"T{n}"] for n in range(1, 7)] == ["shown"] * 6
     assert [verdicts[f"D{n}"] for n in range(1, 5)] == ["not run"] * 4
     assert [verdicts[f"L{n}"] for n in range(1, 5)] == ["not run"] * 4
+    assert {verdicts[f"Q{n}"] for n in (1, 3, 4)} <= {"shown", "not shown"}
     assert "2" in document["not_run"]["D1"] and "--long" in document["not_run"]["L1"]
     assert document["environment"]["command"] == "shoal reproduce dynamic --quick"
     assert len(document["raw"]["digits"]) == 13
@@ -95,18 +76,6 @@ def test_json_is_one_document_on_stdout(tiny: pytest.MonkeyPatch, tmp_path: Path
     code, shown, _ = call("--json", "--out", str(tmp_path))
     assert code == 0
     assert json.loads(shown) == json.loads((tmp_path / "result.json").read_text())
-
-
-def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
-    tiny: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    code, shown, _ = call("--json", "--strict", "--out", str(tmp_path))
-    verdicts = [claim["verdict"] for claim in json.loads(shown)["claims"]]
-    assert code == (3 if "not shown" in verdicts else 0)
-    real = run.criteria.judge_quadratic
-    tiny.setattr(run.criteria, "judge_quadratic", lambda peaks: real(replace(peaks, linear=1.0)))
-    assert call("--json", "--strict", "--out", str(tmp_path))[0] == 3
-    assert call("--json", "--out", str(tmp_path))[0] == 0
 
 
 def test_long_run_stops_at_the_limit_and_resumes(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -127,8 +96,8 @@ def test_long_run_stops_at_the_limit_and_resumes(tiny: pytest.MonkeyPatch, tmp_p
 def test_sigterm_keeps_finished_runs(tiny: pytest.MonkeyPatch, tmp_path: Path) -> None:
     real, started = long.train_and_evaluate, []
 
-    def killed_in_the_third(cell: long.FashionRun, *rest: object, **more: object) -> object:
-        started.append(cell.name)
+    def killed_in_the_third(cell: object, *rest: object, **more: object) -> object:
+        started.append(cell)
         if len(started) == 3:
             os.kill(os.getpid(), signal.SIGTERM)
         return real(cell, *rest, **more)  # type: ignore[arg-type]
@@ -166,9 +135,17 @@ def test_out_that_is_a_file_is_refused(tmp_path: Path) -> None:
 
 
 def test_default_and_quick_seeds_are_disjoint() -> None:
-    quick = run.choose_digits_settings(ReproductionOptions(directory=Path("d"), is_quick=True))
-    recorded = run.choose_digits_settings(ReproductionOptions(directory=Path("d")))
-    other = run.choose_digits_settings(ReproductionOptions(directory=Path("d"), seed_base=5))
-    assert len(quick.seeds) == 4 and len(recorded.seeds) == len(other.seeds) == 16
-    assert not set(quick.seeds) & set(recorded.seeds)
-    assert other.seeds[:2] == (5, 6)
+    quick = digits.choose_seeds(
+        load_paper("dynamic").experiments[1].settings,
+        ReproductionOptions(directory=Path("d"), is_quick=True),
+    )
+    recorded = digits.choose_seeds(
+        load_paper("dynamic").experiments[1].settings, ReproductionOptions(directory=Path("d"))
+    )
+    other = digits.choose_seeds(
+        load_paper("dynamic").experiments[1].settings,
+        ReproductionOptions(directory=Path("d"), seed_base=5),
+    )
+    assert len(quick) == 4 and len(recorded) == len(other) == 16
+    assert not set(quick) & set(recorded)
+    assert other[:2] == [5, 6]

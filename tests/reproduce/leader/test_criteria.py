@@ -9,40 +9,24 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.reproduce.leader import (
-    cluster,
-    criteria,
-    digits,
-    equivalence,
-    faults,
-    faulty_worker,
-    landscapes,
-    theorems,
-)
+from shoal.reproduce.claims import ClaimVerdict
+from shoal.reproduce.leader import digits, equivalence
 from shoal.reproduce.leader.comparison import ComparisonSettings, MethodComparison, RunMetrics
-from shoal.reproduce.leader.methods import (
-    CONTROL,
-    ELASTIC,
-    LOCAL,
-    LSGD,
-    PERIODIC,
-    SYNC,
-    MethodConfig,
-)
+from shoal.reproduce.leader.methods import CONTROL, ELASTIC, LOCAL, LSGD, SYNC, make_case
 from shoal.reproduce.leader.training import round_bytes
-from shoal.reproduce.problems.double_well import DoubleWell
-from shoal.reproduce.result import ClaimVerdict
-from shoal.reproduce.statistics import format_mean_error, standard_error
+from shoal.reproduce.paper import load_paper
+from shoal.reproduce.statistics import estimate, format_mean_error
 from shoal.study.rate_search import TuningResult, tune
+from tests.reproduce.support import create_context
 
 SHOWN, NOT_SHOWN = ClaimVerdict.SHOWN, ClaimVerdict.NOT_SHOWN
 
 
-def test_claims_have_unique_ids_and_criteria() -> None:
-    ids = [statement.id for statement in criteria.ALL]
-    assert len(set(ids)) == len(ids)
-    assert {f"E{n}" for n in range(1, 15)} <= set(ids)
-    assert all(statement.claim and statement.criterion for statement in criteria.ALL)
+CLAIMS = load_paper("leader").claims
+
+
+def judge(id: str, data) -> ClaimVerdict:
+    return CLAIMS[id].judge(data).verdict
 
 
 # E1 - E3 --------------------------------------------------------------------------------------------
@@ -60,17 +44,14 @@ def test_claims_have_unique_ids_and_criteria() -> None:
 def test_e1(
     leader: float, follower: float, elastic: tuple[float, float], verdict: ClaimVerdict
 ) -> None:
-    points = torch.tensor([[leader], [follower]], dtype=torch.float64)
-    others = torch.tensor(elastic, dtype=torch.float64).unsqueeze(1)
-    assert landscapes.judge_wells(DoubleWell(), points, others).verdict is verdict
+    assert judge("E1", {"leader": [leader, follower], "easgd": elastic}) is verdict
 
 
-RINGS = landscapes.RingEnds(
-    leader=[-0.2172336] * 4,
-    coupled=[-0.2172336] * 4,
-    elastic=[-0.0912693] * 4,
-    sequence=(0, 3, 0, 2),
-)
+def rings(best, sequence=(0, 3, 0, 2), **changes):
+    ends = {"leader": [-0.2172336] * 4, "easgd": [-0.0912693] * 4} | changes
+    return judge("E2", {"ends": ends, "sequence": sequence, "best_worker": best})
+
+
 BEST = {
     4: {"LGD": 0.43, "EAGD": 0.08, CONTROL: 0.04},
     8: {"LGD": 0.84, "EAGD": 0.14, CONTROL: 0.10},
@@ -79,17 +60,17 @@ BEST = {
 
 
 def test_e2() -> None:
-    assert landscapes.judge_rings(RINGS, BEST).verdict is SHOWN
+    assert rings(BEST) is SHOWN
     for changes in (
         {"leader": [-0.2172336] * 3 + [-0.2172]},
-        {"elastic": [-0.0913] * 4},
+        {"easgd": [-0.0913] * 4},
         {"sequence": (0, 3, 2)},
     ):
-        assert landscapes.judge_rings(replace(RINGS, **changes), BEST).verdict is NOT_SHOWN
+        assert rings(BEST, **changes) is NOT_SHOWN
     close = BEST | {8: {"LGD": 0.84, "EAGD": 0.35, CONTROL: 0.1}}
-    assert landscapes.judge_rings(RINGS, close).verdict is NOT_SHOWN
+    assert rings(close) is NOT_SHOWN
     alone = BEST | {16: {"LGD": 0.99, "EAGD": 0.1, CONTROL: 0.5}}
-    assert landscapes.judge_rings(RINGS, alone).verdict is NOT_SHOWN
+    assert rings(alone) is NOT_SHOWN
 
 
 def test_e3() -> None:
@@ -97,38 +78,35 @@ def test_e3() -> None:
         rank: {"EAGD": [0.012 * rank] * 2, "LGD": [1e-14, 1e-18], CONTROL: [1e-14] * 2}
         for rank in (1, 10)
     }
-    assert landscapes.judge_matrices(good).verdict is SHOWN
+    assert judge("E3", good) is SHOWN
     floor = good | {10: good[10] | {"EAGD": [0.128, 0.128]}}
-    assert landscapes.judge_matrices(floor).verdict is NOT_SHOWN
+    assert judge("E3", floor) is NOT_SHOWN
     stuck = good | {1: good[1] | {"LGD": [1e-18, 1e-9]}}
-    assert landscapes.judge_matrices(stuck).verdict is NOT_SHOWN
+    assert judge("E3", stuck) is NOT_SHOWN
 
 
 # E4 - E6 --------------------------------------------------------------------------------------------
 
 
-def turned(penalty: float, shares: tuple[float, ...]) -> theorems.DirectionResult:
-    return theorems.DirectionResult(dimensions=2, condition=10.0, penalty=penalty, shares=shares)
+def turned(penalty: float, shares: tuple[float, ...]):
+    return {"lambda": penalty, "shares": shares}
 
 
 def test_e5() -> None:
     small, large = turned(0.1, (0.6, 0.49)), turned(100.0, (0.9, 0.2))
-    assert theorems.judge_direction([small, large], 4000).verdict is SHOWN
-    assert theorems.judge_direction([small, large], 4_000_000).verdict is NOT_SHOWN
-    assert theorems.judge_direction([turned(0.01, (0.4,)), large], 4000).verdict is NOT_SHOWN
-    assert theorems.judge_direction([small, turned(100.0, (0.9,))], 4000).verdict is NOT_SHOWN
+    assert judge("E5", ([small, large], 4000)) is SHOWN
+    assert judge("E5", ([small, large], 4_000_000)) is NOT_SHOWN
+    assert judge("E5", ([turned(0.01, (0.4,)), large], 4000)) is NOT_SHOWN
+    assert judge("E5", ([small, turned(100.0, (0.9,))], 4000)) is NOT_SHOWN
 
 
 def test_e6() -> None:
-    bounds = {0.0: 0.1, 0.5: 0.5, 2.0: 1.7}
-    assert (
-        theorems.judge_noisy_choice({0.0: 1.0e-2, 0.5: 1.02e-2, 2.0: 1.049e-2}, bounds).verdict
-        is SHOWN
-    )
-    worse = theorems.judge_noisy_choice({0.0: 1.0e-2, 0.5: 1.02e-2, 2.0: 1.06e-2}, bounds)
-    assert worse.verdict is NOT_SHOWN
-    above = theorems.judge_noisy_choice({0.0: 2.0, 0.5: 2.0, 2.0: 2.0}, bounds)
-    assert above.verdict is NOT_SHOWN
+    def losses(*values):
+        return {n: (v, b) for n, v, b in zip((0.0, 0.5, 2.0), values, (0.1, 0.5, 1.7), strict=True)}
+
+    assert judge("E6", losses(1.0e-2, 1.02e-2, 1.049e-2)) is SHOWN
+    assert judge("E6", losses(1.0e-2, 1.02e-2, 1.06e-2)) is NOT_SHOWN
+    assert judge("E6", losses(2.0, 2.0, 2.0)) is NOT_SHOWN
 
 
 # E7 - E9 --------------------------------------------------------------------------------------------
@@ -175,11 +153,7 @@ def comparison(**changes: object) -> MethodComparison:
         }
         for method, error in errors.items()
     }
-    best = {
-        MethodConfig(method=m, workers=4, sync_every=tau if m in PERIODIC else 1): 0.1
-        for m in errors
-        for tau in SETTINGS.periods
-    }
+    best = {make_case(m, 4, tau): 0.1 for m in errors for tau in SETTINGS.periods}
     scores = {case: {0.05: (0.5, 1.0), 0.1: (0.1, 1.0), 0.2: (0.4, 1.0)} for case in best}
     tuned = TuningResult(best=best, scores=scores, at_edge=())
     return MethodComparison(settings=SETTINGS, model_bytes=MESSAGE, tuned=tuned, runs=runs)
@@ -188,8 +162,9 @@ def comparison(**changes: object) -> MethodComparison:
 def verdicts(
     found: MethodComparison, locked: dict[int, float], alarms: int
 ) -> dict[str, ClaimVerdict]:
-    part = digits.summarize(found, locked, alarms)
-    return {claim.id: claim.verdict for claim in part.claims}
+    return {id: judge(id, found) for id in ("E7", "E7m", "E8")} | {
+        "E9": judge("E9", (found, locked, alarms))
+    }
 
 
 def test_e7_to_e9_pass() -> None:
@@ -209,8 +184,8 @@ def test_e7_fails_for_an_extra_byte() -> None:
     first, *rest = found.runs[LSGD][cell]
     spoilt = (replace(first, bytes=first.bytes + 1), *rest)
     runs = {**found.runs, LSGD: {**found.runs[LSGD], cell: spoilt}}
-    assert digits.bytes_exact(found)
-    assert not digits.bytes_exact(replace(found, runs=runs))
+    assert found.has_exact_bytes(LSGD)
+    assert not replace(found, runs=runs).has_exact_bytes(LSGD)
     assert verdicts(replace(found, runs=runs), {1: 0.9}, 1)["E7"] is NOT_SHOWN
 
 
@@ -221,41 +196,36 @@ def test_e8_fails_on_a_tie(times: dict[str, float]) -> None:
 
 def test_a_target_never_reached_counts_as_the_end_of_the_run() -> None:
     run = outcome(LSGD, 4, 3.0, 50.0)
-    assert digits.time_to(run, "mean") == (50.0, 2.5)
-    assert digits.time_to(replace(run, reached={"mean": None}), "mean") == (STEPS, STEPS * 0.05)
+    assert digits.time_to_target(run) == (50.0, 2.5)
+    assert digits.time_to_target(replace(run, reached={"mean": None})) == (STEPS, STEPS * 0.05)
 
 
 def test_e9_needs_leaders_that_alternate_and_an_alarm_on_every_seed() -> None:
     assert verdicts(comparison(share=0.51), {1: 0.9}, 1)["E9"] is NOT_SHOWN
     assert verdicts(comparison(), {1: 0.9, 2: 0.9}, 1)["E9"] is NOT_SHOWN
-    # Of four leaders that lead equally often: the entropy is ln 4.
-    assert outcome(LSGD, 4, 3.0, 1.0, share=0.25).entropy == pytest.approx(np.log(4))
 
 
 def test_the_tables_show_every_model_and_the_control() -> None:
-    part = digits.summarize(comparison(), {1: 0.9}, 1)
+    context = create_context("leader", "E7, E7m, E8, E9")
+    digits.report_comparison(context, comparison(share=0.25))
+    part = context.result
+    # Of four leaders that lead equally often, the entropy is ln 4.
+    assert part.tables[3].values[0][-1] == 1
     for table in part.tables:
-        names = {cell for row in table.rows for cell in row if isinstance(cell, str)}
+        names = {cell for row in table.values for cell in row if isinstance(cell, str)}
         assert CONTROL in names, table.title
-    heads = part.tables[0].columns
+    heads = tuple(part.tables[0].head)
     assert heads[-4:] == ("center", "mean", "best worker", "leader")
-    scores = [row[5:7] for row in part.tables[1].rows if row[2] == LSGD]
+    scores = [tuple(row[5:7]) for row in part.tables[1].values if row[2] == LSGD]
     # p (p - 1) 12 / tau for an all-gather, p (p + 1) requests / tau for the coordinator
     assert scores == [("36", "3200"), ("9", "800")]
-
-
-def test_run_metrics_round_trip_through_json() -> None:
-    import json
-
-    run = outcome(LSGD, 4, 3.0, 50.0)
-    assert RunMetrics.from_values(json.loads(json.dumps(run.to_values()))) == run
 
 
 # E10 ------------------------------------------------------------------------------------------------
 
 
-def suffered(error: float, led: int = 0) -> faulty_worker.FaultImpact:
-    return faulty_worker.FaultImpact(leader=(error, error), best=(error, error), led=(led, 0))
+def suffered(error: float, led: int = 0):
+    return {"leader": (error, error), "best_worker": (error, error), "led": (led, 0)}
 
 
 FAULTS = {"clean": suffered(2.0, 9), "flip": suffered(2.4), "frozen": suffered(2.5)}
@@ -274,27 +244,20 @@ LIES = {"own loss": suffered(80.0), "self-evaluated probe": suffered(80.0), "ver
     ],
 )
 def test_e10(
-    faults_: dict[str, faulty_worker.FaultImpact],
-    lies: dict[str, faulty_worker.FaultImpact],
+    faults_: dict[str, dict],
+    lies: dict[str, dict],
     verdict: ClaimVerdict,
 ) -> None:
-    assert (
-        faulty_worker.judge_faulty_worker(FAULTS | faults_, LIES | lies, (1, 2)).verdict is verdict
-    )
+    lied = {f"lie, {name}": found for name, found in (LIES | lies).items()}
+    assert judge("E10", FAULTS | faults_ | lied) is verdict
 
 
 # E11 - E14 ------------------------------------------------------------------------------------------
 
 
-def groups(seconds: float, error: float, counted: int = 10) -> cluster.GroupRuns:
-    return cluster.GroupRuns(
-        lr=0.1,
-        models={"leader": [error - 0.1, error + 0.1]},
-        seconds=[seconds, seconds],
-        inter_bytes=[counted, 10],
-        formula_bytes=[10, 10],
-        per_sample=1.0,
-    )
+def groups(seconds: float, error: float, counted: int = 10) -> list:
+    run = {"seconds": seconds, "bytes": counted, "predicted_bytes": 10, "per_sample": 1.0}
+    return [run | {"leader": error + shift} for shift in (-0.1, 0.1)]
 
 
 @pytest.mark.parametrize(
@@ -306,49 +269,50 @@ def groups(seconds: float, error: float, counted: int = 10) -> cluster.GroupRuns
         (groups(0.9, 3.0, counted=11), NOT_SHOWN),
     ],
 )
-def test_e11(several: cluster.GroupRuns, verdict: ClaimVerdict) -> None:
-    found = {cluster.SINGLE: groups(1.0, 3.0), "4 leaders, tau_G = 2 tau": several}
-    assert cluster.judge_groups(found, (1, 2)).verdict is verdict
+def test_e11(several: list, verdict: ClaimVerdict) -> None:
+    found = {"1 leader": groups(1.0, 3.0), "4 leaders, tau_G = 2 tau": several}
+    assert judge("E11", found) is verdict
 
 
 def test_e12() -> None:
     idle = {
-        ("fixed", 2.0): 0.466,
-        ("fixed", 4.0): 0.702,
-        ("total-count", 2.0): 0.011,
-        ("total-count", 4.0): 0.021,
+        "fixed_2x": 0.466,
+        "fixed_4x": 0.702,
+        "total-count_2x": 0.011,
+        "total-count_4x": 0.021,
+        "same_seed_same_run": 1.0,
     }
-    assert cluster.judge_stragglers(idle, same=True).verdict is SHOWN
-    assert cluster.judge_stragglers(idle, same=False).verdict is NOT_SHOWN
-    for spoilt in ({("fixed", 2.0): 0.45 - 1e-3}, {("total-count", 4.0): 0.031}):
-        assert cluster.judge_stragglers(idle | spoilt, same=True).verdict is NOT_SHOWN
+    assert judge("E12", idle) is SHOWN
+    for spoilt in ({"fixed_2x": 0.449}, {"total-count_4x": 0.031}, {"same_seed_same_run": 0.0}):
+        assert judge("E12", idle | spoilt) is NOT_SHOWN
 
 
 def test_e13() -> None:
     x = torch.arange(4.0).reshape(1, 4)
-    same = equivalence.EquivalenceCheck(name="same", left=x, right=x.clone())
-    near = equivalence.EquivalenceCheck(name="near", left=x, right=x * (1 + 9e-6), is_exact=False)
-    assert equivalence.judge_equivalence((same, near)).verdict is SHOWN
-    off = equivalence.EquivalenceCheck(name="off", left=x, right=x * (1 + 2e-5), is_exact=False)
-    assert equivalence.judge_equivalence((same, off)).verdict is NOT_SHOWN
-    bit = equivalence.EquivalenceCheck(name="bit", left=x, right=torch.nextafter(x, x + 1))
-    assert equivalence.judge_equivalence((bit, near)).verdict is NOT_SHOWN
+    pairs = {"same": (x, x.clone()), equivalence.VECTORIZED: (x, x * (1 + 9e-6))}
+    assert judge("E13", pairs) is SHOWN
+    assert judge("E13", pairs | {equivalence.VECTORIZED: (x, x * (1 + 2e-5))}) is NOT_SHOWN
+    assert judge("E13", pairs | {"bit": (x, torch.nextafter(x, x + 1))}) is NOT_SHOWN
 
 
 @pytest.mark.parametrize(
     ("changes", "verdict"),
     [
         ({}, SHOWN),
-        ({"lost": 2}, NOT_SHOWN),
-        ({"ended": "diverged"}, NOT_SHOWN),
-        ({"used": 99}, NOT_SHOWN),
-        ({"seconds": 101.0}, NOT_SHOWN),
+        ({"death, rounds lost": 2}, NOT_SHOWN),
+        ({"_ended": "diverged"}, NOT_SHOWN),
+        ({"_samples_left": 1}, NOT_SHOWN),
+        ({"longest / undisturbed": 10.1}, NOT_SHOWN),
     ],
 )
 def test_e14(changes: dict[str, object], verdict: ClaimVerdict) -> None:
-    well = faults.RecoveryResult(lost=1, ended="finished", used=100, wanted=100, seconds=10.0)
-    found = {faults.BASELINE: replace(well, lost=0), "death": replace(well, **changes)}  # type: ignore[arg-type]
-    assert faults.judge_faults(found).verdict is verdict
+    well = {
+        "death, rounds lost": 1,
+        "_ended": "finished",
+        "_samples_left": 0,
+        "longest / undisturbed": 10,
+    }
+    assert judge("E14", well | changes) is verdict
 
 
 # Tuning ---------------------------------------------------------------------------------------------
@@ -381,7 +345,7 @@ def test_diverged_trials_rank_last_and_loss_breaks_ties() -> None:
 
 
 def test_mean_and_standard_error() -> None:
-    assert standard_error([5.0]) == 0.0
-    assert standard_error([1.0, 3.0]) == pytest.approx(1.0)
+    assert estimate([5.0]).error == 0.0
+    assert estimate([1.0, 3.0]).error == pytest.approx(1.0)
     assert format_mean_error([]) is None
     assert format_mean_error([1.0, 3.0], digits=1) == "2.0 (1.0)"

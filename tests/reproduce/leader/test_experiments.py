@@ -2,21 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import torch
 
+from shoal.reproduce.claims import ClaimVerdict, resolve
 from shoal.reproduce.jobs import JobPool
-from shoal.reproduce.leader import (
-    cluster,
-    equivalence,
-    faults,
-    faulty_worker,
-    landscapes,
-    lock_in,
-    theorems,
-)
+from shoal.reproduce.leader import cluster, digits, equivalence, theorems
 from shoal.reproduce.leader import comparison as compare
 from shoal.reproduce.leader.methods import (
     CONTROL,
@@ -26,22 +17,23 @@ from shoal.reproduce.leader.methods import (
     SYNC,
     MethodConfig,
     PeriodicIndependent,
-    cases,
 )
-from shoal.reproduce.leader.training import error_columns, round_bytes, train
+from shoal.reproduce.leader.training import round_bytes, train
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
-from shoal.reproduce.result import ClaimVerdict
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.faults import WorkerFault
 from shoal.study.simulation.training import OptimizerConfig
 from shoal.study.workloads.load import load_workload
 from shoal.sync import EASGD, Independent, Leader
+from tests.reproduce.support import create_context
 
 pytestmark = pytest.mark.slow
 
 
-def ignore_progress(_: str) -> None:
-    """Discard progress updates."""
+def measure(name: str, **changes):
+    context = create_context("leader", name, **changes)
+    resolve(context.experiment.run)(context)
+    return context.result
 
 
 def small(rule: object, **changes: object) -> SimulationConfig:
@@ -59,32 +51,32 @@ def small(rule: object, **changes: object) -> SimulationConfig:
 @pytest.mark.nightly
 def test_analytic_problems_match_known_results() -> None:
     parts = [
-        landscapes.run_wells(),
-        landscapes.run_rings(trials=300),
-        landscapes.run_matrices(instances=1),
+        measure("E1"),
+        measure("E2", trials=300),
+        measure("E3", instances=1),
     ]
     verdicts = {claim.id: claim.verdict for part in parts for claim in part.claims}
     assert set(verdicts.values()) == {ClaimVerdict.SHOWN}
     for part in parts:
         for table in part.tables:
-            place = table.columns.index("center")
-            assert table.columns[place : place + 4] == MODELS
-            assert any(CONTROL in row for row in table.rows)
+            place = table.head.index("center")
+            assert table.head[place : place + 4] == list(MODELS)
+            assert any(CONTROL in row for row in table.values)
 
 
 @pytest.mark.nightly
 def test_theorem_2_and_4_bounds_hold() -> None:
     ratios = [theorems.decrease_ratio(*theorems.random_case(seed)) for seed in range(20)]
     assert 0.1 < max(ratios) <= 1
-    part = theorems.run_noisy_choice(steps=1300)
-    assert [row[0] for row in part.tables[0].rows][-1] == CONTROL
+    part = measure("E6", steps=1300)
+    assert [row[0] for row in part.tables[0].values][-1] == CONTROL
     value = part.claims[0].value
     assert isinstance(value, dict) and 0 < value["mean_loss_sigma_f_2"] < value["bound_sigma_f_2"]
 
 
 def test_theorem_5_at_a_few_points() -> None:
-    part = theorems.run_direction(points=3, candidates=500)
-    shares = {(row[0], row[1], row[2]): float(str(row[4])) for row in part.tables[0].rows}
+    part = measure("E5", points=3, candidates=500)
+    shares = {(row[0], row[1], row[2]): float(str(row[4])) for row in part.tables[0].values}
     assert all(shares[key] > 0.5 for key in shares if float(str(key[2])) <= 0.1)
     assert shares[50, 10.0, 100.0] < 0.1
 
@@ -92,27 +84,25 @@ def test_theorem_5_at_a_few_points() -> None:
 def test_reported_models_depend_on_the_rule() -> None:
     led, averaged = train(small(Leader(sync_every=4))), train(small(Independent()))
     elastic = train(small(EASGD(sync_every=4, beta=0.43, synchronous=True)))
-    assert error_columns(led)[0] is None and error_columns(averaged)[0] is None
-    assert error_columns(elastic)[0] is not None
-    assert led.leader == led.rounds[-1]["leader"]
-    best = min(range(4), key=led.workers.__getitem__)
-    expected = led.workers[best]
-    assert led.validation["best worker"]["classification_error"] == expected
-    assert all(cell is not None for cell in error_columns(led)[1:])
+    assert set(led.errors) == set(averaged.errors) == set(MODELS[1:])
+    assert set(elastic.errors) == set(MODELS)
+    best, leader = (led.validation[model]["classification_error"] for model in MODELS[2:])
+    assert best <= leader
 
 
 def test_diverged_fleet_is_still_evaluated() -> None:
     broken = {worker: (WorkerFault(kind="nan"),) for worker in range(4)}
     found = train(small(Leader(sync_every=4), faults=broken))
     assert found.record.ended == "diverged"
-    error = found.error("leader")
+    error = found.errors["leader"]
     assert error is not None and error > 50
 
 
 def test_periodic_evaluation_keeps_workers_independent() -> None:
     one = train(small(PeriodicIndependent(sync_every=8)))
     led = train(small(Leader(sync_every=8, pull=0.0)))
-    assert one.workers == led.workers
+    assert one.validation["mean"] == led.validation["mean"]
+    assert one.validation["best worker"] == led.validation["best worker"]
     assert one.record.counted_bytes["inter"] == 0
     assert one.record.rounds == led.record.rounds == 2 + 1
 
@@ -141,13 +131,13 @@ def test_a_comparison_has_every_method_in_every_cell(comparison: compare.MethodC
             assert len(runs) == 2 and all(run.steps == 64 for run in runs)
             assert {point[0] for point in runs[0].curve} == {256, 512, 768, 1024}
     assert comparison.runs[SYNC][4, 4] == comparison.runs[SYNC][4, 8]
-    lrs = {comparison.lr(method, (4, 8)) for method in comparison.runs}
+    lrs = set(comparison.tuned.best.values())
     assert lrs <= {0.1, 0.2}
     assert all(len(scores) == 2 for scores in comparison.tuned.scores.values())
 
 
 def test_comparison_traffic_matches_the_formula(comparison: compare.MethodComparison) -> None:
-    for p, tau in comparison.cells:
+    for p, tau in comparison.settings.cells:
         for run in comparison.runs[LSGD][p, tau]:
             assert run.rounds == 64 // tau
             assert run.bytes == run.rounds * round_bytes(p, comparison.model_bytes)
@@ -180,20 +170,19 @@ def test_cached_comparison_is_not_rerun(tmp_path: object, monkeypatch: pytest.Mo
 
 
 def test_training_loss_on_fixed_shards_triggers_the_lock_in_alarm() -> None:
-    found = lock_in.run_lock_in(ignore_progress, seeds=(5,), steps=240)
-    assert found.alarms == 1 and found.shares[5] > 0.8
-    shares = {(row[0], row[1]): row[-2] for row in found.table.rows}
+    context = create_context("leader", "E7, E7m, E8, E9", seeds=[5], recipe={"samples": 240 * 128})
+    locked, alarms = digits.run_lock_in(context)
+    assert alarms == 1 and locked[5] > 0.8
+    shares = {(row[0], row[1]): row[-2] for row in context.result.tables[0].values}
     redrawn = shares["LSGD, own loss", "shared"]
     assert isinstance(redrawn, float) and redrawn < 0.6
 
 
 @pytest.mark.nightly
-def test_faulty_and_misreporting_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    chosen = {name: faulty_worker.SCENARIOS[name] for name in ("clean", "flip", "nan")}
-    monkeypatch.setattr(faulty_worker, "SCENARIOS", chosen)
-    part = faulty_worker.run_faulty_worker(ignore_progress, seeds=(5,), steps=320)
-    rows = {(row[0], row[1]): row for row in part.tables[0].rows}
-    assert len(rows) == 3 * 7 + 5
+def test_faulty_and_misreporting_workers() -> None:
+    part = measure("E10", seeds=[5], recipe={"samples": 320 * 128})
+    rows = {(row[0], row[1]): row for row in part.tables[0].values}
+    assert len(rows) == 6 * 7 + 5
     assert rows["flip", "LSGD"][6] == rows["nan", "LSGD"][6] == 0
     assert rows["flip and lie", "LSGD, verify"][7] > 0  # type: ignore[operator]
     value = part.claims[0].value
@@ -203,43 +192,37 @@ def test_faulty_and_misreporting_workers(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.nightly
-def test_stragglers_wait_under_the_fixed_trigger_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "STRAGGLER_ROUNDS", 3)
-    part = cluster.run_stragglers(ignore_progress)
+def test_stragglers_wait_under_the_fixed_trigger_only() -> None:
+    part = measure("E12", recipe={"samples": 16 * 64 * 3 * 2})
     idle = part.raw["E12"]
     assert isinstance(idle, dict)
     assert idle["fixed 4x"] > 0.6 > 0.05 > idle["total-count 4x"] >= idle["background 4x"] == 0
 
 
 def test_inter_node_traffic_matches_the_formula() -> None:
-    workload = load_workload("digits_mlp")
-    for method in cluster.group_methods():
-        setup = replace(cluster.group_setup(workload, method, 0.1, 1), samples=16 * 4 * 4 * 8)
-        found = train(setup)
-        expected = cluster.inter_formula(setup, method, found.record.rounds)
-        assert found.record.counted_bytes["inter"] == expected
-        assert (expected == 0) == isinstance(method.rule, Independent)
+    settings = create_context("leader", "E11", recipe={"samples": 16 * 4 * 4 * 8}).settings
+    for name in settings["methods"]:
+        found = cluster.train_groups(settings, [], name, 0.1, 1)
+        assert found["bytes"] == found["predicted_bytes"]
+        assert (found["bytes"] == 0) == (name == CONTROL)
 
 
 def test_equivalence_and_fault_claims_are_shown() -> None:
-    assert equivalence.run_equivalence().claims[0].verdict is ClaimVerdict.SHOWN
-    part = faults.run_faults(ignore_progress)
+    assert measure("E13").claims[0].verdict is ClaimVerdict.SHOWN
+    part = measure("E14")
     assert part.claims[0].verdict is ClaimVerdict.SHOWN
-    lost = {row[0]: row[5] for row in part.tables[0].rows}
+    lost = {row[0]: row[5] for row in part.tables[0].values}
     assert lost["leader killed in its broadcast"] == 1
     assert lost["follower killed in a broadcast"] == 0
 
 
 def test_checkpoint_differs_from_the_initial_state() -> None:
     """Otherwise the resume check could pass without restoring anything."""
-    check = equivalence.check_resume(load_workload("digits_tiny"))
-    start = equivalence.PlainFleet(
-        workload=load_workload("digits_tiny"),
-        rule=Leader(),
-        batches=lambda worker, step: torch.tensor([0]),
-        workers=3,
-    )
-    assert check.holds and not torch.equal(check.left, start.x)
+    resumed, whole = equivalence.list_pairs(create_context("leader", "E13").settings)[
+        "paused in mid-period and not"
+    ]
+    start = equivalence.PlainFleet(load_workload("digits_tiny"), Leader(), 3, 98_000, lr=0.05)
+    assert torch.equal(resumed, whole) and not torch.equal(resumed, start.x)
 
 
 def test_gaussian_mixture_is_learnable_and_deterministic() -> None:
@@ -252,16 +235,18 @@ def test_gaussian_mixture_is_learnable_and_deterministic() -> None:
             samples=16 * 4 * 32 * 6,
             workers=4,
             local_batch=32,
-            optimizer=lock_in.OPTIMIZER,
+            optimizer=OptimizerConfig(kind="heavy_ball", lr=0.02, momentum=0.9),
             models=(),
         )
     )
-    error = found.error("leader")
+    error = found.errors["leader"]
     assert error is not None and 1 < error < 10
 
 
 def test_tuned_configurations() -> None:
-    found = cases((4, 16), (16, 64), (SYNC, CONTROL))
+    found = compare.ComparisonSettings(workers=(4, 16), periods=(16, 64)).list_cases(
+        compare.DIGITS_METHODS
+    )
     assert len(found) == len(set(found)) == 2 * (3 * 2 + 2)
-    assert MethodConfig(method=LSGD, workers=4, sync_every=16).name == "LSGD p 4 tau 16"
-    assert MethodConfig(method=SYNC, workers=4).name == "synchronous SGD p 4"
+    assert str(MethodConfig(LSGD, 4, 16)) == "LSGD p 4 tau 16"
+    assert str(MethodConfig(SYNC, 4)) == "synchronous SGD p 4"

@@ -3,29 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 
-from shoal.reproduce.leader import criteria, process_worker, processes
-from shoal.reproduce.leader.processes import (
-    FOLLOWER_KILLED,
-    LATE_JOIN,
-    LEADER_KILLED,
-    ProcessRunResult,
-    ProcessScenario,
-)
-from shoal.reproduce.result import ClaimVerdict
+from shoal.reproduce.claims import ClaimVerdict
+from shoal.reproduce.leader import process_worker, processes
+from shoal.reproduce.leader.processes import ProcessRunResult
+from shoal.reproduce.paper import load_paper
 from shoal.sync import Independent
+from tests.reproduce.support import create_context
 
-STEPS = criteria.ROUNDING_STEPS
-
-
-def ignore_progress(_: str) -> None:
-    """Discard progress updates."""
+STEPS = 20
+CLAIMS = load_paper("leader").claims
+LEADER_KILLED = "leader killed"
+FOLLOWER_KILLED = "follower killed"
+LATE_JOIN = "late join"
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +31,7 @@ def replayed() -> tuple[dict[str, list[list[int]]], torch.Tensor]:
         f"w{rank}": torch.randint(0, 1024, (STEPS, 4), generator=draw).tolist() for rank in range(3)
     }
     outputs = {name: {"trained": steps} for name, steps in trained.items()}
-    return trained, processes.replay(outputs, process_worker.leader(), STEPS).x
+    return trained, processes.replay(outputs, process_worker.leader())
 
 
 def ran(outputs: Mapping[str, Mapping[str, Any]], **changes: Any) -> ProcessRunResult:
@@ -47,7 +42,7 @@ def ran(outputs: Mapping[str, Mapping[str, Any]], **changes: Any) -> ProcessRunR
     whole = ProcessRunResult(
         exit_code=0, seconds=9.0, rounds=rounds, outputs=outputs, stderr="the end"
     )
-    return replace(whole, **changes)
+    return whole._replace(**changes)
 
 
 def test_e13r_compares_weights_with_one_process(
@@ -55,13 +50,13 @@ def test_e13r_compares_weights_with_one_process(
 ) -> None:
     trained, x = replayed
     outputs = {n: {"trained": trained[n], "weights": x[k]} for k, n in enumerate(sorted(trained))}
-    assert processes.judge_weights(ran(outputs)).verdict is ClaimVerdict.SHOWN
+    assert CLAIMS["E13r"].judge(ran(outputs)).verdict is ClaimVerdict.SHOWN
     off = outputs | {"w1": {"trained": trained["w1"], "weights": x[1] * 1.0001}}
-    assert processes.judge_weights(ran(off)).verdict is ClaimVerdict.NOT_SHOWN
+    assert CLAIMS["E13r"].judge(ran(off)).verdict is ClaimVerdict.NOT_SHOWN
     # Independent workers end with other weights, so the check depends on the rounds.
-    alone = processes.replay(outputs, Independent(), STEPS).x
+    alone = processes.replay(outputs, Independent())
     apart = {n: {"trained": trained[n], "weights": alone[k]} for k, n in enumerate(sorted(trained))}
-    assert processes.judge_weights(ran(apart)).verdict is ClaimVerdict.NOT_SHOWN
+    assert CLAIMS["E13r"].judge(ran(apart)).verdict is ClaimVerdict.NOT_SHOWN
 
 
 def test_e13r_fails_after_an_abnormal_exit(
@@ -74,7 +69,7 @@ def test_e13r_fails_after_an_abnormal_exit(
         ran(outputs, exit_code=1),
         ran({name: outputs[name] for name in ("w0", "w1")}),
     ):
-        claim = processes.judge_weights(broken)
+        claim = CLAIMS["E13r"].judge(broken)
         assert claim.verdict is ClaimVerdict.NOT_SHOWN
         assert "ended with" in str(claim.value)
 
@@ -98,7 +93,7 @@ def survivors() -> dict[str, ProcessRunResult]:
 
 
 def test_e14r_holds_when_all_faults_occur_and_runs_finish() -> None:
-    assert processes.judge_survival(survivors()).verdict is ClaimVerdict.SHOWN
+    assert CLAIMS["E14r"].judge(survivors()).verdict is ClaimVerdict.SHOWN
 
 
 @pytest.mark.parametrize(
@@ -117,8 +112,8 @@ def test_e14r_holds_when_all_faults_occur_and_runs_finish() -> None:
 )
 def test_e14r_fails_when_a_condition_is_violated(name: str, changes: dict[str, Any]) -> None:
     found = survivors()
-    found[name] = replace(found[name], **changes)
-    assert processes.judge_survival(found).verdict is ClaimVerdict.NOT_SHOWN
+    found[name] = found[name]._replace(**changes)
+    assert CLAIMS["E14r"].judge(found).verdict is ClaimVerdict.NOT_SHOWN
 
 
 def test_lost_rounds_are_counted_from_gaps() -> None:
@@ -132,25 +127,25 @@ def test_claims_are_not_run_when_workers_cannot_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     refused = ran({}, exit_code=2, stderr="a line\nsync = Leader; it cannot be had")
-    monkeypatch.setattr(processes, "start", lambda scenario, directory: refused)
-    part = processes.run_processes(ignore_progress)
+    monkeypatch.setattr(processes, "start", lambda *arguments: refused)
+    context = create_context("leader", "E13r, E14r")
+    processes.run_processes(context)
+    part = context.result
     assert [claim.verdict for claim in part.claims] == [ClaimVerdict.NOT_RUN] * 2
     assert "it cannot be had" in part.reasons["E13r"] == part.reasons["E14r"]
 
 
 def test_fleet_is_killed_on_timeout(tmp_path: Path) -> None:
     found = processes.start(
-        ProcessScenario(name="slow", steps=10**6, pace_seconds=0.01), tmp_path, timeout=1.0
+        {"steps": 10**6, "arguments": ["--pace", "0.01"]}, tmp_path, timeout=1.0
     )
     assert found.exit_code is None and found.outputs == {}
 
 
 @pytest.mark.processes
 def test_three_real_workers_train_the_weights_of_one_process(tmp_path: Path) -> None:
-    found = processes.start(
-        ProcessScenario(name="undisturbed", steps=STEPS), tmp_path / "run", timeout=100
-    )
+    found = processes.start({"steps": STEPS}, tmp_path / "run", timeout=100)
     assert found.exit_code == 0, found.stderr
-    claim = processes.judge_weights(found)
+    claim = CLAIMS["E13r"].judge(found)
     assert claim.verdict is ClaimVerdict.SHOWN, claim.value
     assert len(found.rounds) == STEPS // process_worker.SYNC_EVERY

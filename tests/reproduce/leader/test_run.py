@@ -2,68 +2,53 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import os
 import signal
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import typer
-from typer.testing import CliRunner
 
-from shoal.cli.reproduce import register
-from shoal.reproduce.harness import (
-    Experiment,
-    ExperimentResult,
-)
-from shoal.reproduce.leader import criteria, landscapes, long, run
+from shoal.reproduce.leader import comparison, long
+from shoal.reproduce.paper import load_paper
 from shoal.study.workloads.load import load_workload
+from tests.reproduce import support
+from tests.reproduce.support import select
 
 pytestmark = pytest.mark.slow
 
-runner = CliRunner()
-
-SETTINGS = long.LeaderLongSettings(
-    workers=(2,), periods=(2, 4), rounds=2, local_batch=4, rates=(0.05, 0.1), extensions=0
-)
+SETTINGS = {
+    "workers": [2],
+    "periods": [2, 4],
+    "rounds": 2,
+    "local_batch": 4,
+    "rates": [0.05, 0.1],
+    "extensions": 0,
+}
+PAPER = load_paper("leader")
+DIGITS = "E7, E7m, E8, E9"
 CASES = 3 * 2 + 3
 CELLS = CASES * 2 + CASES * 3
 
 
 def call(*arguments: str) -> tuple[int, str, str]:
-    """Run the command in this process, where the patches apply."""
-    app = typer.Typer()
-    register(app)
-    result = runner.invoke(app, ["reproduce", "leader", "--processes", "1", *arguments])
-    if result.exception is not None and not isinstance(result.exception, SystemExit):
-        raise result.exception
-    return result.exit_code, result.stdout, result.stderr
+    return support.call("leader", "--processes", "1", *arguments)
 
 
-@functools.cache
-def matrices() -> ExperimentResult:
-    """Run a small E3 once."""
-    return landscapes.run_matrices(instances=1)
+def use(monkeypatch: pytest.MonkeyPatch, changes: dict) -> None:
+    monkeypatch.setattr("shoal.reproduce.paper.load_paper", lambda name: select(name, changes))
 
 
 @pytest.fixture
 def short(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
-    """The quickest experiments only, and long runs on the digits."""
-    kept = [e for e in run.EXPERIMENTS if e.name == "E4" or e.claims == criteria.LONG]
-    few = (
-        Experiment("E3", lambda _: matrices()),
-        *kept,
-        Experiment("E7", lambda _: ExperimentResult(), criteria.DIGITS, when="full"),
-    )
-    monkeypatch.setattr(run, "PAPER", replace(run.PAPER, experiments=few))
-    monkeypatch.setattr(long, "LeaderLongSettings", lambda: SETTINGS)
+    """The quickest experiment only, and long runs on the digits."""
+    use(monkeypatch, {"E4": {}, "long, this call": {"training": SETTINGS}})
     monkeypatch.setattr(long, "load_images", lambda settings: load_workload("digits_tiny"))
     return monkeypatch
 
 
 def test_command_writes_files_and_prints_results(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    use(short, {"E3": {"quick_instances": 1}, "E4": {}, DIGITS: {}, "long, this call": {}})
     out = tmp_path / "d"
     code, shown, logs = call("--quick", "--out", str(out))
     assert code == 0
@@ -71,7 +56,7 @@ def test_command_writes_files_and_prints_results(short: pytest.MonkeyPatch, tmp_
     assert "100%" in logs and "100%" not in shown
     document = json.loads((out / "result.json").read_text())
     verdicts = {claim["id"]: claim["verdict"] for claim in document["claims"]}
-    assert list(verdicts) == [statement.id for statement in criteria.ALL]
+    assert list(verdicts) == ["E3", "E4", "E7", "E7m", "E8", "E9", "L1", "L2", "L3"]
     assert verdicts["E3"] == verdicts["E4"] == "shown"
     assert verdicts["E7"] == verdicts["L1"] == "not run"
     assert "--quick" in document["not_run"]["E7"] and "--long" in document["not_run"]["L1"]
@@ -95,10 +80,7 @@ def test_strict_exits_3_exactly_when_a_claim_is_not_shown(
     short: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 0
-    worse = criteria.E3.judge(holds=False, value=1.0)
-    part = replace(matrices(), claims=(worse,))
-    spoilt = Experiment("E3", lambda _: part)
-    short.setattr(run, "PAPER", replace(run.PAPER, experiments=(spoilt,)))
+    short.setattr("shoal.reproduce.leader.theorems.decrease_ratio", lambda *case: 2.0)
     assert call("--json", "--strict", "--out", str(tmp_path))[0] == 3
     assert call("--json", "--out", str(tmp_path))[0] == 0
 
@@ -133,7 +115,7 @@ def test_long_run_stops_at_the_limit_and_resumes(short: pytest.MonkeyPatch, tmp_
 
 
 def test_sigterm_keeps_finished_runs(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    real, started = long.run_trial, []
+    real, started = comparison.run_trial, []
 
     def killed_in_the_third(*arguments: object) -> object:
         started.append(arguments)
@@ -141,7 +123,7 @@ def test_sigterm_keeps_finished_runs(short: pytest.MonkeyPatch, tmp_path: Path) 
             os.kill(os.getpid(), signal.SIGTERM)
         return real(*arguments)  # type: ignore[arg-type]
 
-    short.setattr(long, "run_trial", killed_in_the_third)
+    short.setattr(comparison, "run_trial", killed_in_the_third)
     before = signal.getsignal(signal.SIGTERM)
     code, _, logs = call("--long", "--out", str(tmp_path))
     assert code == 75 and f"2 of at least {CELLS}" in logs and "Run the same command again" in logs
@@ -151,8 +133,7 @@ def test_sigterm_keeps_finished_runs(short: pytest.MonkeyPatch, tmp_path: Path) 
 
 def test_cache_with_other_settings_is_rejected(short: pytest.MonkeyPatch, tmp_path: Path) -> None:
     call("--long", "--long-cells", "1", "--out", str(tmp_path))
-    other = replace(SETTINGS, rounds=3)
-    short.setattr(long, "LeaderLongSettings", lambda: other)
+    use(short, {"long, this call": {"training": SETTINGS | {"rounds": 3}}})
     code, _, logs = call("--long", "--out", str(tmp_path))
     assert code == 2 and "other settings" in logs
 
@@ -176,18 +157,18 @@ def test_invalid_option_prints_one_line_and_writes_nothing(
 
 
 def test_experiments_cover_all_claims_and_quick_is_a_subset() -> None:
-    quick = {spec.id for e in run.EXPERIMENTS if e.when == "always" for spec in e.claims}
-    whole = {spec.id for e in run.EXPERIMENTS if e.when != "long" for spec in e.claims}
-    judged = {statement.id for statement in criteria.ALL}
+    quick = {id for e in PAPER.experiments if e.when == "always" for id in e.claims}
+    whole = {id for e in PAPER.experiments if e.when != "long" for id in e.claims}
+    judged = set(PAPER.claims)
     assert quick == {"E1", "E2", "E3", "E4", "E5", "E6", "E12", "E13", "E14"}
-    assert quick < whole == judged - {statement.id for statement in criteria.LONG + criteria.GATED}
+    assert quick < whole == judged - {"L1", "L2", "L3", "G1", "G2", "G3"}
 
 
 def test_every_long_run_has_20_rounds_and_ends_with_an_evaluation() -> None:
-    settings = long.LeaderLongSettings()
-    for case in settings.cases:
+    settings = long.read_settings(PAPER.experiments[-1].settings["training"])
+    for case in settings.list_cases(long.METHODS):
         steps = settings.samples / case.workers / settings.local_batch
-        assert steps / case.sync_every >= 20
+        assert steps / (case.tau or 1) >= 20
     assert settings.samples % settings.evaluate_every == 0
-    assert long.make_case("LSGD", 16, 64) in settings.cases
-    assert long.make_case("DOWNPOUR", 16, 64) in settings.cases
+    assert long.make_case("LSGD", 16, 64) in settings.list_cases(long.METHODS)
+    assert long.make_case("DOWNPOUR", 16, 64) in settings.list_cases(long.METHODS)

@@ -19,6 +19,16 @@ def task() -> DigitsTask:
     return load_digits_task()
 
 
+def unstack(model: StackedMLP, row: int) -> torch.nn.Sequential:
+    """Copy the run at ``row`` to an ordinary model."""
+    modules = []
+    for weight, bias in zip(model.weights, model.biases, strict=True):
+        linear = torch.nn.Linear(weight.shape[1], weight.shape[2])
+        linear.load_state_dict({"weight": weight[row].T, "bias": bias[row, 0]})
+        modules += [linear, torch.nn.ReLU()]
+    return torch.nn.Sequential(*modules[:-1])
+
+
 def test_splits_are_disjoint_with_expected_sizes(task: DigitsTask) -> None:
     assert task.train_images.shape == (1437, 8, 8)
     assert task.test_images.shape == (360, 8, 8)
@@ -78,7 +88,7 @@ def test_unstacked_model_matches_its_row(task: DigitsTask) -> None:
     each = losses(stacked, labels)
     accuracy, test_loss = evaluate(model, task)
     for row in range(3):
-        member = model.member(row)
+        member = unstack(model, row)
         logits = member(inputs[row])
         torch.testing.assert_close(logits, stacked[row], rtol=1e-5, atol=1e-6)
         loss = torch.nn.functional.cross_entropy(logits, labels[row])

@@ -10,8 +10,6 @@ import torch
 from shoal.reproduce.problems import sinc_landscape as rings
 from shoal.reproduce.problems.double_well import (
     DoubleWell,
-    elastic_fixed_point,
-    follower_fixed_point,
 )
 from shoal.reproduce.problems.sinc_landscape import SincLandscape
 from shoal.sync import EASGD, Independent, Leader
@@ -47,7 +45,6 @@ def test_leader_and_follower_reach_their_fixed_points() -> None:
     assert abs(DoubleWell().gradients(found[:1]).item()) < 1e-10
     assert found[0].item() == pytest.approx(-1, abs=1e-10)
     assert found[1].item() == pytest.approx(0.723607, abs=1e-6)
-    assert follower_fixed_point(PENALTY) == pytest.approx(0.723607, abs=1e-6)
     assert found.mean().item() == pytest.approx(-0.138, abs=1e-3)  # on the barrier
 
 
@@ -56,7 +53,6 @@ def test_elastic_averaging_converges_to_nonstationary_points(beta: float) -> Non
     rule = EASGD(sync_every=1, alpha=LR * PENALTY, beta=beta, synchronous=True)
     found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=3000)
     assert found.x.flatten().tolist() == pytest.approx([-0.894427, 0.894427], abs=1e-6)
-    assert elastic_fixed_point(PENALTY) == pytest.approx(0.894427, abs=1e-6)
     center = found.center(rule)
     assert center is not None and abs(center.item()) < 1e-6
 
@@ -65,8 +61,6 @@ def test_above_a_quarter_the_follower_joins_its_leader() -> None:
     rule = Leader(sync_every=1, global_sync_every=1, pull=0.03)
     found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=2000).x
     assert found.flatten().tolist() == pytest.approx([-1, -1], abs=1e-8)
-    with pytest.raises(ValueError, match=r"penalty .* got 0.3"):
-        follower_fixed_point(0.3)
 
 
 # E2 -------------------------------------------------------------------------------------------------

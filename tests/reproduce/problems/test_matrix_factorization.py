@@ -5,37 +5,25 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.data.fashion_mnist import DataMissing, load_fashion_mnist
 from shoal.reproduce.problems.matrix_factorization import (
-    STARTING_LOSS_PER_RANK,
-    MatrixCompletion,
     MatrixFactorization,
     elastic_floor,
 )
 from shoal.sync import EASGD, Independent, Leader
-from shoal.sync.descent import Objective, descend
+from shoal.sync.descent import descend
 
 LR, PENALTY = 5e-4, 0.2
 PULL = LR * PENALTY
 
 
-@pytest.mark.parametrize(
-    ("task", "numbers"),
-    [
-        (MatrixFactorization.random(size=7, rank=3), 21),
-        (MatrixCompletion.random(rows=6, columns=4, rank=2, seen_share=0.5), 20),
-    ],
-)
-def test_gradients_match_the_losses(task: Objective, numbers: int) -> None:
-    x = torch.randn(4, numbers, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+def test_gradients_match_the_losses() -> None:
+    task = MatrixFactorization.random(size=7, rank=3)
+    x = torch.randn(4, 21, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     x.requires_grad_()
-    if isinstance(task, MatrixFactorization):
-        factor = x.reshape(-1, 7, 3)
-        goal = task.factor @ task.factor.mT
-        losses = (factor @ factor.mT - goal).square().sum(dim=(1, 2)) / 4
-        torch.testing.assert_close(task.losses(x.detach()), losses.detach())
-    else:
-        losses = task.losses(x)
+    factor = x.reshape(-1, 7, 3)
+    goal = task.factor @ task.factor.mT
+    losses = (factor @ factor.mT - goal).square().sum(dim=(1, 2)) / 4
+    torch.testing.assert_close(task.losses(x.detach()), losses.detach())
     (expected,) = torch.autograd.grad(losses.sum(), x)
     torch.testing.assert_close(task.gradients(x.detach()), expected, rtol=1e-9, atol=1e-10)
 
@@ -55,9 +43,7 @@ def ends(rank: int, seed: int) -> dict[str, float]:
     """The lowest loss of 8 workers at iteration 49."""
     task = MatrixFactorization.random(rank=rank, seed=seed)
     starts = task.starts(8, seed=seed)
-    assert task.losses(starts).tolist() == pytest.approx(
-        [STARTING_LOSS_PER_RANK * rank] * 8, rel=0.25
-    )
+    assert task.losses(starts).tolist() == pytest.approx([5e5 * rank] * 8, rel=0.25)
     rules = {
         "leader": Leader(sync_every=1, global_sync_every=1, pull=PULL),
         "elastic": EASGD(sync_every=1, alpha=PULL, beta=8 * PULL, synchronous=True),
@@ -87,39 +73,3 @@ def test_higher_ranks(rank: int, bound: float) -> None:
     found = ends(rank, seed=0)
     assert 0.0115 * rank <= found["elastic"] <= 0.0127 * rank
     assert found["leader"] < bound
-
-
-def test_completion_finds_the_entries_it_has_not_seen() -> None:
-    task = MatrixCompletion.random(rows=40, columns=30, rank=2, seen_share=0.5)
-    assert task.seen.double().mean().item() == pytest.approx(0.5, abs=0.05)
-    rule = Leader(sync_every=4, global_sync_every=4)
-    found = descend(rule, task, task.starts(4), lr=10.0, steps=600)
-    unseen = task.unseen_losses(found.x)
-    assert unseen[found.leaders[-1]].item() < 1e-3 * task.matrix.square().mean().item()
-
-
-def pictures(source: str) -> torch.Tensor:
-    """Return 100 Fashion-MNIST images or synthetic images of rank 5."""
-    if source == "made up":
-        draw = torch.Generator().manual_seed(0)
-        shapes, shares = torch.rand(5, 784, generator=draw), torch.rand(100, 5, generator=draw)
-        return (shares @ shapes * 51).reshape(-1, 28, 28)
-    try:
-        return load_fashion_mnist().train_images[:100]
-    except DataMissing as error:
-        pytest.skip(str(error))
-
-
-@pytest.mark.parametrize("source", ["Fashion-MNIST", "made up"])
-@pytest.mark.slow
-def test_the_leader_rule_completes_pixels_of_which_a_third_is_seen(source: str) -> None:
-    task = MatrixCompletion.of_pixels(pictures(source), rank=5)
-    assert task.seen.double().mean().item() == pytest.approx(0.3, abs=0.01)
-    assert abs(task.matrix[task.seen].mean().item()) < 1e-12
-    by_mean = task.unseen_losses(torch.zeros(1, 5 * sum(task.matrix.shape)).double()).item()
-    starts = task.starts(4)
-    led = descend(Leader(sync_every=4), task, starts, lr=500.0, steps=100)
-    alone = descend(Independent(), task, starts, lr=500.0, steps=100)
-    leader = task.unseen_losses(led.x)[led.leaders[-1]].item()
-    assert leader < 0.5 * by_mean
-    assert leader < 1.05 * task.unseen_losses(alone.x).min().item()
