@@ -148,7 +148,7 @@ class MethodComparison:
 
     def draw_curves(self, panels: Sequence[Panel], cell: Cell, model: str = "") -> None:
         """Plot a model's mean validation error against samples, bytes and virtual seconds."""
-        panels[1].add("set_xscale", "symlog")  # The control sends no bytes.
+        panels[1].add("set_xscale", "symlog", linthresh=1e4)  # The control sends no bytes.
         for color, (method, by_cell) in enumerate(self.runs.items()):
             if curves := [read_curve(run, model or OUTPUT_MODEL[method]) for run in by_cell[cell]]:
                 length = min(map(len, curves))
