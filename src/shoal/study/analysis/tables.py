@@ -14,11 +14,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from shoal.errors import UsageError
+from shoal.study.analysis.grouping import group_pairs
 from shoal.study.storage import store
 from shoal.study.storage.statements import sql_string
 from shoal.study.storage.store import fetch_arrays
@@ -53,7 +54,7 @@ class SampleOutcomes(NamedTuple):
 class SearchRecord(NamedTuple):
     """The most recently recorded state of a search."""
 
-    state: str
+    state: str | None
     end: int | None
     draws: int
 
@@ -204,16 +205,9 @@ def _read_search_records(connection: duckdb.DuckDBPyConnection) -> dict[str, Sea
     return {search: SearchRecord(state, end, draws or 0) for search, state, end, draws in found}
 
 
-def _samples(
-    connection: duckdb.DuckDBPyConnection,
-) -> dict[str, list[tuple[int, int, str, int, str]]]:
-    by_search: dict[str, list[tuple[int, int, str, int, str]]] = {}
-    for search, *rest in connection.execute(
-        'SELECT search, trial, step, metric, "count", bits FROM samples '
-        "ORDER BY search, trial, step, metric"
-    ).fetchall():
-        by_search.setdefault(search, []).append(tuple(rest))
-    return by_search
+def _samples(connection: duckdb.DuckDBPyConnection) -> dict[str, list[Any]]:
+    query = 'SELECT search, trial, step, metric, "count", bits FROM samples ORDER BY 1, 2, 3, 4'
+    return group_pairs((row[0], row[1:]) for row in connection.execute(query).fetchall())
 
 
 def _wide_query(metrics: Sequence[str]) -> str:
@@ -326,10 +320,6 @@ class StudyTables:
         """Return the sorted curve names."""
         return sorted({key.curve for key in self.searches})
 
-    def batches(self, curve: str) -> list[int]:
-        """Return a curve's global batch sizes in ascending order."""
-        return sorted({key.global_batch for key in self.searches if key.curve == curve})
-
     def repeats(self, curve: str, global_batch: int) -> list[SearchData]:
         """Return the searches of one curve and batch size."""
         return [
@@ -376,7 +366,7 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
     def search(key: SearchKey) -> SearchData:
         places = study_arrays.keys[key]
         rows = [study_arrays.rows[place] for place in places]
-        ending = study_arrays.endings.get(str(key))
+        ending = study_arrays.endings.get(str(key), SearchRecord(None, None, len(rows)))
         return SearchData(
             key=key,
             trials=[row.trial for row in rows],
@@ -384,9 +374,7 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
             outcomes=[row.outcome for row in rows],
             engines=[row.engine for row in rows],
             attempts=[row.attempt for row in rows],
-            end=ending.end if ending else None,
-            state=ending.state if ending else None,
-            draws=ending.draws if ending else len(rows),
+            **ending._asdict(),
         )
 
     spec: dict[str, object] = {}
