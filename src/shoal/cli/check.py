@@ -5,32 +5,25 @@ from __future__ import annotations
 import dataclasses
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.run import IsModule, RunOptions, build_config
+from shoal.cli.options import with_options
+from shoal.cli.run import RunOptions, build_config
 
 if TYPE_CHECKING:
     from shoal.check.script_check import CheckReport
 
 
+@with_options("check")
 def check(
-    train_script: Annotated[
-        Path, typer.Argument(metavar="TRAIN.PY", help="A training script or a recipe.")
-    ],
-    arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
-    ] = None,
-    steps: Annotated[
-        int | None,
-        typer.Option(min=4, metavar="N", help="Steps to compare. By default, about two epochs."),
-    ] = None,
-    as_json: Annotated[
-        bool, typer.Option("--json", help="Print one JSON document and send progress to stderr.")
-    ] = False,
-    is_module: IsModule = False,
+    train_script: Path,
+    arguments: list[str] | None = None,
+    steps: int | None = None,
+    as_json: bool = False,
+    is_module: bool = False,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume and through a kill and a join.
 

@@ -11,7 +11,7 @@ import typer
 
 CommandT = TypeVar("CommandT", bound=Callable[..., Any])
 
-_COMMANDS = tomllib.loads(Path(__file__).with_name("options.toml").read_text(encoding="utf-8"))
+COMMANDS = tomllib.loads(Path(__file__).with_name("options.toml").read_text(encoding="utf-8"))
 
 
 def with_options(
@@ -25,11 +25,11 @@ def with_options(
 
     def annotate(function: CommandT) -> CommandT:
         hints = get_type_hints(function, include_extras=True)
-        for name, entry in _COMMANDS[command].items():
+        for name, entry in COMMANDS[command].items():
             settings = dict(entry)
-            if flag := settings.pop("flag", None):
+            if flags := settings.pop("flag", "").split():
                 info = typer.Option(
-                    flag, callback=check if "metavar" in entry else None, **settings
+                    *flags, callback=check if "metavar" in entry else None, **settings
                 )
             else:
                 info = typer.Argument(**settings)

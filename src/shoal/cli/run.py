@@ -1,20 +1,19 @@
 """``shoal run``: start a fleet on this machine, or add workers to one on another machine.
 
-An option is a field of a settings class, which gives its type and default, and a row of ``run.toml``,
+An option is a field of a settings class, which gives its type and default, and a row of ``options.toml``,
 which gives its help. The command's signature is built from the two.
 """
 
 from __future__ import annotations
 
 import contextlib
-import inspect
 import math
 import re
 import subprocess
 import sys
-import tomllib
 from dataclasses import dataclass, fields, replace
 from functools import partial
+from inspect import Parameter, Signature
 from pathlib import Path
 from typing import Annotated, Any, TextIO, get_type_hints
 
@@ -23,6 +22,7 @@ from typer.core import TyperCommand
 
 from shoal._support.console import LiveDisplay, echo
 from shoal._support.urls import parse_url
+from shoal.cli.options import COMMANDS, with_options
 from shoal.cli.torchrun import UNSUPPORTED, TorchrunOptions, is_listening, share_token
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address
@@ -34,12 +34,7 @@ from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, choose_hash_seed, parse_workers
 from shoal.launcher.worker.module_main import find_module_file
 
-_TOPICS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
-_HELP = {
-    name: {"flags": [f"--{name}".replace("_", "-")], "rich_help_panel": topic, **row}
-    for topic, rows in _TOPICS.items()
-    for name, row in rows.items()
-}
+_ROWS = COMMANDS["run"]
 # Scripts and their libraries often have options of these names.
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
@@ -78,28 +73,13 @@ class RunOptions:
 
 # An option belongs to the first of these that has a field of its name.
 _SETTINGS = (RunOptions, TorchrunOptions, RunOverrides, LaunchConfig)
-
-
-def _unlimited_by_default(context: typer.Context, value: float) -> float:
-    """Ignore the default join timeout, which would evict a worker in ``fleet.long_operation()``."""
-    source = context.get_parameter_source("join_timeout")
-    return math.inf if source is not None and source.name == "DEFAULT" else value
-
-
-def _describe(name: str, **changes: Any) -> Any:
-    """Return Typer's description of a parameter."""
-    row = _HELP[name] | changes
-    flags = row.pop("flags")
-    if name in _TOPICS["Arguments"]:
-        return typer.Argument(**row)
-    callback = _unlimited_by_default if name == "join_timeout" else None
-    return typer.Option(*flags, callback=callback, **row)
-
-
-# Other commands have these options too.
-IsModule = Annotated[bool, _describe("is_module")]
-RayAddress = Annotated[str | None, _describe("ray", rich_help_panel=None)]
-RayResources = Annotated[list[str] | None, _describe("ray_resource", rich_help_panel=None)]
+# `shoal study run` has these options too.
+RayAddress = Annotated[
+    str | None, typer.Option(metavar="HOST:PORT|auto", help=_ROWS["ray"]["help"])
+]
+RayResources = Annotated[
+    list[str] | None, typer.Option(metavar="NAME=AMOUNT", help=_ROWS["ray_resource"]["help"])
+]
 
 
 def _take_fields(settings: type, given: dict[str, Any]) -> dict[str, Any]:
@@ -112,7 +92,7 @@ def check_ray_options(address: str | None, resources: list[str] | None) -> None:
         raise UsageError("--ray-resource requires --ray ADDRESS.")
 
 
-def run(**given: Any) -> None:
+def run(context: typer.Context, **given: Any) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
     Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
@@ -131,9 +111,12 @@ def run(**given: Any) -> None:
     # Only the supervisor's machine has a run to resume, and it is not known yet.
     resumes_latest = given["resume"] and endpoint is not None and options.run_dir is None
     given["resume"] &= not resumes_latest
+    # The default join timeout is ignored, because it would evict a worker in `fleet.long_operation()`.
+    source = context.get_parameter_source("join_timeout")
+    is_unlimited = source is not None and source.name == "DEFAULT"
     config = build_config(
         options,
-        join_timeout_seconds=options.join_timeout,
+        join_timeout_seconds=math.inf if is_unlimited else options.join_timeout,
         timeouts=parse_timeouts(options.timeout or ()),
         overrides=overrides,
         hash_seed=choose_hash_seed(overrides.seed),
@@ -207,8 +190,8 @@ def _warn_of_misplaced_options(config: LaunchConfig) -> None:
     """Point out shoal's options after the script's name, unless the script seems to have them too."""
     if config.runner is not None:
         return
-    rows = (row for name, row in _HELP.items() if name not in _TOPICS["Arguments"])
-    names = {flag for row in rows for flag in row["flags"]} - set(_COMMON_OPTIONS.split())
+    names = {flag for row in _ROWS.values() for flag in row.get("flag", "").split()}
+    names -= set(_COMMON_OPTIONS.split())
     for argument in config.arguments:
         option = argument.partition("=")[0]
         if option.replace("_", "-") in names:
@@ -373,15 +356,18 @@ class _RunCommand(TyperCommand):
 def register(app: typer.Typer) -> None:
     owners = {item.name: owner for owner in reversed(_SETTINGS) for item in fields(owner)}
     types = {owner: get_type_hints(owner) for owner in _SETTINGS}
+    run.__annotations__ = {"context": typer.Context} | {
+        name: types[owners[name]][name] for name in _ROWS
+    }
     parameters = [
-        inspect.Parameter(
+        Parameter(
             name,
-            inspect.Parameter.KEYWORD_ONLY,
-            default=getattr(owners[name], name, inspect.Parameter.empty),
-            annotation=Annotated[types[owners[name]][name], _describe(name)],
+            Parameter.KEYWORD_ONLY,
+            default=getattr(owners.get(name), name, Parameter.empty),
+            annotation=hint,
         )
-        for name in _HELP
+        for name, hint in with_options("run")(run).__annotations__.items()
     ]
-    vars(run)["__signature__"] = inspect.Signature(parameters)
+    vars(run)["__signature__"] = Signature(parameters)
     # Options after the script's name belong to the script.
     app.command("run", cls=_RunCommand, context_settings={"allow_interspersed_args": False})(run)

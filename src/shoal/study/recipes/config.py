@@ -126,11 +126,6 @@ def find_recipe(name: str) -> Recipe:
     return read_catalog()[name]
 
 
-def is_recipe(target: Path) -> bool:
-    """Return whether the argument of ``shoal run`` names a recipe rather than a script."""
-    return target.suffix == ".toml" or (str(target) == target.stem and not target.is_file())
-
-
 def load_recipe(reference: str, variants: Sequence[str] = ()) -> Recipe:
     """Load a built-in recipe or a TOML file. A file's own settings override its variants."""
     path = Path(reference)
