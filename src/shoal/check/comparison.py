@@ -127,7 +127,7 @@ def list_differences(
                 )
 
 
-def _compare_samples(batches: dict[str, str], row: Row) -> Iterator[tuple[str, str]]:
+def _compare_samples(batches: dict[str, int], row: Row) -> Iterator[tuple[str, str]]:
     for span, digest in row.get("samples", {}).items():
         if batches.get(span, digest) != digest:
             yield "", f"{row['worker']} read other samples in epoch {row['epoch']}"

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import functools
-import hashlib
 import random
-import zlib
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator
 from numbers import Real
+from operator import itemgetter
 from pathlib import PurePath
 from typing import Any
 
@@ -18,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from shoal._support.trees import Children, attributes_of, checksum, list_children, walk
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.checks.variables import REGISTERED_NAME, ScriptVariables
 from shoal.fleet.replica import PLAIN_LOOP
@@ -27,47 +26,47 @@ from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.schedulers import SchedulerState
 
+_MAX_DEPTH = 8
 _FOLD_WIDTH = 4093
 _PROJECTIONS = 3
 _REPEATED_READS = 12
 
 
-def leaves(value: Any, name: str = "", depth: int = 8) -> Iterator[tuple[str, Any]]:
-    """Yield the named leaves of nested mappings, sequences, dataclasses and plain objects."""
-    if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    elif isinstance(value, list | tuple):
-        value = dict(enumerate(value))
+def leaves(tree: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the named leaves of nested containers and plain objects, which may refer to each other."""
+    return ((name, leaf) for name, (leaf, _) in walk((tree, _MAX_DEPTH), _list_parts))
+
+
+def _list_parts(node: tuple[Any, int]) -> Children:
+    """Return a value's parts, each with the depth that remains below it."""
+    value, depth = node
+    if (attributes := attributes_of(value)) is not None:
+        value = attributes
     elif _is_record(value):
         value = vars(value)
-    if not isinstance(value, Mapping):
-        yield name, value
-    elif depth:
-        for key, item in value.items():
-            yield from leaves(item, f"{name}.{key}" if name else str(key), depth - 1)
+    items = list_children(value)
+    return None if items is None else [(key, (item, depth - 1)) for key, item in items if depth]
 
 
 def _is_record(value: object) -> bool:
     is_leaf = isinstance(value, Tensor | Real | str | PurePath) or hasattr(value, "tobytes")
-    return hasattr(value, "__dict__") and not (
-        is_leaf or isinstance(value, Mapping) or callable(value)
-    )
+    is_container = list_children(value) is not None
+    return hasattr(value, "__dict__") and not (is_leaf or is_container or callable(value))
 
 
-def digest_batch(batch: Any) -> str:
-    """Hash a batch's tensors, arrays, numbers, strings and paths."""
-    digest = hashlib.blake2b(digest_size=8)
-    for _, leaf in sorted(leaves(batch), key=lambda pair: pair[0]):
-        if isinstance(leaf, Tensor):
-            dense = _dense(leaf).cpu().reshape(-1).clone(memory_format=torch.contiguous_format)
-            digest.update(dense.view(torch.uint8).numpy().tobytes())
-        elif isinstance(leaf, np.ndarray) and not leaf.dtype.hasobject:
-            digest.update(leaf.tobytes())
-        elif isinstance(leaf, Real | str | bytes | PurePath):
-            digest.update(repr(leaf).encode())
-        elif hasattr(leaf, "tobytes") and not isinstance(leaf, np.ndarray):  # a PIL image
-            digest.update(leaf.tobytes())
-    return digest.hexdigest()
+def digest_batch(batch: Any) -> int:
+    """Checksum a batch's tensors, arrays, numbers, strings and whole paths."""
+    return checksum([_simplify(leaf) for _, leaf in sorted(leaves(batch), key=itemgetter(0))])
+
+
+def _simplify(leaf: Any) -> Any:
+    """Convert what a checksum would skip, shorten or fail to read."""
+    if isinstance(leaf, Tensor):
+        return _dense(leaf)
+    if isinstance(leaf, Real | str | PurePath):
+        return repr(leaf)
+    is_buffer = hasattr(leaf, "tobytes") and not isinstance(leaf, np.ndarray)  # such as a PIL image
+    return leaf.tobytes() if is_buffer else leaf
 
 
 def _dense(tensor: Tensor) -> Tensor:
@@ -153,12 +152,12 @@ def sketch_variables(variables: ScriptVariables | None, also: Container[str]) ->
         with contextlib.suppress(TypeError):  # an array that torch has no dtype for
             state = ValueState.encode(value)
             is_text = isinstance(state, str)  # such as a generator's state
-            entries = leaves(zlib.crc32(state.encode()) if is_text else state)
+            entries = leaves(checksum(state) if is_text else state)
             sketches[name] = {k: sketch(v) for k, v in entries if isinstance(v, Tensor | Real)}
     return sketches
 
 
-def _digest_and_reseed(sample: Any) -> str:
+def _digest_and_reseed(sample: Any) -> int:
     random.seed(0)
     np.random.seed(0)
     torch.default_generator.manual_seed(0)

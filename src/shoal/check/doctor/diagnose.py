@@ -26,17 +26,16 @@ def examine(run: Path | None = None, *, machine: Machine | None = None) -> list[
         UsageError: ``run`` is not a readable run directory.
     """
     if run is None:
-        return machine_checks(machine or inspect_machine())
+        return list(machine_checks(machine or inspect_machine()))
     config, control = read_run(run)
     facts = machine or inspect_machine(run, control)
     workers = config.get("workers")
-    checks = machine_checks(
-        facts,
-        workers=workers if isinstance(workers, int) else 1,
-        device=str(config.get("device", "")),
-    )
-    checks += directory_checks(facts, config)
-    return checks + (config_checks(config, facts) if config else [])
+    workers = workers if isinstance(workers, int) else 1
+    return [
+        *machine_checks(facts, workers=workers, device=str(config.get("device", ""))),
+        *directory_checks(facts, config),
+        *(config_checks(config, facts) if config else []),
+    ]
 
 
 def read_run(run: Path) -> tuple[Config, Config]:

@@ -1,13 +1,17 @@
-"""The result of a diagnostic check."""
+"""The result of a diagnostic check. ``findings.toml`` has the text of each known problem."""
 
 from __future__ import annotations
 
+import re
+import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Literal
+from pathlib import Path
+from typing import Any, Literal
 
 Level = Literal["ok", "warn", "trap"]
 LEVELS: tuple[Level, ...] = ("ok", "warn", "trap")
+_PROBLEMS: dict[str, Any] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -37,12 +41,17 @@ def ok(name: str, value: str) -> Check:
     return Check(name=name, level="ok", value=value)
 
 
-def warn(name: str, value: str, rule: str, fix: str) -> Check:
-    return Check(name=name, level="warn", value=value, rule=rule, fix=fix)
+def problem(key: str, **facts: object) -> Check:
+    """Fill in the problem ``key`` of ``findings.toml``."""
+    return Check(**{field: text.format(**facts) for field, text in _PROBLEMS[key].items()})
 
 
-def trap(name: str, value: str, rule: str, fix: str) -> Check:
-    return Check(name=name, level="trap", value=value, rule=rule, fix=fix)
+def from_message(name: str, level: Level, message: str) -> Check:
+    """Split a message into a check's value (first clause), rule and fix (last sentence)."""
+    value, *rest = re.split(r"[.;] |, but ", message.removesuffix("."))
+    rule = ". ".join(rest[:-1])
+    rule = rule[:1].upper() + rule[1:]
+    return Check(name=name, level=level, value=value, rule=rule, fix="".join(rest[-1:]))
 
 
 def worst(checks: Iterable[Check]) -> Level:

@@ -13,13 +13,13 @@ import shutil
 import socket
 import sys
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from shoal._support.cpu import available_cpus
 from shoal._support.format import format_bytes
-from shoal.check.doctor.findings import Check, ok, trap, warn
+from shoal.check.doctor.findings import Check, ok, problem
 from shoal.check.doctor.run_config import Config, get_section
 from shoal.distributed.control.http import join_address
 
@@ -146,58 +146,40 @@ def _is_alive(pid: object) -> bool | None:
     except ProcessLookupError:
         return False
     except PermissionError:
-        return True
+        pass  # It belongs to another user.
     return True
 
 
-def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> list[Check]:
+def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> Iterator[Check]:
     """Check versions, threads, GPUs and ports for ``workers`` local workers on ``device``."""
-    results = [ok("python", machine.python)]
+    yield ok("python", machine.python)
     for package in ("shoal", "torch"):
         version = machine.versions.get(package)
-        if version:
-            results.append(ok(package, version))
-        else:
-            rule = "The version handshake needs the package's metadata"
-            results.append(trap(package, "not installed", rule, f"pip install {package}"))
-    results += _check_torch_release(machine)
-    results += [
-        _check_threads(machine, workers),
-        _check_gpus(machine, workers, device),
-    ]
-    if machine.bind_error:
-        value = f"cannot listen ({machine.bind_error})"
-        rule = "The supervisor and the workers need ports"
-        fix = "Configure the container or firewall to allow listening on 127.0.0.1"
-        results.append(trap("loopback port", value, rule, fix))
-    else:
-        results.append(ok("loopback port", "available"))
-    return results
+        yield ok(package, version) if version else problem("not_installed", package=package)
+    yield from _check_torch_release(machine)
+    yield _check_threads(machine, workers)
+    yield _check_gpus(machine, workers, device)
+    error = machine.bind_error
+    yield problem("loopback", error=error) if error else ok("loopback port", "available")
 
 
-def _check_torch_release(machine: Machine) -> list[Check]:
+def _check_torch_release(machine: Machine) -> Iterator[Check]:
     from shoal._support.torch_internals import NEWEST_TESTED, OLDEST_TESTED
 
     tested = "torch {}.{} to {}.{}".format(*OLDEST_TESTED, *NEWEST_TESTED)
-    if machine.missing_torch_names:
-        rule = "The features that use these private names stop with an error"
-        value = f"lacks {', '.join(machine.missing_torch_names)}"
-        return [warn("torch release", value, rule, f"Upgrade shoal, or install {tested}")]
     release = tuple(map(int, re.findall(r"\d+", machine.versions.get("torch") or "")[:2]))
-    if release > NEWEST_TESTED:
-        return [
-            ok("torch release", f"newer than the tested {tested}. `shoal check` tests a script")
-        ]
-    return []
+    if machine.missing_torch_names:
+        yield problem("torch_names", names=", ".join(machine.missing_torch_names), tested=tested)
+    elif release > NEWEST_TESTED:
+        yield ok("torch release", f"newer than the tested {tested}. `shoal check` tests a script")
 
 
 def _check_threads(machine: Machine, workers: int) -> Check:
     value = f"{machine.threads} per process, {machine.cores} cores"
     if machine.threads == 1 or machine.threads * workers <= machine.cores:
         return ok("threads", value)
-    rule = "Oversubscribed CPUs make workers wait for each other on every step"
-    fix = f"Set OMP_NUM_THREADS={max(1, machine.cores // workers)}"
-    return warn("threads", f"{value}, {workers} workers", rule, fix)
+    threads = max(1, machine.cores // workers)
+    return problem("threads", value=value, workers=workers, threads=threads)
 
 
 def _check_gpus(machine: Machine, workers: int, device: str) -> Check:
@@ -205,29 +187,17 @@ def _check_gpus(machine: Machine, workers: int, device: str) -> Check:
         return ok("GPUs", "none found, so workers train on the CPU")
     if device == "cpu" or workers <= machine.gpus:
         return ok("GPUs", f"{machine.gpus}, one per worker")
-    rule = "Each worker needs its own GPU"
-    fix = f'Start at most {machine.gpus} workers, or pass device="cpu" to shoal.init'
-    return warn("GPUs", f"{machine.gpus}, {workers} workers", rule, fix)
+    return problem("gpus", gpus=machine.gpus, workers=workers)
 
 
-def directory_checks(machine: Machine, config: Config) -> list[Check]:
+def directory_checks(machine: Machine, config: Config) -> Iterator[Check]:
     """Check a run directory's permissions, free space, timestamps and supervisor."""
-    results: list[Check] = []
     if not config:
-        rule = "It is written after the first committed step"
-        results.append(warn("run.json", "missing", rule, "Check again after the first step"))
-    if machine.writable:
-        results.append(ok("run directory", "writable"))
-    else:
-        rule = "Events, metrics and checkpoints are written there"
-        fix = "Change its permissions, or copy the run to a writable directory"
-        results.append(trap("run directory", "not writable", rule, fix))
-    return [
-        *results,
-        _check_disk(machine, config),
-        _check_clock(machine),
-        *_check_supervisor(machine),
-    ]
+        yield problem("no_configuration")
+    yield ok("run directory", "writable") if machine.writable else problem("read_only")
+    yield _check_disk(machine, config)
+    yield _check_clock(machine)
+    yield from _check_supervisor(machine)
 
 
 def _check_disk(machine: Machine, config: Config) -> Check:
@@ -240,36 +210,27 @@ def _check_disk(machine: Machine, config: Config) -> Check:
     value = f"{free}, a checkpoint takes about {format_bytes(checkpoint, decimal=True)}"
     if machine.free_bytes >= KEPT_CHECKPOINTS * checkpoint:
         return ok("disk", value)
-    rule = "A new checkpoint is written before the old one is removed"
-    fix = "Free some space, or move the run directory to a larger disk"
-    level = trap if machine.free_bytes < 2 * checkpoint else warn
-    return level("disk", value, rule, fix)
+    found = problem("disk", value=value)
+    return replace(found, level="trap") if machine.free_bytes < 2 * checkpoint else found
 
 
 def _check_clock(machine: Machine) -> Check:
-    rule = "Timestamps are compared across machines"
     if machine.now < EARLIEST_CLOCK:
-        return warn("clock", "before 2025", rule, "Set the clock (NTP)")
+        return problem("clock_unset")
     if machine.newest is not None and machine.newest > machine.now + CLOCK_SLACK_SECONDS:
-        value = f"{machine.newest - machine.now:.0f} s behind the run's newest file"
-        return warn("clock", value, rule, "Synchronize the clocks (NTP)")
+        return problem("clock_behind", seconds=machine.newest - machine.now)
     return ok("clock", "plausible" if machine.newest is None else "not behind the run's files")
 
 
-def _check_supervisor(machine: Machine) -> list[Check]:
+def _check_supervisor(machine: Machine) -> Iterator[Check]:
     if machine.pid_alive is None:
-        return [ok("supervisor", "the run is not running")]
-    if not machine.pid_alive:
-        value = "not running, but control.json still exists"
-        rule = "The supervisor did not shut down cleanly"
-        return [warn("supervisor", value, rule, "Continue with `shoal run --resume`")]
-    results = [ok("supervisor", "alive")]
-    for name, (address, answers) in machine.reachable.items():
-        unreachable = f"{address}, not reachable although the supervisor is running"
-        if answers:
-            results.append(ok(f"{name} port", f"{address}, reachable"))
-        else:
-            rule = "Workers and `shoal resize` connect to this port"
-            fix = "Check the firewall, or stop the supervisor and use `shoal run --resume`"
-            results.append(trap("control port", unreachable, rule, fix))
-    return results
+        yield ok("supervisor", "the run is not running")
+    elif not machine.pid_alive:
+        yield problem("supervisor_gone")
+    else:
+        yield ok("supervisor", "alive")
+        for name, (address, answers) in machine.reachable.items():
+            if answers:
+                yield ok(f"{name} port", f"{address}, reachable")
+            else:
+                yield problem("unreachable", address=address)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-from shoal.check.doctor.findings import Check, ok, trap, warn
+from shoal.check.doctor.findings import Check, from_message, ok, problem
 from shoal.check.doctor.machine import Machine
 from shoal.check.doctor.run_config import Config, get_integer, get_section
 from shoal.data.shares import shares
@@ -127,175 +126,106 @@ def _load_policy(config: Config) -> BatchPolicy:
 
 def config_checks(config: Config, machine: Machine) -> list[Check]:
     """Run all configuration checks. An unreadable setting is reported as a trap."""
-    results = version_checks(config, machine)
+    results = list(version_checks(config, machine))
     for checks in (batch_checks, norm_checks, scaling_checks):
         try:
-            results += checks(config)
+            results += list(checks(config))
         except UsageError as error:
-            known = trap("configuration", *_split_message(str(error)))
+            known = from_message("configuration", "trap", str(error))
             results += [known] if known not in results else []
     return results
 
 
-def version_checks(config: Config, machine: Machine) -> list[Check]:
+def version_checks(config: Config, machine: Machine) -> Iterator[Check]:
     """Compare the run's versions with the installed ones."""
     recorded = get_section(config, "versions")
-    results: list[Check] = []
     for package in ("shoal", "torch"):
         theirs, ours = recorded.get(package), machine.versions.get(package)
         if not isinstance(theirs, str) or ours is None:
             continue
-        if theirs.partition("+")[0] != ours.partition("+")[0]:
-            value = f"{theirs} in the run, {ours} here"
-            rule = "Mixed versions in a fleet can fail silently"
-            fix = f"pip install {package}=={theirs.partition('+')[0]}"
-            results.append(trap(f"{package} of the run", value, rule, fix))
+        if (wanted := theirs.partition("+")[0]) != ours.partition("+")[0]:
+            yield problem("other_version", package=package, theirs=theirs, ours=ours, wanted=wanted)
     theirs = recorded.get("python")
     if isinstance(theirs, str) and theirs.split(".")[:2] != machine.python.split(".")[:2]:
-        value = f"{theirs} in the run, {machine.python} here"
-        rule = "All workers should use the same Python version"
-        fix = f"Use Python {'.'.join(theirs.split('.')[:2])}"
-        results.append(warn("python of the run", value, rule, fix))
-    return results
+        wanted = ".".join(theirs.split(".")[:2])
+        yield problem("other_python", theirs=theirs, ours=machine.python, wanted=wanted)
 
 
-def batch_checks(config: Config) -> list[Check]:
+def batch_checks(config: Config) -> Iterator[Check]:
     """Check batch sizes, gradient accumulation and idle workers."""
-
     local_batch, workers = get_integer(config, "local_batch"), get_integer(config, "workers")
     micro_batch, samples = get_integer(config, "micro_batch"), get_integer(config, "samples")
     policy = _load_policy(config)
     global_batch = policy.global_batch(local_batch, workers)
-    results = [
-        ok("batch policy", policy.name),
-        ok("local batch", str(local_batch)),
-        ok("global batch", f"{global_batch} with {workers} workers"),
-    ]
+    yield ok("batch policy", policy.name)
+    yield ok("local batch", str(local_batch))
+    yield ok("global batch", f"{global_batch} with {workers} workers")
     if micro_batch > local_batch:
-        value = f"{micro_batch}, local batch = {local_batch}"
-        rule = "A micro-batch cannot exceed the local batch"
-        results.append(
-            trap("micro batch", value, rule, f"Use micro_batch={local_batch} or smaller")
-        )
+        yield problem("micro_batch", micro_batch=micro_batch, local_batch=local_batch)
     else:
-        results.append(ok("micro batch", str(micro_batch)))
-    assigned = shares(global_batch, micro_batch, workers)
-    idle = idle_workers(global_batch, micro_batch, workers)
-    if idle:
-        value = f"{idle} of {workers} workers have none"
-        rule = f"{global_batch} samples are {math.ceil(global_batch / micro_batch)} micro-batches"
-        results.append(warn("samples per worker", value, rule, idle_remedy(global_batch, workers)))
-    passes = max(len(pieces) for pieces in assigned)
+        yield ok("micro batch", str(micro_batch))
+    if idle := idle_workers(global_batch, micro_batch, workers):
+        pieces = math.ceil(global_batch / micro_batch)
+        fix = idle_remedy(global_batch, workers)
+        yield problem(
+            "idle_workers", idle=idle, workers=workers, batch=global_batch, pieces=pieces, fix=fix
+        )
+    passes = max(map(len, shares(global_batch, micro_batch, workers)))
     text = f"{passes} micro-batches a step" if passes > 1 else "none, one micro-batch a step"
-    results.append(ok("accumulation", text))
+    yield ok("accumulation", text)
     if global_batch > samples:
-        value = f"{global_batch}, the training set has {samples}"
-        rule = "A step cannot span two epochs"
-        fix = "Use a smaller local_batch or fewer workers"
-        results.append(warn("steps per epoch", value, rule, fix))
-    return results
+        yield problem("short_epoch", global_batch=global_batch, samples=samples)
 
 
-def norm_checks(config: Config) -> list[Check]:
+def norm_checks(config: Config) -> Iterator[Check]:
     """Check that BatchNorm sees enough samples, and equally many on each worker."""
-
     layers = get_section(config, "model").get("batch_norm_layers")
     if not isinstance(layers, int) or layers == 0:
-        return [ok("batch norm", "no layers")]
+        yield ok("batch norm", "no layers")
+        return
     mode = str(config.get("batch_norm", "worker"))
     workers, micro_batch = get_integer(config, "workers"), get_integer(config, "micro_batch")
     kind, _, digits = mode.partition(":")
     ghost = int(digits) if kind == "ghost" and digits.isdigit() else 0
     size = micro_batch * workers if kind == "sync" else min(micro_batch, ghost or micro_batch)
     value = f"{mode}, {layers} layers, {size} samples at a time"
-    fix = 'Use a larger micro_batch, batch_norm="sync", or GroupNorm'
-    results: list[Check] = []
     if size == 1:
-        rule = "A single sample is normalized with running statistics that are never updated"
-        results.append(trap("batch norm", value, rule, fix))
+        yield problem("norm_of_one", value=value)
     elif size < MIN_NORM_SAMPLES:
-        rule = f"Statistics of fewer than {MIN_NORM_SAMPLES} samples are mostly noise"
-        results.append(warn("batch norm", value, rule, fix))
+        yield problem("norm_of_few", value=value, fewest=MIN_NORM_SAMPLES)
     else:
-        results.append(ok("batch norm", value))
+        yield ok("batch norm", value)
     if ghost and (ghost > micro_batch or micro_batch % ghost):
-        value = f"{ghost} in a micro-batch of {micro_batch}"
-        rule = "The last ghost batch is smaller and noisier than the others"
         divisor = max(d for d in range(1, micro_batch + 1) if micro_batch % d == 0 and d <= ghost)
-        better = f'Use batch_norm="ghost:{divisor}"' if divisor > 1 else "Use an even micro_batch"
-        results.append(warn("ghost size", value, rule, better))
+        fix = f'Use batch_norm="ghost:{divisor}"' if divisor > 1 else "Use an even micro_batch"
+        yield problem("ghost_size", ghost=ghost, micro_batch=micro_batch, fix=fix)
     global_batch = _load_policy(config).global_batch(get_integer(config, "local_batch"), workers)
     assigned = [sum(map(len, own)) for own in shares(global_batch, micro_batch, workers)]
     if kind == "worker" and len(set(assigned)) > 1:
-        value = f"{min(assigned)} to {max(assigned)} samples per worker"
-        rule = "Workers with fewer samples have noisier BatchNorm statistics"
-        fix = 'Use batch_norm="ghost:N" with N dividing the micro-batch, or "sync"'
-        results.append(warn("unequal shares", value, rule, fix))
-    return results
+        yield problem("unequal_shares", fewest=min(assigned), most=max(assigned))
 
 
-def scaling_checks(config: Config) -> list[Check]:
+def scaling_checks(config: Config) -> Iterator[Check]:
     """Check that the rule suits the optimizer and stays in its tested range with one worker ± 1."""
-
     rule, policy = _load_rule(config), _load_policy(config)
-    optimizer = get_section(config, "optimizer")
-    kind = str(optimizer.get("kind"))
-    results: list[Check] = []
+    kind = str(get_section(config, "optimizer").get("kind"))
+    value = f"{rule.name} for {kind}"
     if set(kind.split("+")) <= rule.optimizers or "any" in rule.optimizers:
-        results.append(ok("scaling rule", f"{rule.name} for {kind}"))
+        yield ok("scaling rule", value)
     else:
-        fitting = [r.__name__ for r in RULES.values() if {kind, "any"} & r.optimizers]
-        results.append(
-            trap(
-                "scaling rule",
-                f"{rule.name} for {kind}",
-                f"The rule is designed for {', '.join(sorted(rule.optimizers))}",
-                f"Use scaling={' or '.join(fitting)}, or another optimizer",
-            )
-        )
-    results += _check_reference_batch(config, rule.name, policy.name)
-    if policy.name != "constant":
-        seen = [(entry.workers, entry.global_batch) for entry in outlook(config)]
-        for workers, global_batch in seen:
-            text = check_range(rule, global_batch)
-            if text:
-                results.append(warn(f"range, {workers} workers", *_split_message(text)))
-    return results + _check_rates(config)
-
-
-def _check_reference_batch(config: Config, rule: str, policy: str) -> list[Check]:
+        fitting = " or ".join(r.__name__ for r in RULES.values() if {kind, "any"} & r.optimizers)
+        optimizers = ", ".join(sorted(rule.optimizers))
+        yield problem("other_optimizer", value=value, optimizers=optimizers, rules=fitting)
     reference = get_section(config, "scaling").get("reference_batch")
-    if rule == "unscaled":
-        if policy == "constant":
-            return []
-        value = f"unscaled under batch policy {policy}"
-        text = "The global batch changes with the fleet size, but the learning rate does not"
-        fix = "Use scaling=shoal.scaling.Dynamic(reference_batch=...), or a constant batch"
-        return [warn("reference batch", value, text, fix)]
-    if not isinstance(reference, int):
-        text = "The rule needs the global batch at which the learning rate was tuned"
-        return [warn("reference batch", "missing", text, "Pass reference_batch= to the rule")]
-    return [ok("reference batch", str(reference))]
-
-
-def _check_rates(config: Config) -> list[Check]:
-    rates: Mapping[str, object] = {key: config.get(key) for key in ("lr", "lr_target")}
-    for key, value in rates.items():
-        if isinstance(value, (int, float)) and not (math.isfinite(value) and value >= 0):
-            text = "The learning rate must be finite and non-negative"
-            return [
-                trap(
-                    key.replace("_", " "),
-                    str(value),
-                    text,
-                    "Check the schedule and the base learning rate",
-                )
-            ]
-    return []
-
-
-def _split_message(message: str) -> tuple[str, str, str]:
-    """Split a message into a check's value (first clause), rule and fix (last sentence)."""
-    value, *rest = re.split(r"[.;] |, but ", message.removesuffix("."))
-    rule = ". ".join(rest[:-1])
-    return value, rule[:1].upper() + rule[1:], "".join(rest[-1:])
+    if rule.name != "unscaled":
+        is_known = isinstance(reference, int)
+        yield ok("reference batch", str(reference)) if is_known else problem("no_reference")
+    elif policy.name != "constant":
+        yield problem("unscaled", policy=policy.name)
+    for entry in outlook(config) if policy.name != "constant" else ():
+        if text := check_range(rule, entry.global_batch):
+            yield from_message(f"range, {entry.workers} workers", "warn", text)
+    for key in ("lr", "lr_target"):
+        if isinstance(rate := config.get(key), int | float) and not 0 <= rate < math.inf:
+            yield problem("invalid_rate", name=key.replace("_", " "), value=rate)
+            break
