@@ -29,7 +29,7 @@ def test_completion_depends_on_the_last_workers_to_train(host, groups, history, 
     for key in "ab":
         registry.record_progress(names[key], {"commits": 1, "step": 1}, 0.0)
     for key, action in (item.split(":") for item in history.split()):
-        assert not registry.finished
+        assert not registry.state.finished
         if action == "step":
             registry.record_progress(names[key], {"commits": 2, "step": 2}, 0.0)
         elif action == "leave":

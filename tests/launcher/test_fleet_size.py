@@ -28,7 +28,7 @@ def test_heartbeat_timeout_grows_at_once_and_shrinks_later():
         registry.resize(workers)
         registry.follow_fleet_size(now)
         assert registry.state_for("w0")["timeout_scale"] == scale
-        assert registry.timing.heartbeat_timeout_seconds == 0.3 * scale
+        assert registry.timing.timeouts.heartbeat_timeout_seconds == 0.3 * scale
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_workers_receive_the_timeout_options(run, options, expected):
 def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     now = 0.0
     registry = WorkerRegistry(start=1, clock=lambda: now)
-    registry.timeout_scale = 2
+    registry.timing.timeout_scale = 2
     assert registry.wait_ready(registry.add().name, 0)
     registry.record_progress("w0", {"commits": 1}, 0)
     registry.record_connect(registry.add().name, 1, "")
@@ -55,7 +55,7 @@ def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     elif reason == "late":
         now = 3 * JOIN_BATCH_SECONDS
     else:
-        registry.timeout_scale = 1
+        registry.timing.timeout_scale = 1
     assert registry.wait_ready("w1", 0)
 
 

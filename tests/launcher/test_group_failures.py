@@ -64,7 +64,7 @@ def test_group_that_diverged_is_replaced_while_another_one_trains(tmp_path):
     scene = GroupScenario(tmp_path)
     scene.diverge("w1", "w3")
     assert scene.end.exit_code is None
-    assert not scene.registry.stopping
+    assert not scene.registry.state.stopping
     assert [kind for kind, _ in scene.out.rows] == ["worker_exited", "respawn"] * 2
     assert [scene.registry.add().group, scene.registry.add().group] == [1, 1]
 
@@ -133,7 +133,7 @@ def test_killed_final_writer_fails_the_run(tmp_path, how):
     """The primary writes the final outputs last and may run out of memory doing so."""
     scene = GroupScenario(tmp_path, groups=None)
     scene.exits.on_event("w0", {"kind": "finish"})
-    scene.registry.finished = True
+    scene.registry.state.finished = True
     for name, code in (("w1", 0), ("w2", -9), ("w3", 0)):
         scene.exits.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert scene.end.exit_code is None, "w2 had nothing left to do for the others"

@@ -337,7 +337,7 @@ def test_resize_cancels_pending_starts_first():
 
 def test_finished_run_rejects_resize_and_join():
     registry = WorkerRegistry(start=1)
-    registry.finished = True
+    registry.state.finished = True
     with pytest.raises(UsageError, match="the run is ending"):
         registry.resize(2)
     with pytest.raises(UsageError, match="the run is ending"):
@@ -436,7 +436,7 @@ def test_a_damaged_compressed_stream_is_a_connection_error():
 
 def test_polls_follow_a_long_heartbeat(serve):
     served = serve(start=1)
-    served.registry.timeouts = {"heartbeat": 60.0}
+    served.registry.timing.options = {"heartbeat": 60.0}
     assert served.call("orders", names=[])["seconds"] == 2.0
     assert served.worker()._state["report_seconds"] == 2.0
 

@@ -30,6 +30,7 @@ from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.file_watchers import ScriptChangeWatcher
+from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
 from shoal.launcher.membership.liveness import Heartbeat
@@ -91,6 +92,125 @@ class MetricsForwarder:
                 offset, count = self._sent[name] = offset + sum(skipped), count + len(skipped)
 
 
+class SupervisorLink:
+    """An agent's connection to its current supervisor, and what that has told it. Times are monotonic.
+
+    Attributes:
+        launch: The lease of the connected supervisor, or "".
+        orders: Its last reply to a poll.
+        table, setup: The copies of its table of workers and of its set-up exchange. They outlast it.
+        valid_until: The end of its lease, once the primary runs the final code.
+    """
+
+    def __init__(self) -> None:
+        self.agent_id = secrets.token_hex(8)
+        self.token = ""
+        self.launch = ""
+        self.connection = contextlib.ExitStack()
+        self.client = ControlClient("localhost:0", "")
+        self.forwarder: MetricsForwarder | None = None
+        self.orders: dict[str, Any] = {}
+        self.table: dict[str, Any] = {"version": -1, "workers": []}
+        self.setup: dict[str, Any] = {}
+        self.valid_until = math.inf
+        self.polled_at = self.answered_at = self.warned_at = -math.inf
+
+    @property
+    def silent_seconds(self) -> float:
+        return time.monotonic() - self.answered_at
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the supervisor has announced that it hands the run over."""
+        return self.orders.get("hand_over", False)
+
+    @property
+    def poll_seconds(self) -> float:
+        """How long a reply may take, which grows with the fleet."""
+        return max(POLL_TIMEOUT_SECONDS, 10 * self.orders["seconds"])
+
+    def describe_copy(self, *, is_new: bool) -> dict[str, object]:
+        """Say how much of the tables is here, so that the supervisor sends only the rest."""
+        return {
+            "version": -1 if is_new else self.table["version"],
+            "generation": self.setup.get("generation", ""),
+            "results": len(self.setup.get("results", ())),
+        }
+
+    def store_orders(self, orders: dict[str, Any]) -> None:
+        self.orders = orders
+        self.valid_until = self.polled_at + orders.get("valid_seconds", math.inf)
+        self.answered_at = time.monotonic()
+        self.table = orders.pop("table", None) or self.table
+        if setup := orders.pop("setup", None):
+            if setup["generation"] == self.setup.get("generation"):
+                setup["results"] = self.setup["results"] | setup["results"]
+            self.setup = setup
+
+    def forward_metrics(self, name: str) -> None:
+        if self.forwarder is not None:
+            with contextlib.suppress(OSError, RequestRejected):
+                self.forwarder.forward(name)
+
+
+class _WorkerExits:
+    """The exits of an agent's workers, the restarts that are left, and how the agent itself will end."""
+
+    def __init__(self, max_restarts: int) -> None:
+        self.started_at: dict[str, float] = {}
+        self.codes: dict[str, int] = {}
+        self.unreported: dict[str, int] = {}
+        self.final_errors: dict[str, str] = {}  # those that make a replacement pointless
+        self.cancelled: set[str] = set()  # terminated before they connected
+        self.own_code = RESUMABLE
+        self.message = ""
+        self._max_restarts = max_restarts
+        self._restarts_left = max_restarts
+        self._samples_at_failure = 0.0
+        self._repeated_errors = RepeatedErrorDetector()
+
+    def record(self, name: str, code: int) -> None:
+        self.codes[name] = self.unreported[name] = code
+
+    def count_failure(self, name: str, code: int, rows: list[dict[str, Any]], log: Path) -> None:
+        """Allow restarts again after progress, and none after an error that repeats without it.
+
+        Args:
+            rows: The last report of each of the run's workers.
+        """
+        samples = max(get_number(row, "samples", 0) for row in rows)
+        step = max(get_number(row, "global_batch", 1) for row in rows)
+        if samples > self._samples_at_failure + MIN_PROGRESS_STEPS * step:
+            self._restarts_left = self._max_restarts
+        self._samples_at_failure = samples
+        traceback = last_traceback(log)
+        times = {"started_at": self.started_at[name], "now": time.monotonic()}
+        if code > 0 and self._repeated_errors.is_repeated(
+            traceback, samples=samples, step=step, **times
+        ):
+            self.final_errors[name] = traceback
+
+    def take_restart(
+        self, name: str, code: int, log: Path, *, rejoin: bool, is_stopping: bool
+    ) -> bool:
+        """Return whether a reported exit gets one of the restarts. A failure that gets none is the agent's."""
+        if name in self.cancelled:
+            return False
+        if name in self.final_errors:
+            self.own_code, self.message = FAILURE, self.final_errors[name]
+        elif code in (SUCCESS, RESUMABLE) or is_stopping:
+            return False
+        elif code == USER_ERROR or (code == DIVERGED and not rejoin):
+            self.own_code = USER_ERROR if code == USER_ERROR else FAILURE
+            self.message, self._restarts_left = last_line(log), 0
+        elif self._restarts_left > 0:
+            self._restarts_left -= 1
+            return True
+        else:
+            self.own_code, self.message = FAILURE, last_traceback(log)
+        return False
+
+
 class NodeAgent:
     """Keeps ``config.start`` workers running for a supervisor on another machine, and for its successors.
 
@@ -103,7 +223,6 @@ class NodeAgent:
 
     Attributes:
         config: After :meth:`join`, the run's settings, with which this machine can also supervise it.
-        launch: The lease of the supervisor that this agent is connected to, or "".
         is_standby: This machine can read the lease, and so take over.
         needs_workers: It has yet to join that supervisor.
         has_given_up: The workers were told to write a checkpoint and exit, for lack of a supervisor.
@@ -113,82 +232,55 @@ class NodeAgent:
 
     def __init__(self, config: LaunchConfig, machine: Machine) -> None:
         self.config = config
-        self.token = ""
-        self.launch = ""
+        self.link = SupervisorLink()
         self.is_standby = False
         self.needs_workers = True
         self.has_given_up = False
-        self.has_unsent_files = False
         self.is_stopping = False
         self.is_supervisor_gone: Callable[[], bool] = lambda: False
         self._machine = machine
-        self._print = machine.print
-        self._workers = machine.workers
-        self._processes = machine.workers.processes
-        self._id = secrets.token_hex(8)
         self._own = config  # this machine's options, some of which the run's settings replace
-        self._connection = contextlib.ExitStack()
-        self._client = ControlClient("localhost:0", "")
-        self._forwarder: MetricsForwarder | None = None
-        self._orders: dict[str, Any] = {}  # the supervisor's last ones
-        self._table: dict[str, Any] = {"version": -1, "workers": []}  # the copy of its workers
-        self._setup: dict[str, Any] = {}  # and of its set-up exchange
         self._script = ScriptChangeWatcher(config.train_script)
-        self._restarts_left = config.max_restarts
-        self._samples_at_failure = 0.0
-        self._repeated_errors = RepeatedErrorDetector()
-        self._started_at: dict[str, float] = {}
-        self._exit_codes: dict[str, int] = {}
-        self._unreported: dict[str, int] = {}
-        self._final_errors: dict[str, str] = {}  # those that make a replacement pointless
-        self._cancelled: set[str] = set()  # terminated before they connected
+        self._exits = _WorkerExits(config.max_restarts)
         self._is_leaving = False
         self._awaits_result = False  # a worker has run the script to its end
         self._kill_at = math.inf
-        self._valid_until = math.inf  # of the lease, once the primary runs the final code
-        self._polled_at = self._answered_at = self._warned_at = -math.inf
-        self._code = RESUMABLE
-        self._message = ""
+
+    @property
+    def _processes(self) -> dict[str, ChildProcess]:
+        return self._machine.workers.processes
 
     @property
     def summary(self) -> dict[str, object]:
         """The exit codes of the agent and its workers, after :meth:`finish`."""
-        joined = self._client.address
-        return {"joined": joined, "workers": self._exit_codes, "exit_code": self._code}
+        joined = self.link.client.address
+        return {"joined": joined, "workers": self._exits.codes, "exit_code": self._exits.own_code}
 
     @property
     def has_workers(self) -> bool:
         return bool(self._processes)
 
     @property
-    def silent_seconds(self) -> float:
-        return time.monotonic() - self._answered_at
-
-    @property
     def is_answered(self) -> bool:
         """Whether this agent has joined a supervisor, which has answered its last poll."""
-        return not self.needs_workers and self._answered_at >= self._polled_at
+        return not self.needs_workers and self.link.answered_at >= self.link.polled_at
 
     @property
     def is_supervisor_healthy(self) -> bool:
         """Whether the supervisor answers, and has not announced its end."""
-        is_timely = self.silent_seconds < 3 * self._orders.get("seconds", 0)
-        return not self.needs_workers and is_timely and not self.is_supervisor_leaving
-
-    @property
-    def is_supervisor_leaving(self) -> bool:
-        return self._orders.get("hand_over", False)
+        is_timely = self.link.silent_seconds < 3 * self.link.orders.get("seconds", 0)
+        return not self.needs_workers and is_timely and not self.link.is_leaving
 
     @property
     def is_orphaned(self) -> bool:
         """Whether the workers may have been dropped from the run before they ended."""
-        return self.has_given_up or (bool(self._unreported) and not self._is_leaving)
+        return self.has_given_up or (bool(self._exits.unreported) and not self._is_leaving)
 
     @property
     def supervisor_state(self) -> dict[str, Any]:
         """The supervisor's tables, without the workers that have exited here."""
-        workers = [w for w in self._table["workers"] if w["name"] not in self._exit_codes]
-        return {"table": self._table | {"workers": workers}, "setup": self._setup}
+        workers = [w for w in self.link.table["workers"] if w["name"] not in self._exits.codes]
+        return {"table": self.link.table | {"workers": workers}, "setup": self.link.setup}
 
     @property
     def survivors(self) -> list[str]:
@@ -202,7 +294,7 @@ class NodeAgent:
     def find_deadline(self) -> float:
         """Return until when the workers may run, on the monotonic clock."""
         running_until = time.monotonic() + RUNNING_FRACTION * self.config.lease_seconds
-        return min(running_until, self._valid_until) if self.is_standby else math.inf
+        return min(running_until, self.link.valid_until) if self.is_standby else math.inf
 
     def await_supervisor(self, given: str, token: str) -> None:
         """Connect to ``--join``, waiting up to ``gather_seconds``, since machines start in any order."""
@@ -222,7 +314,7 @@ class NodeAgent:
                         "in the run's control.json, and check the run's --bind and --advertise."
                     ) from None
                 if not is_announced:
-                    self._print(f"Waiting up to {seconds:g} s for {address} ({error}).")
+                    self._machine.print(f"Waiting up to {seconds:g} s for {address} ({error}).")
                     is_announced = True
             self._machine.signals.wait(RETRY_SECONDS)
             self.tick()
@@ -239,7 +331,7 @@ class NodeAgent:
         with contextlib.ExitStack() as stack:
             client = ControlClient(address, token, POLL_TIMEOUT_SECONDS)
             stack.callback(client.close)
-            self._polled_at = time.monotonic()
+            self.link.polled_at = time.monotonic()
             try:
                 orders = client.call("orders", self._describe(is_new=True))
             except RequestRejected as error:
@@ -249,11 +341,11 @@ class NodeAgent:
             if launch not in ("", orders["launch"]):
                 raise ConnectionError("another launch answers at its address")
             self.disconnect()
-            self._connection = stack.pop_all()
-        self._client = client
-        self.token = token
-        self.launch = orders["launch"]
-        self._connection.callback(Heartbeat(address, token, self._processes).close)
+            self.link.connection = stack.pop_all()
+        self.link.client = client
+        self.link.token = token
+        self.link.launch = orders["launch"]
+        self.link.connection.callback(Heartbeat(address, token, self._processes).close)
         self.discard_workers(None if self.has_given_up else orders["kill"])
         self._take_orders(orders)
 
@@ -268,11 +360,13 @@ class NodeAgent:
             UsageError: The supervisor admits no worker now, or the local directory is unusable.
         """
         config = self.config
-        endpoint = Endpoint(self._client.address, self.token, lease if is_shared else None)
-        self._forwarder = None if endpoint.lease else MetricsForwarder(self._client, config.run_dir)
-        self._workers.set_endpoint(config, endpoint, may_change=is_shared)
-        while self._unreported:
-            self._report_exit(*self._unreported.popitem())
+        endpoint = Endpoint(self.link.client.address, self.link.token, lease if is_shared else None)
+        self.link.forwarder = (
+            None if endpoint.lease else MetricsForwarder(self.link.client, config.run_dir)
+        )
+        self._machine.workers.set_endpoint(config, endpoint, may_change=is_shared)
+        while self._exits.unreported:
+            self._report_exit(*self._exits.unreported.popitem())
         self.has_given_up = False
         if self._processes or self.is_stopping:
             self.needs_workers = False
@@ -284,7 +378,7 @@ class NodeAgent:
             rundir.check_joined(config.run_dir)
         rundir.check_writable(config.run_dir)
         # The default, loopback, is unreachable from other machines.
-        own_address = config.explicit_address or self._client.own_address
+        own_address = config.explicit_address or self.link.client.own_address
         try:
             listen(own_address).close()
         except UsageError as error:
@@ -302,21 +396,21 @@ class NodeAgent:
         self.is_standby = is_shared
         self.needs_workers = self._awaits_result = False
         self._kill_at = math.inf
-        self._workers.set_endpoint(self.config, endpoint, may_change=is_shared)
+        self._machine.workers.set_endpoint(self.config, endpoint, may_change=is_shared)
         self._start(reply)
 
     def discard_workers(self, names: list[str] | None = None) -> None:
         """Kill workers that no supervisor counts on, by default all. The next :meth:`join` replaces them."""
         self.needs_workers = True
         for name in list(self._processes) if names is None else names:
-            self._workers.discard([name])
-            self._exit_codes[name] = self._unreported[name] = -signal.SIGKILL
+            self._machine.workers.discard([name])
+            self._exits.record(name, -signal.SIGKILL)
 
     def disconnect(self) -> None:
-        self._connection.close()
-        self.launch = ""
+        self.link.connection.close()
+        self.link.launch = ""
         self.needs_workers = True
-        self._orders = {}
+        self.link.orders = {}
 
     close = disconnect
 
@@ -326,7 +420,7 @@ class NodeAgent:
         if not self.needs_workers:
             self._poll_supervisor()
         if change := self._processes and self._script.poll(time.monotonic()):
-            self._print(str(change["text"]))
+            self._machine.print(str(change["text"]))
         self._machine.console.follow({name: name for name in self._processes})
         self._reap()
         if self._processes:
@@ -336,52 +430,54 @@ class NodeAgent:
         if self.is_stopping or (self.has_given_up and not self.is_standby):
             return True
         self.needs_workers |= self.has_given_up
-        if self.needs_workers or self._unreported:
+        if self.needs_workers or self._exits.unreported:
             return False
-        is_known = not self.is_standby and self._orders["exit_code"] is not None
-        return is_known or self._code != RESUMABLE or not self._awaits_result
+        is_known = not self.is_standby and self.link.orders["exit_code"] is not None
+        return is_known or self._exits.own_code != RESUMABLE or not self._awaits_result
 
     def give_up(self) -> None:
         """Tell the workers to write a checkpoint and exit."""
         if self.has_given_up:
             return
         self.has_given_up = True
-        self._print(
-            f"Lost the supervisor at {self._client.address}. The workers checkpoint and exit."
+        self._machine.print(
+            f"Lost the supervisor at {self.link.client.address}. The workers checkpoint and exit."
         )
         seconds = max(self._own.drain_seconds, self.config.drain_seconds)
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
         for process in self._processes.values():
             process.send(SUPERVISOR_LOST_SIGNAL)
 
-    def finish(self, result: int | None = None) -> int:
+    def finish(self, result: int | None = None, *, has_unsent_files: bool = False) -> int:
         """Say how this machine's part has ended, and return its exit code: 0 only for a finished run.
 
         Args:
             result: The run's exit code, if its lease has it.
+            has_unsent_files: This machine's last files could not be stored.
         """
-        for name, code in self._unreported.items() if self.is_answered else ():
+        for name, code in self._exits.unreported.items() if self.is_answered else ():
             self._report_exit(name, code)
         if result is None and not self.is_standby:
-            result = self._orders.get("exit_code")
+            result = self.link.orders.get("exit_code")
             # The supervisor exits on this, perhaps before it replies.
             with contextlib.suppress(OSError, RequestRejected):
-                self._call("confirm_result", {"agent": self._id}, 0.0)
-        if self._code == RESUMABLE and result is not None and not self.has_unsent_files:
-            self._code = result
+                self._call("confirm_result", {"agent": self.link.agent_id}, 0.0)
+        if self._exits.own_code == RESUMABLE and result is not None and not has_unsent_files:
+            self._exits.own_code = result
         if self.has_given_up and not self.is_standby:
-            self._message = self._prepare_resume()
-        if self._message and not self._machine.console.has_shown(self._message):
-            self._print(self._message)
-        elif not self._message and result is None:
-            self._print("This machine's workers have left the run, which is not finished.")
-        elif not self._message:
-            self._print(
+            self._exits.message = self._prepare_resume()
+        if message := self._exits.message:
+            if not self._machine.console.has_shown(message):
+                self._machine.print(message)
+        elif result is None:
+            self._machine.print("This machine's workers have left the run, which is not finished.")
+        else:
+            self._machine.print(
                 f"The run has ended with exit code {result}. Its supervisor has the results."
             )
-        if advice := advise_on(self._message):
-            self._print(advice)
-        return self._code
+        if advice := advise_on(message):
+            self._machine.print(advice)
+        return self._exits.own_code
 
     def _prepare_resume(self) -> str:
         """Make this machine's own directory resumable, and say how to resume."""
@@ -390,11 +486,11 @@ class NodeAgent:
         if not written:
             return "This machine has no checkpoint. Use --resume on a machine that has one."
         with contextlib.suppress(OSError), Journal(config.run_dir / "events.jsonl") as events:
-            for name in self._exit_codes:
+            for name in self._exits.codes:
                 row = {"kind": "worker_joined", "time": time.time(), "worker": name}
                 events.append(row | config.shared_fields)
         options = ["--resume", "--run-dir", str(config.run_dir), "--bind", config.bind]
-        options += ["--port", self._client.address.rpartition(":")[2]]
+        options += ["--port", self.link.client.address.rpartition(":")[2]]
         workers, groups_advice = config.start, ""
         if config.groups is not None:
             options += ["--groups", str(config.groups), "--group-by", config.group_by]
@@ -413,15 +509,15 @@ class NodeAgent:
             if not self.needs_workers and self.is_supervisor_gone():
                 raise ConnectionAbortedError("the supervisor is gone")
 
-        return self._client.call(route, body, wait_seconds=seconds, while_waiting=check)
+        return self.link.client.call(route, body, wait_seconds=seconds, while_waiting=check)
 
     def _register(self, workers: int) -> dict[str, Any]:
         body = {"workers": workers, "host": platform.node(), "versions": versions()}
         if self.config.machine_group is not None:
             body["group"] = self.config.machine_group
-        address = self._client.address
+        address = self.link.client.address
         try:
-            return self._client.call("join", body, wait_seconds=TIMEOUT_SECONDS)
+            return self.link.client.call("join", body, wait_seconds=TIMEOUT_SECONDS)
         except RequestRejected as error:
             kind = JoinRefused if error.status == HTTPStatus.CONFLICT else UsageError
             raise kind(f"The supervisor refused --join {address}: {error}") from None
@@ -431,18 +527,22 @@ class NodeAgent:
     def _start(self, registration: dict[str, Any]) -> None:
         for name, group in zip(registration["names"], registration["groups"], strict=True):
             self.config = replace(self.config, machine_group=group)
-            self._exit_codes.pop(name, None)  # A launch that was lost early may have issued it too.
-            self._started_at[name] = time.monotonic()
+            self._exits.codes.pop(
+                name, None
+            )  # A launch that was lost early may have issued it too.
+            self._exits.started_at[name] = time.monotonic()
             self._machine.console.expect(name)
             try:
-                self._workers.start(name, group)
+                self._machine.workers.start(name, group)
             except OSError as error:
-                self._code = self._exit_codes[name] = FAILURE
-                self._message = f"{name} could not be started: {error.strerror or error}"
+                self._exits.own_code = self._exits.codes[name] = FAILURE
+                self._exits.message = f"{name} could not be started: {error.strerror or error}"
                 self._report_exit(name, FAILURE)
             else:
                 at = "" if group is None else f" in group {group}"
-                self._print(f"Started worker {name}{at} for the run at {self._client.address}.")
+                self._machine.print(
+                    f"Started worker {name}{at} for the run at {self.link.client.address}."
+                )
 
     def _handle_signals(self) -> None:
         now = time.monotonic()
@@ -455,7 +555,7 @@ class NodeAgent:
             self._request_leave(list(self._processes))
         elif signal.SIGINT in stops:
             self._kill_at = now
-            self._code = INTERRUPTED
+            self._exits.own_code = INTERRUPTED
         elif names:
             self._request_leave([name for name in names if name in self._processes])
         for process in self._processes.values() if now >= self._kill_at else ():
@@ -467,122 +567,106 @@ class NodeAgent:
             try:
                 self._call("leave", {"name": name}, 0.0)
             except RequestRejected:
-                self._workers.terminate(name)
+                self._machine.workers.terminate(name)
             except OSError:  # one timeout per worker could use up the drain time
                 for remaining in names[index:]:
-                    self._workers.terminate(remaining)
+                    self._machine.workers.terminate(remaining)
                 return
 
     def _describe(self, *, is_new: bool = False) -> dict[str, object]:
-        body = {"names": list(self._processes), "host": platform.node(), "agent": self._id}
-        if self.is_standby:
-            body["copy"] = {
-                "version": -1 if is_new else self._table["version"],
-                "generation": self._setup.get("generation", ""),
-                "results": len(self._setup.get("results", ())),
-            }
-        return body
+        body = {
+            "names": list(self._processes),
+            "host": platform.node(),
+            "agent": self.link.agent_id,
+        }
+        return body | ({"copy": self.link.describe_copy(is_new=is_new)} if self.is_standby else {})
 
     def _take_orders(self, orders: dict[str, Any]) -> None:
-        self._awaits_result &= orders["fleet"] == self._orders.get("fleet", orders["fleet"])
-        self._orders = orders
-        self._valid_until = self._polled_at + orders.get("valid_seconds", math.inf)
-        self._answered_at = time.monotonic()
-        self._table = orders.pop("table", None) or self._table
-        if setup := orders.pop("setup", None):
-            if setup["generation"] == self._setup.get("generation"):
-                setup["results"] = self._setup["results"] | setup["results"]
-            self._setup = setup
-
-    @property
-    def _poll_seconds(self) -> float:
-        """How long a reply may take, which grows with the fleet."""
-        return max(POLL_TIMEOUT_SECONDS, 10 * self._orders["seconds"])
+        self._awaits_result &= orders["fleet"] == self.link.orders.get("fleet", orders["fleet"])
+        self.link.store_orders(orders)
 
     def _poll_supervisor(self) -> None:
         """Carry out the supervisor's orders and detect its loss."""
-        if time.monotonic() - self._polled_at < self._orders["seconds"]:
+        if time.monotonic() - self.link.polled_at < self.link.orders["seconds"]:
             return
-        self._polled_at = time.monotonic()
+        self.link.polled_at = time.monotonic()
         try:
             orders = self._call(
-                "orders", self._describe(), self._poll_seconds - POLL_TIMEOUT_SECONDS
+                "orders", self._describe(), self.link.poll_seconds - POLL_TIMEOUT_SECONDS
             )
         except (OSError, RequestRejected):
             orders = None
-        if orders is None or orders["launch"] != self.launch:
+        if orders is None or orders["launch"] != self.link.launch:
             return self._handle_silence()
         self._take_orders(orders)
         self.is_stopping |= orders["stopping"]
         for name in orders["kill"]:
-            self._workers.kill(name)
+            self._machine.workers.kill(name)
         for name in orders["end"]:
-            self._cancelled.add(name)
-            self._workers.terminate(name)
+            self._exits.cancelled.add(name)
+            self._machine.workers.terminate(name)
         for name in self._processes:
-            self._forward(name)
+            self.link.forward_metrics(name)
 
     def _handle_silence(self) -> None:
         # A supervisor that renews its lease is alive behind a partition, which may heal.
         limit = self.config.patience_seconds
         if self.is_stopping:
-            limit = self._poll_seconds + (0.0 if self._is_leaving else self.config.lease_seconds)
+            limit = self.link.poll_seconds + (
+                0.0 if self._is_leaving else self.config.lease_seconds
+            )
         elif not self.is_standby:
             limit = UNSHARED_LEASES * self.config.lease_seconds
-            is_late = self.silent_seconds > self.config.lease_seconds
-            if is_late and self._warned_at < self._answered_at:
-                self._warned_at = time.monotonic()
-                self._print(f"No reply from the supervisor. Waiting up to {limit:g} s in total.")
-        if self.silent_seconds > limit:
+            is_late = self.link.silent_seconds > self.config.lease_seconds
+            if is_late and self.link.warned_at < self.link.answered_at:
+                self.link.warned_at = time.monotonic()
+                self._machine.print(
+                    f"No reply from the supervisor. Waiting up to {limit:g} s in total."
+                )
+        if self.link.silent_seconds > limit:
             self.give_up()
 
     def _reap(self) -> None:
         console = self._machine.console
-        for name, code in self._workers.reap():
-            self._exit_codes[name] = self._unreported[name] = code
+        for name, code in self._machine.workers.reap():
+            self._exits.record(name, code)
             has_succeeded = code in (SUCCESS, RESUMABLE)
             console.finish(name, is_ending=self.is_stopping or code == SUCCESS)
             if code > 0 and not has_succeeded:
                 console.print_traceback(name)
             if not has_succeeded and not (self.is_stopping and code == -signal.SIGTERM):
-                self._print(f"Worker {name} exited with code {code}.")
+                self._machine.print(f"Worker {name} exited with code {code}.")
             if code not in (SUCCESS, RESUMABLE, USER_ERROR, DIVERGED) and not self.is_stopping:
                 self._count_failure(name, code)
-        for name, code in list(self._unreported.items()) if self.is_answered else ():
-            self._forward(name)
+        for name, code in list(self._exits.unreported.items()) if self.is_answered else ():
+            self.link.forward_metrics(name)
             if self.has_given_up or (self._is_leaving and code == RESUMABLE):
                 continue  # Its checkpoint is stored first, since the supervisor then resumes from it.
             rejoin = self._report_exit(name, code)
             if rejoin is None:
                 return
-            del self._unreported[name]
-            if name not in self._cancelled:
-                self._handle_exit(name, code, rejoin=rejoin)
+            del self._exits.unreported[name]
+            log = rundir.log_file(self.config.run_dir, name)
+            if self._exits.take_restart(
+                name, code, log, rejoin=rejoin, is_stopping=self.is_stopping
+            ):
+                self._replace_worker()
             if rejoin and code != DIVERGED and not self.is_stopping:
                 self._replace_worker()
 
     def _count_failure(self, name: str, code: int) -> None:
-        """Allow restarts again after progress, and none after an error that repeats without it."""
         try:
             rows = self._call("status", {}, 0.0)["members"]
         except (OSError, RequestRejected):
             return
-        samples = max(get_number(row, "samples", 0) for row in rows)
-        step = max(get_number(row, "global_batch", 1) for row in rows)
-        if samples > self._samples_at_failure + MIN_PROGRESS_STEPS * step:
-            self._restarts_left = self._own.max_restarts
-        self._samples_at_failure = samples
-        traceback = last_traceback(rundir.log_file(self.config.run_dir, name))
-        times = {"started_at": self._started_at[name], "now": time.monotonic()}
-        if code > 0 and self._repeated_errors.is_repeated(
-            traceback, samples=samples, step=step, **times
-        ):
-            self._final_errors[name] = traceback
+        self._exits.count_failure(name, code, rows, rundir.log_file(self.config.run_dir, name))
 
     def _report_exit(self, name: str, code: int) -> bool | None:
         """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
-        body = {"name": name, "code": code, "error": self._final_errors.get(name, "")}
-        agent = "" if self.is_standby else self._id  # Others learn the result from the lease.
+        body = {"name": name, "code": code, "error": self._exits.final_errors.get(name, "")}
+        agent = (
+            "" if self.is_standby else self.link.agent_id
+        )  # Others learn the result from the lease.
         try:
             reply = self._call("exited", body | {"host": platform.node(), "agent": agent})
         except RequestRejected:
@@ -592,30 +676,10 @@ class NodeAgent:
         self._awaits_result |= reply["has_completed"]
         return reply["rejoin"]
 
-    def _forward(self, name: str) -> None:
-        if self._forwarder is not None:
-            with contextlib.suppress(OSError, RequestRejected):
-                self._forwarder.forward(name)
-
-    def _handle_exit(self, name: str, code: int, *, rejoin: bool) -> None:
-        log = rundir.log_file(self.config.run_dir, name)
-        if name in self._final_errors:
-            self._code, self._message = FAILURE, self._final_errors[name]
-        elif code in (SUCCESS, RESUMABLE) or self.is_stopping:
-            return
-        elif code == USER_ERROR or (code == DIVERGED and not rejoin):
-            self._code = USER_ERROR if code == USER_ERROR else FAILURE
-            self._message, self._restarts_left = last_line(log), 0
-        elif self._restarts_left > 0:
-            self._restarts_left -= 1
-            self._replace_worker()
-        else:
-            self._code, self._message = FAILURE, last_traceback(log)
-
     def _replace_worker(self) -> None:
         try:
             self._start(self._register(1))
         except UsageError as error:
-            self._print(f"The worker is not replaced: {error}")
+            self._machine.print(f"The worker is not replaced: {error}")
             # The next supervisor, or this one later, may take it.
             self.needs_workers |= self.is_standby and not (self._processes or self._awaits_result)

@@ -70,8 +70,8 @@ def run_node(
     Args:
         join: The address and token of the supervisor, or None to start or resume the run. For a run in
             a bucket, the lease has both, and any value means to wait for another machine.
-        on_finish: See :class:`Supervisor`.
-        workers: See :class:`Supervisor`. Such a launcher cannot be an agent.
+        on_finish: See :meth:`Supervisor.run`.
+        workers: See :meth:`Supervisor.run`. Such a launcher cannot be an agent.
     """
     with contextlib.ExitStack() as stack:
         if config.bucket_url:
@@ -96,9 +96,9 @@ def run_node(
         agent = stack.enter_context(contextlib.closing(NodeAgent(config, machine)))
         if join is not None and isinstance(storage, DirectoryStorage):
             agent.await_supervisor(*join)
-            is_shared = storage.has_lease(agent.launch)
-            if not (is_shared and agent.is_supervisor_leaving):
-                agent.join(storage.find_lease_path(agent.launch), is_shared=is_shared)
+            is_shared = storage.has_lease(agent.link.launch)
+            if not (is_shared and agent.link.is_leaving):
+                agent.join(storage.find_lease_path(agent.link.launch), is_shared=is_shared)
             if not is_shared:
                 while not agent.tick():
                     machine.signals.wait(TICK_SECONDS)
@@ -124,6 +124,7 @@ class _Node:
         self._id = secrets.token_hex(8)
         self._heartbeat = contextlib.ExitStack()
         self._heartbeat_launch = ""
+        self._has_unsent_files = False
         self._problem = ""
         self._waiting_since = time.monotonic()
         self._observer = LeaseObserver(storage.lease)
@@ -142,12 +143,12 @@ class _Node:
             self._update_heartbeat()
             view = self._observer.view
             if is_done:
-                return NodeResult(agent.finish(), agent.summary)
+                return self._finish(None)
             record = view.stored.record
             # A machine that came too late to join must not start the finished run again.
-            came_late = record.exit_code == 0 and bool(agent.launch)
+            came_late = record.exit_code == 0 and bool(agent.link.launch)
             if (agent.config.takeover or came_late) and not view.error and record.has_ended:
-                return NodeResult(agent.finish(record.exit_code), agent.summary)
+                return self._finish(record.exit_code)
             if not self._may_take_over(view):
                 self._follow(view)
             elif result := self._supervise(view):
@@ -165,6 +166,10 @@ class _Node:
         self._set_heartbeat("")
         for thread in self._threads:
             thread.close(wait=False)
+
+    def _finish(self, result: int | None) -> NodeResult:
+        code = self.agent.finish(result, has_unsent_files=self._has_unsent_files)
+        return NodeResult(code, self.agent.summary)
 
     def _report(self, problem: str) -> None:
         if problem != self._problem:
@@ -194,22 +199,24 @@ class _Node:
         """
         view = self._observer.view
         record = view.stored.record
-        if view.error or not self.agent.launch:
+        if view.error or not self.agent.link.launch:
             return False
-        is_silent = self.agent.silent_seconds > record.seconds / 2
+        is_silent = self.agent.link.silent_seconds > record.seconds / 2
         has_expired = view.free_since is not None and (is_silent or record.exit_code is not None)
-        return has_expired or record.launch != self.agent.launch
+        return has_expired or record.launch != self.agent.link.launch
 
     def _update_heartbeat(self) -> None:
         """Renew a heartbeat while there are workers, and until their files are stored."""
         agent = self.agent
-        launch = self._observer.view.stored.record.launch or self._heartbeat_launch or agent.launch
+        launch = (
+            self._observer.view.stored.record.launch or self._heartbeat_launch or agent.link.launch
+        )
         launch = launch if agent.has_workers else ""
         if launch == self._heartbeat_launch:
             return
         if not launch and self._heartbeat_launch:
             with contextlib.suppress(LeaseLost), self.machine.signals.interruptible():
-                agent.has_unsent_files = not self.storage.flush(is_orphaned=agent.is_orphaned)
+                self._has_unsent_files = not self.storage.flush(is_orphaned=agent.is_orphaned)
         self._set_heartbeat(launch)
 
     def _set_heartbeat(self, launch: str) -> None:
@@ -236,9 +243,9 @@ class _Node:
         if agent.has_given_up or not self._has_lost_supervisor():
             return False
         free_seconds = time.monotonic() - view.free_since
-        if agent.silent_seconds > ADOPTION_LEASES * record.seconds:
+        if agent.link.silent_seconds > ADOPTION_LEASES * record.seconds:
             # Workers that a later launch has not adopted may not write.
-            agent.give_up() if record.launch == agent.launch else agent.discard_workers()
+            agent.give_up() if record.launch == agent.link.launch else agent.discard_workers()
         elif any(name in self.machine.workers for name in agent.survivors):
             return agent.survivors[0] in self.machine.workers or free_seconds > PRECEDENCE_SECONDS
         elif not agent.survivors or free_seconds > 3 * PRECEDENCE_SECONDS:
@@ -250,10 +257,10 @@ class _Node:
         agent = self.agent
         config = agent.config
         record = view.stored.record
-        if agent.launch == record.launch and not agent.needs_workers:
+        if agent.link.launch == record.launch and not agent.needs_workers:
             return
         if view.error or view.free_since is not None or not record.address:
-            if not agent.launch:
+            if not agent.link.launch:
                 self._report(view.error or "no machine supervises the run yet")
             return
         means_to_join = config.takeover or config.auto_resume or not self.may_start
@@ -268,7 +275,7 @@ class _Node:
             agent.join(self.storage.find_lease_path(record.launch), is_shared=True)
         except JoinRefused:
             # Until the holder is seen alive, the address may be another run's by now.
-            if agent.launch == record.launch or view.is_renewed:
+            if agent.link.launch == record.launch or view.is_renewed:
                 raise
             return None
         except (UsageError, OSError) as error:
@@ -286,10 +293,8 @@ class _Node:
                 self.machine,
                 self.storage,
                 view.stored,
-                token=agent.token or rundir.new_token(),
+                token=agent.link.token or rundir.new_token(),
                 supervisor_state=agent.supervisor_state if agent.has_workers else None,
-                on_finish=self.on_finish,
-                workers=self.workers,
             )
         except LeaseLost:
             return None
@@ -305,11 +310,11 @@ class _Node:
         agent.disconnect()
         self._set_heartbeat("")
         try:
-            code = supervisor.run()
+            code = supervisor.run(self.on_finish, self.workers)
         except LeaseLost as error:
             self.machine.print(f"{error} Stopped the local workers.")
             agent.config = replace(supervisor.config, takeover=True, events=())
-            agent.token = supervisor.token
+            agent.link.token = supervisor.endpoint.token
             self._waiting_since = time.monotonic()
             self._observer.poll()
             return None

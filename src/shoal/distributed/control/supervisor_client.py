@@ -15,7 +15,8 @@ import platform
 import signal
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, fields
 from functools import cached_property, partial
 from typing import Any
 
@@ -39,22 +40,88 @@ START_SECONDS = 60.0  # time for a reply from a supervisor that is starting many
 EVENTS_PER_POST = 64
 
 
-class HttpSupervisorClient:
-    """The supervisor client of a worker started by ``shoal run``.
-
-    With groups, ``quorum``, join requests and ``trained`` refer to this worker's group.
+@dataclass(frozen=True, kw_only=True)
+class SupervisorState:
+    """What the supervisor last told a worker. The methods of ``SupervisorClient`` explain the rest.
 
     Attributes:
-        start_rank: After :meth:`ready`, the rank that this worker holds since its start-up, if any.
-        needs_rank_zero: This worker has become rank 0, but its script has stored another rank.
+        version: Changes with the supervisor's table of workers.
         group: This worker's group index. A run without groups has the single group 0.
         group_sizes: Active workers per group, including those that are still starting.
         trained_groups: The groups with a connected worker that holds their state.
         trained_workers: The other workers of its group that hold the state.
         patience_seconds: How long workers wait below ``min_workers`` before they stop gracefully.
         is_stopping: Whether all workers have been asked to leave.
+        mark_step, mark_samples: A report that reaches one of these triggers a scripted event.
         timeouts: The timeouts that were set for this run, by option name.
         timeout_scale: The factor on timeouts and polling intervals at the fleet's current size.
+    """
+
+    version: int
+    joins: int
+    trained: bool
+    fleet_trained: bool
+    leave: bool
+    is_stopping: bool
+    group: int
+    group_sizes: tuple[int, ...]
+    trained_groups: tuple[int, ...]
+    trained_workers: int
+    min_workers: int
+    patience_seconds: float
+    mark_step: float | None
+    mark_samples: float | None
+    timeouts: dict[str, float]
+    timeout_scale: int
+    report_seconds: float
+
+    @classmethod
+    def from_reply(cls, reply: dict[str, Any]) -> SupervisorState:
+        reply["is_stopping"] = reply["stopping"]
+        reply |= {key: tuple(reply[key]) for key in ("group_sizes", "trained_groups")}
+        return cls(**{item.name: reply[item.name] for item in fields(cls)})
+
+
+class _Outbox:
+    """What a worker has yet to tell the supervisor. Only the sending thread calls :meth:`send`."""
+
+    def __init__(self) -> None:
+        self.latest: tuple[dict[str, Any], float] | None = None  # a report, and its time
+        self.events: deque[str] = deque()
+        self.join_requests = 0
+        self.has_commits = False
+        self._posted: tuple[object, float] = (None, -math.inf)
+        self._posted_events = 0
+        self._posted_join_requests = 0
+
+    def send(self, name: str, call: Callable[[str, dict[str, object]], object]) -> None:
+        if (count := self.join_requests) != self._posted_join_requests:
+            call("announce", {"name": name, "knocks": count})
+            self._posted_join_requests = count
+        while count := min(len(self.events), EVENTS_PER_POST):
+            rows = [json.loads(self.events[index]) for index in range(count)]
+            call("event", {"name": name, "first": self._posted_events, "rows": rows})
+            self._posted_events += count
+            for _ in rows:
+                self.events.popleft()
+        latest = self.latest
+        now = time.monotonic()
+        posted, posted_at = self._posted
+        if latest and (latest is not posted or now - posted_at >= HEARTBEAT_SECONDS):
+            row, reported_at = latest
+            call("progress", {"name": name, "row": row, "age_seconds": now - reported_at})
+            self._posted = (latest, now)
+
+
+class HttpSupervisorClient:
+    """The supervisor client of a worker started by ``shoal run``.
+
+    With groups, ``quorum``, join requests and ``trained`` refer to this worker's group. The fields of the
+    latest :class:`SupervisorState` can be read as attributes.
+
+    Attributes:
+        start_rank: After :meth:`ready`, the rank that this worker holds since its start-up, if any.
+        needs_rank_zero: This worker has become rank 0, but its script has stored another rank.
 
     Raises:
         UsageError: The supervisor is unreachable or rejects the worker's versions, token or name.
@@ -78,36 +145,20 @@ class HttpSupervisorClient:
             ) from None
         finally:
             client.close()
-        self._apply(reply)
+        self._state = SupervisorState.from_reply(reply)
         self.quorum = name_group_quorum(self.group)
         self.groups = len(self.group_sizes)
         self.start_rank: int | None = None
         self.needs_rank_zero = False
         self._signalled = False
         self._is_starting = True
-        self._has_commits = False
-        self._latest: tuple[dict[str, Any], float] | None = None
-        self._events: deque[str] = deque()
-        self._join_requests = 0
-        # Only the sending thread uses these.
-        self._posted: tuple[object, float] = (None, -math.inf)
-        self._posted_events = 0
-        self._posted_join_requests = 0
+        self._outbox = _Outbox()
         self._watcher = BackgroundCaller(self.connect(), self._watch)
         self._sender = BackgroundCaller(self.connect(), self._send, self._say_goodbye)
         atexit.register(self.close)
 
-    def _apply(self, state: dict[str, Any]) -> None:
-        self._state = state
-        self.group: int = state["group"]
-        self.group_sizes: tuple[int, ...] = tuple(state["group_sizes"])
-        self.trained_groups: tuple[int, ...] = tuple(state["trained_groups"])
-        self.trained_workers: int = state["trained_workers"]
-        self.min_workers: int = state["min_workers"]
-        self.patience_seconds: float = state["patience_seconds"]
-        self.is_stopping: bool = state["stopping"]
-        self.timeouts: dict[str, float] = state["timeouts"]
-        self.timeout_scale: int = state["timeout_scale"]
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_state"), name)
 
     @cached_property
     def coordination(self) -> CoordinationClient:
@@ -147,21 +198,21 @@ class HttpSupervisorClient:
                 time.sleep(RETRY_SECONDS)
 
     def announce(self) -> None:
-        self._join_requests += 1
+        self._outbox.join_requests += 1
         self._sender.wake()
 
     def joins(self) -> int:
-        return self._state["joins"]
+        return self._state.joins
 
     def trained(self) -> bool:
-        return bool(self._state["trained"])
+        return self._state.trained
 
     def fleet_trained(self) -> bool:
         """Like ``trained``, but across all groups."""
-        return bool(self._state["fleet_trained"])
+        return self._state.fleet_trained
 
     def leave_requested(self) -> bool:
-        return self._signalled or bool(self._state["leave"])
+        return self._signalled or self._state.leave
 
     def leave_on_signals(self) -> None:
         """Treat SIGTERM and SIGUSR1 as leave requests, and prepare for a takeover. Main thread only."""
@@ -176,12 +227,12 @@ class HttpSupervisorClient:
     def report(self, progress: Mapping[str, float | int | str]) -> None:
         if self.needs_rank_zero:
             progress = {**progress, "needs_rank_zero": True}
-        self._latest = (dict(progress), time.monotonic())
+        self._outbox.latest = (dict(progress), time.monotonic())
         if self._is_urgent(progress):
             self._sender.wake()
 
     def event(self, row: Mapping[str, object]) -> None:
-        self._events.append(json.dumps(dict(row)))
+        self._outbox.events.append(json.dumps(dict(row)))
         self._sender.wake()
 
     def close(self) -> None:
@@ -193,38 +244,24 @@ class HttpSupervisorClient:
 
     def _is_urgent(self, row: Mapping[str, Any]) -> bool:
         """Return whether a report is the first commit or triggers a scripted event."""
-        if not self._has_commits and row.get("commits", 0) > 0:
-            self._has_commits = True
+        if not self._outbox.has_commits and row.get("commits", 0) > 0:
+            self._outbox.has_commits = True
             return True
-        marks = ((key, self._state[f"mark_{key}"]) for key in ("step", "samples"))
+        marks = (("step", self._state.mark_step), ("samples", self._state.mark_samples))
         return any(mark is not None and row.get(key, -1) >= mark for key, mark in marks)
 
     def _watch(self, client: ControlClient) -> float:
-        body = {"name": self.name, "seen": self._state["version"]}
-        self._apply(client.call("watch", body, wait_seconds=WATCH_SECONDS * self.timeout_scale))
+        body = {"name": self.name, "seen": self._state.version}
+        reply = client.call("watch", body, wait_seconds=WATCH_SECONDS * self.timeout_scale)
+        self._state = SupervisorState.from_reply(reply)
         # Every worker's requests change the state, so a large fleet batches the updates.
-        return self._state["report_seconds"]
+        return self._state.report_seconds
 
     def _send(self, client: ControlClient) -> float:
         # A call that times out connects again, which adds to the load of a supervisor that is behind.
         call = partial(client.call, wait_seconds=WATCH_SECONDS * (self.timeout_scale - 1))
-        if (count := self._join_requests) != self._posted_join_requests:
-            call("announce", {"name": self.name, "knocks": count})
-            self._posted_join_requests = count
-        while count := min(len(self._events), EVENTS_PER_POST):
-            rows = [json.loads(self._events[index]) for index in range(count)]
-            call("event", {"name": self.name, "first": self._posted_events, "rows": rows})
-            self._posted_events += count
-            for _ in rows:
-                self._events.popleft()
-        latest = self._latest
-        now = time.monotonic()
-        posted, posted_at = self._posted
-        if latest and (latest is not posted or now - posted_at >= HEARTBEAT_SECONDS):
-            row, reported_at = latest
-            call("progress", {"name": self.name, "row": row, "age_seconds": now - reported_at})
-            self._posted = (latest, now)
-        return max(REPORT_SECONDS, self._state["report_seconds"])
+        self._outbox.send(self.name, call)
+        return max(REPORT_SECONDS, self._state.report_seconds)
 
     def _say_goodbye(self, client: ControlClient) -> None:
         self._send(client)

@@ -67,6 +67,7 @@ class WorkerRecord:
     join_requests: int = 0
     fleet: int = 0  # the number of the script's fleet that it is in, or waits for
     start_rank: int | None = None  # the rank that its script has read, if no other worker has it
+    is_terminated: bool = False  # it was sent SIGTERM, because it is not needed
     is_adopted: bool = False  # an earlier supervisor started it
 
     @property
@@ -162,6 +163,78 @@ class RowInbox:
             return rows
 
 
+@dataclass(kw_only=True)
+class RunState:
+    """How far the run has come under this supervisor."""
+
+    stopping: bool = False
+    is_handing_over: bool = False  # the local workers leave, so that another machine takes over
+    is_closed: bool = False  # the journals are complete, so rows must go to the next supervisor
+    is_serving: bool = True  # until the connections close, which would look like leaves
+    awaits_checkpoints: bool = False  # the newest ones may be on other machines
+    adopted_at: float = -math.inf
+    ever_committed: bool = False
+    fleet: int = 0  # which of the fleets that the script creates in turn is the current one
+    finished: bool = False
+    final_step: int | None = None  # after which a primary was allowed to run the final code
+    target_at_finish: int = 0  # the local workers with which a next fleet starts
+
+    @property
+    def is_ending(self) -> bool:
+        return self.stopping or self.finished
+
+
+@dataclass
+class FleetTiming:
+    """The timeouts and the intervals of reports, which grow with the fleet.
+
+    Attributes:
+        options: The timeouts that were set for this run, by option name.
+        report_triggers: The step and the sample count at which workers must report immediately.
+    """
+
+    options: dict[str, float] = field(default_factory=dict)
+    hang_seconds: float = math.inf
+    timeout_scale: int = 1
+    report_triggers: tuple[float | None, float | None] = (None, None)
+    _shrink_at: float = 0.0
+
+    @property
+    def timeouts(self) -> ElasticTimeouts:
+        """The run's timeouts at the fleet's current size."""
+        return ElasticTimeouts().with_options(self.options).for_fleet(self)
+
+    @property
+    def slow_poll_seconds(self) -> float:
+        """The least interval between polls and reports, if ``--timeout heartbeat`` has raised it."""
+        if "heartbeat" not in self.options:
+            return 0.0
+        return min(ElasticTimeouts().with_options(self.options).heartbeat_seconds, MAX_POLL_SECONDS)
+
+    @property
+    def report_seconds(self) -> float:
+        wanted = max((self.timeout_scale**2 - 1) / 6, self.slow_poll_seconds)
+        return min(wanted, self.hang_seconds / 4, MAX_REPORT_SECONDS)
+
+    def follow(self, workers: int, now: float) -> bool:
+        """Scale the timeouts for a fleet of this size, and return whether they have changed."""
+        scale = fleet_scale(workers)
+        if scale >= self.timeout_scale:
+            self._shrink_at = now + SHRINK_DELAY_SECONDS
+        if is_due := scale > self.timeout_scale or now > self._shrink_at:
+            self.timeout_scale = scale
+        return is_due
+
+
+@dataclass
+class _Losses:
+    """What exits have caused since the supervisor's loop last asked."""
+
+    remote_exits: list[WorkerRecord] = field(default_factory=list)
+    emptied_groups: list[int] = field(default_factory=list)
+    is_fleet_lost: bool = False
+
+
 @dataclass(kw_only=True, eq=False)
 class WorkerRegistry:
     """Tracks every worker of a run, the target fleet size and the start barriers.
@@ -175,6 +248,8 @@ class WorkerRegistry:
         gather_seconds: Timeout of the start barriers.
         machines_seconds: Replaces it as the time to wait until every group has a worker.
         patience_seconds: How long workers wait while there are fewer than ``minimum``.
+        local_capacity: A scheduler may have room for fewer local workers than the target.
+        machine_groups: By host, the group to which a machine returns, also across a takeover.
         wake: Called when the supervisor's loop has work to do.
     """
 
@@ -186,39 +261,23 @@ class WorkerRegistry:
     gather_seconds: float = 120.0
     machines_seconds: float | None = None
     patience_seconds: float = 300.0
+    local_capacity: int = NO_LIMIT
+    machine_groups: dict[str, int | None] = field(default_factory=dict)
+    timing: FleetTiming = field(default_factory=FleetTiming)
     wake: Callable[[], None] = lambda: None
     clock: Callable[[], float] = time.monotonic
 
     def __post_init__(self) -> None:
         self.target_local = self.start
-        self.local_capacity = NO_LIMIT  # a scheduler may have room for fewer than the target
         self._changed = threading.Condition(threading.RLock())
         self._members: dict[str, WorkerRecord] = {}
         self._next_index = 0
         self._version = 0
-        self.timeouts: dict[str, float] = {}
-        self.timeout_scale = 1
-        self._shrink_at = 0.0
-        self.hang_seconds = math.inf
         self.store = CoordinationStore(self.clock)
         self.quorums = QuorumService(self.live_workers, self._changed, self.clock)
         self.events, self.metrics = RowInbox(), RowInbox()
-        self.stopping = False
-        self.is_handing_over = False  # the local workers leave, so that another machine takes over
-        self.is_closed = False  # the journals are complete, so rows must go to the next supervisor
-        self.is_serving = True  # until the connections close, which would look like leaves
-        self.awaits_checkpoints = False  # the newest ones may be on other machines
-        self._adopted_at = -math.inf
-        self.finished = False
-        self.ever_committed = False
-        # The step after which a primary was allowed to run the final code.
-        self.final_step: int | None = None
-        self.fleet = 0  # which of the fleets that the script creates in turn is the current one
-        self._target_at_finish = 0
-        self._report_triggers: tuple[float | None, float | None] = (None, None)
-        self._lost = False
-        self._remote_exits: list[WorkerRecord] = []
-        self._emptied: list[int] = []
+        self.state = RunState()
+        self._losses = _Losses()
         # Machines arrive in any order, so the local one may end up in any group.
         groups = self.groups or 1
         even = grouping.spread([0] * groups, self.start)
@@ -226,11 +285,10 @@ class WorkerRegistry:
             StartBarrier(workers, self.gather_seconds * fleet_scale(workers), self.clock())
             for workers in ([self.start] * groups if self.by_machine else even)
         ]
-        if self.machines_seconds is None:
-            self.machines_seconds = self.gather_seconds if self.by_machine else 0.0
-        self._machines_deadline = self.clock() + self.machines_seconds
-        # By host: the group to which a machine returns, also across a takeover.
-        self.machine_groups: dict[str, int | None] = {}
+        seconds = self.machines_seconds
+        if seconds is None:
+            seconds = self.gather_seconds if self.by_machine else 0.0
+        self._machines_deadline = self.clock() + seconds
 
     @property
     def expected_local(self) -> int:
@@ -241,32 +299,14 @@ class WorkerRegistry:
         """The number of active workers on other machines."""
         return sum(bool(member.host) for member in self.active())
 
-    @property
-    def is_ending(self) -> bool:
-        return self.stopping or self.finished
-
-    @property
-    def timing(self) -> ElasticTimeouts:
-        """The run's timeouts at the fleet's current size."""
-        return ElasticTimeouts().with_options(self.timeouts).for_fleet(self)
-
-    @property
-    def slow_poll_seconds(self) -> float:
-        """The least interval between polls and reports, if ``--timeout heartbeat`` has raised it."""
-        if "heartbeat" not in self.timeouts:
-            return 0.0
-        return min(
-            ElasticTimeouts().with_options(self.timeouts).heartbeat_seconds, MAX_POLL_SECONDS
-        )
-
     def live_workers(self) -> set[str] | None:
         """Return the workers that a quorum waits for, or None once no quorum may form.
 
         A remote worker is presumed dead once both it and its launcher are silent.
         """
-        if not self.is_serving:
+        if not self.state.is_serving:
             return None
-        since = self.clock() - self.timing.heartbeat_timeout_seconds
+        since = self.clock() - self.timing.timeouts.heartbeat_timeout_seconds
         running = (m for m in self._members.values() if m.is_running and m.alive)
         heard_at = self.quorums.heard_at
         return {m.name for m in running if max(m.heartbeat_at, heard_at.get(m.name, 0.0)) > since}
@@ -284,11 +324,7 @@ class WorkerRegistry:
         """Scale the timeouts. Call this before starting workers."""
         alive = self.alive()
         planned = self.target_local + sum(bool(member.host) for member in alive)
-        scale = fleet_scale(max(len(alive), planned))
-        if scale >= self.timeout_scale:
-            self._shrink_at = now + SHRINK_DELAY_SECONDS
-        if scale > self.timeout_scale or now > self._shrink_at:
-            self.timeout_scale = scale
+        if self.timing.follow(max(len(alive), planned), now):
             self.notify()
 
     def reserve_names(self, taken: int) -> None:
@@ -311,8 +347,8 @@ class WorkerRegistry:
             counters = {"version": self._version, "next_index": self._next_index}
             return {
                 **counters,
-                "fleet": self.fleet,
-                "final_step": self.final_step,
+                "fleet": self.state.fleet,
+                "final_step": self.state.final_step,
                 "workers": workers,
             }
 
@@ -322,11 +358,11 @@ class WorkerRegistry:
         Args:
             local: Those that run on this machine.
         """
-        now = self._adopted_at = self.clock()
+        now = self.state.adopted_at = self.clock()
         self._version = described["version"] + (1 << 20)  # No worker has seen this one.
         self._next_index = described["next_index"]
-        self.fleet = described["fleet"]
-        self.final_step = described["final_step"]
+        self.state.fleet = described["fleet"]
+        self.state.final_step = described["final_step"]
         for worker in described["workers"]:
             member = WorkerRecord(started_at=now, **{key: worker[key] for key in _INHERITED})
             if not member.host:
@@ -340,7 +376,7 @@ class WorkerRegistry:
             if worker["commits"] > 0:
                 member.row = {"commits": worker["commits"]}
                 member.reported_at = member.phase_started_at = now
-                self.ever_committed = True
+                self.state.ever_committed = True
             self._members[member.name] = member
             self.events.expect(member.name, None)
             self.metrics.expect(member.name, -1)
@@ -349,7 +385,7 @@ class WorkerRegistry:
 
     def has_idled_since_adoption(self, member: WorkerRecord) -> bool:
         """Return whether a worker has made no step under this supervisor, having done so under the last."""
-        return member.is_adopted and member.advanced_at < self._adopted_at
+        return member.is_adopted and member.advanced_at < self.state.adopted_at
 
     def is_in_current_period(self, name: str) -> bool:
         """Return whether a worker's last sync point was this supervisor's, which then has its counter."""
@@ -358,7 +394,7 @@ class WorkerRegistry:
     @property
     def needs_checkpoints(self) -> bool:
         """Whether new workers have to wait until this machine has fetched the newest checkpoints."""
-        return self.awaits_checkpoints and not any(map(self.is_trained, self.members()))
+        return self.state.awaits_checkpoints and not any(map(self.is_trained, self.members()))
 
     def add(self, host: str = "") -> WorkerRecord:
         """Register a worker under a new name.
@@ -375,7 +411,7 @@ class WorkerRegistry:
                 group=self._next_group(host),
                 heartbeat_at=self.clock() if host else math.inf,
             )
-            if self.finished:  # the run finished while the caller was deciding to start it
+            if self.state.finished:  # the run finished while the caller was deciding to start it
                 member.leave_requested_at = member.started_at
             self.machine_groups[host] = member.group
             self._next_index += 1
@@ -444,17 +480,17 @@ class WorkerRegistry:
                 return None
             member.exited_at, member.code = self.clock(), code
             if member.host:
-                self._remote_exits.append(member)
+                self._losses.remote_exits.append(member)
             self.store.record_exit(name)
             self.quorums.update()
             peers = [m for m in self.alive() if m.group == member.group]
             has_state = any(m.is_training for m in self.members())
             if self.groups is not None and not peers:
-                self._emptied.append(member.group or 0)
+                self._losses.emptied_groups.append(member.group or 0)
             was_last = member.commits > 0 and not has_state
-            if was_last and not self.stopping and self._all_left_cleanly():
+            if was_last and not self.state.stopping and self._all_left_cleanly():
                 self.finish()
-            lost_state = code != 0 or (was_last and not self.finished)
+            lost_state = code != 0 or (was_last and not self.state.finished)
             peers_train = any(m.is_training for m in peers)
             if lost_state and not peers_train and (member.commits > 0 or not peers):
                 # The group lost its state, so its new workers must start together.
@@ -462,24 +498,24 @@ class WorkerRegistry:
                 wanted = self.target_local if self.groups is None else self._target_size(group)
                 self._barriers[group].reset(wanted, self.clock())
                 if not has_state:
-                    self._lost = member.commits > 0
+                    self._losses.is_fleet_lost = member.commits > 0
             self.notify()
             return member
 
     def pop_remote_exits(self) -> list[WorkerRecord]:
         with self._changed:
-            ended, self._remote_exits = self._remote_exits, []
+            ended, self._losses.remote_exits = self._losses.remote_exits, []
             return ended
 
     def pop_fleet_lost(self) -> bool:
         """Return whether all trained state was lost since the last call."""
         with self._changed:
-            lost, self._lost = self._lost, False
+            lost, self._losses.is_fleet_lost = self._losses.is_fleet_lost, False
             return lost
 
     def pop_emptied_groups(self) -> list[int]:
         with self._changed:
-            emptied, self._emptied = self._emptied, []
+            emptied, self._losses.emptied_groups = self._losses.emptied_groups, []
             return emptied
 
     def record_connect(self, name: str, pid: int, host: str) -> bool:
@@ -507,16 +543,16 @@ class WorkerRegistry:
             def is_open() -> bool:
                 return self._is_open(group) and not (member and self._defers_join(member))
 
-            while not (is_open() or self.stopping or self.is_unneeded(name)):
+            while not (is_open() or self.state.stopping or self.is_unneeded(name)):
                 if (left := end - self.clock()) <= 0:
                     break
-                self._changed.wait(min(0.5 * self.timeout_scale, left))
+                self._changed.wait(min(0.5 * self.timing.timeout_scale, left))
             return is_open() and not self.is_unneeded(name)
 
     def is_unneeded(self, name: str) -> bool:
         """Return whether a worker became unnecessary before it trained."""
         member = self.get(name)
-        if member is None or member.leave_requested_at is None or self.stopping:
+        if member is None or member.leave_requested_at is None or self.state.stopping:
             return False
         return member.commits <= 0
 
@@ -530,9 +566,13 @@ class WorkerRegistry:
 
     def _defers_join(self, member: WorkerRecord) -> bool:
         """Admit a large fleet's joiners together, because each admission reconnects all workers."""
-        if self.timeout_scale == 1 or not self.ever_committed or member.connected_at is None:
+        if (
+            self.timing.timeout_scale == 1
+            or not self.state.ever_committed
+            or member.connected_at is None
+        ):
             return False
-        if self.clock() - member.connected_at > JOIN_BATCH_SECONDS * self.timeout_scale:
+        if self.clock() - member.connected_at > JOIN_BATCH_SECONDS * self.timing.timeout_scale:
             return False
         return member.commits <= 0 and not all(other.at_barrier for other in self.active())
 
@@ -547,14 +587,17 @@ class WorkerRegistry:
             if is_step_known and row.get("step") != member.row.get("step"):
                 member.advanced_at = now - age_seconds
             member.reported_at, member.row = now, row
-            if self.final_step is not None and get_number(row, "step", 0) > self.final_step:
-                self.final_step = None  # The script trains on in another loop.
+            if (
+                self.state.final_step is not None
+                and get_number(row, "step", 0) > self.state.final_step
+            ):
+                self.state.final_step = None  # The script trains on in another loop.
             member.phase_started_at = now - age_seconds - get_number(row, "phase_seconds", 0.0)
             if member.commits > 0:
-                self.ever_committed = True
+                self.state.ever_committed = True
                 if not committed_before:
                     self.notify()
-            if self._report_triggers != (None, None):
+            if self.timing.report_triggers != (None, None):
                 self.wake()
 
     def record_disconnect(self, name: str) -> None:
@@ -579,7 +622,7 @@ class WorkerRegistry:
 
     def _receive(self, inbox: RowInbox, name: str, first: int, rows: list[dict[str, Any]]) -> int:
         with self._changed:
-            if self.is_closed:
+            if self.state.is_closed:
                 raise UsageError("This supervisor has closed its journals.")
             self.wake()
             return inbox.receive(name, first, rows)
@@ -587,7 +630,7 @@ class WorkerRegistry:
     def close(self) -> None:
         """Accept no more rows or workers."""
         with self._changed:
-            self.is_closed = True
+            self.state.is_closed = True
 
     def request_leave(self, name: str) -> bool:
         """Ask a worker to leave gracefully, without a replacement."""
@@ -610,9 +653,9 @@ class WorkerRegistry:
         with self._changed:
             if (member := self._members.get(writer)) is not None and member.commits <= 0:
                 member.row = {**member.row, "commits": 1}
-            if not self.finished:
-                self._target_at_finish = self.target_local
-            self.finished = True
+            if not self.state.finished:
+                self.state.target_at_finish = self.target_local
+            self.state.finished = True
             for member in self.alive():
                 if member.commits <= 0:
                     self.request_leave(member.name)
@@ -623,38 +666,40 @@ class WorkerRegistry:
         with self._changed:
             member = self._members[name]
             member.fleet = number
-            if number > self.fleet:
+            if number > self.state.fleet:
                 member.closed |= member.is_adopted  # It may have told the previous supervisor.
                 self.notify()
-                self._changed.wait_for(lambda: self.fleet >= number or self.stopping, seconds)
-            if number < self.fleet:
+                self._changed.wait_for(
+                    lambda: self.state.fleet >= number or self.state.stopping, seconds
+                )
+            if number < self.state.fleet:
                 member.connected_at = self.clock()  # passing through a fleet has no time limit
-            elif number == self.fleet and member.closed:
+            elif number == self.state.fleet and member.closed:
                 member.closed = False
                 self.events.expect(name, 0)
-            return self.fleet
+            return self.state.fleet
 
     def is_next_fleet_due(self) -> bool:
         """Return whether a worker waits for the next fleet, and the current one is complete."""
         with self._changed:
-            if self.stopping or all(m.fleet <= self.fleet for m in self.alive()):
+            if self.state.stopping or all(m.fleet <= self.state.fleet for m in self.alive()):
                 return False
             trained = [m for m in self._members.values() if m.commits > 0]
             if any(m.alive and not m.closed for m in trained):
                 return False
             # If the most advanced worker has failed, its replacement first completes the fleet.
             most = max((m.commits for m in trained), default=0)
-            return self.finished or all(m.closed for m in trained if m.commits == most)
+            return self.state.finished or all(m.closed for m in trained if m.commits == most)
 
     def start_next_fleet(self) -> None:
         """Forget the current fleet's progress, and replace the workers that its end dismissed."""
         with self._changed:
-            self.fleet += 1
-            self.final_step = None
-            self.awaits_checkpoints = False
-            if self.finished:
-                self.finished = False
-                self.target_local = self._target_at_finish
+            self.state.fleet += 1
+            self.state.final_step = None
+            self.state.awaits_checkpoints = False
+            if self.state.finished:
+                self.state.finished = False
+                self.target_local = self.state.target_at_finish
             for member in self._members.values():
                 member.row = {}
                 member.reported_at = None
@@ -666,7 +711,7 @@ class WorkerRegistry:
     def stop(self) -> None:
         """Ask all workers to leave and admit no more."""
         with self._changed:
-            self.stopping = True
+            self.state.stopping = True
             for member in self.alive():
                 if member.leave_requested_at is None:
                     member.leave_requested_at = self.clock()
@@ -703,7 +748,7 @@ class WorkerRegistry:
         """Shrink the fleet to ``most`` workers, or to its minimum, and return those asked to leave."""
         with self._changed:
             active, keep = self.active(), max(most, self.minimum)
-            if len(active) > keep and not self.is_ending:
+            if len(active) > keep and not self.state.is_ending:
                 self.resize(keep)
             return [m.name for m in active if not m.active]
 
@@ -719,7 +764,7 @@ class WorkerRegistry:
             alive = self.alive()
             local = sum(not m.host for m in alive)
             is_stable = all(m.active for m in alive) and local >= self.expected_local
-            if self.groups is None or self.is_ending or not is_stable:
+            if self.groups is None or self.state.is_ending or not is_stable:
                 return None
             sizes = self.sizes()
             large, small = grouping.largest(sizes), grouping.smallest(sizes)
@@ -753,8 +798,8 @@ class WorkerRegistry:
     def set_report_triggers(self, step: float | None, samples: float | None) -> None:
         """Set the step and sample count at which workers must report immediately."""
         with self._changed:
-            if (step, samples) != self._report_triggers:
-                self._report_triggers = (step, samples)
+            if (step, samples) != self.timing.report_triggers:
+                self.timing.report_triggers = (step, samples)
                 self.notify()
 
     def state_for(self, name: str) -> dict[str, object]:
@@ -765,8 +810,8 @@ class WorkerRegistry:
             group = None if member is None else member.group
             others = [m for m in all_others if m.group == group]
             # A joiner on a machine without the checkpoints must not start the run by itself.
-            is_restarting = bool(member and member.host) and self.ever_committed
-            is_awaited = self.finished or self._holds_start
+            is_restarting = bool(member and member.host) and self.state.ever_committed
+            is_awaited = self.state.finished or self._holds_start
             is_awaited = is_awaited or (is_restarting and not self._is_open(group or 0))
             return {
                 "version": self._version,
@@ -774,10 +819,10 @@ class WorkerRegistry:
                 "trained": is_awaited or any(self.is_trained(m) for m in others),
                 "trained_workers": sum(m.is_training for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
-                "stopping": self.stopping,
+                "stopping": self.state.stopping,
                 "turned_back": self.is_unneeded(name),
-                "mark_step": self._report_triggers[0],
-                "mark_samples": self._report_triggers[1],
+                "mark_step": self.timing.report_triggers[0],
+                "mark_samples": self.timing.report_triggers[1],
                 "group": group or 0,
                 "group_sizes": self.sizes(),
                 "trained_groups": sorted(
@@ -787,13 +832,9 @@ class WorkerRegistry:
                 # Groups have no minimum. The supervisor enforces the fleet's.
                 "min_workers": self._count_required() if self.groups is None else 1,
                 "patience_seconds": self.patience_seconds,
-                "timeouts": self.timeouts,
-                "timeout_scale": self.timeout_scale,
-                "report_seconds": min(
-                    max((self.timeout_scale**2 - 1) / 6, self.slow_poll_seconds),
-                    self.hang_seconds / 4,
-                    MAX_REPORT_SECONDS,
-                ),
+                "timeouts": self.timing.options,
+                "timeout_scale": self.timing.timeout_scale,
+                "report_seconds": self.timing.report_seconds,
             }
 
     def wait_state(self, name: str, seen: int, seconds: float) -> dict[str, object]:
@@ -806,7 +847,8 @@ class WorkerRegistry:
         """Return the minimum without the ranks whose scripts went past this fleet and get no replacement."""
         ranks = (m for m in self._members.values() if m.start_rank is not None and m.commits > 0)
         done = sum(
-            m.fleet > self.fleet or (m.code == 0 and m.leave_requested_at is None) for m in ranks
+            m.fleet > self.state.fleet or (m.code == 0 and m.leave_requested_at is None)
+            for m in ranks
         )
         return max(1, self.minimum - done)
 
@@ -845,9 +887,9 @@ class WorkerRegistry:
         return grouping.spread(self.sizes(), missing)[group]
 
     def _refuse_if_ending(self) -> None:
-        if self.is_handing_over:
+        if self.state.is_handing_over:
             raise UsageError("Cannot change the number of workers while the supervisor changes.")
-        if self.is_ending or self.is_closed:
+        if self.state.is_ending or self.state.is_closed:
             raise UsageError("Cannot change the number of workers because the run is ending.")
 
     def _all_left_cleanly(self) -> bool:
@@ -858,7 +900,7 @@ class WorkerRegistry:
         ]
         # A failed worker may have been the last to train, unless a step followed its failure.
         failures = [m.exited_at or self.clock() for m in trained if m.code != 0]
-        failures.append(self._adopted_at)
+        failures.append(self.state.adopted_at)
         return bool(last_steps) and all(failed_at < max(last_steps) for failed_at in failures)
 
     def is_trained(self, member: WorkerRecord) -> bool:
@@ -868,15 +910,17 @@ class WorkerRegistry:
         silent = self.clock() - (member.reported_at or 0.0)
         # A disconnected worker may still be saving its model, so late workers must keep waiting.
         return (
-            not member.host or member.closed or silent < REMOTE_SILENCE_SECONDS * self.timeout_scale
+            not member.host
+            or member.closed
+            or silent < REMOTE_SILENCE_SECONDS * self.timing.timeout_scale
         )
 
     @property
     def _holds_start(self) -> bool:
-        return self.is_handing_over or self.needs_checkpoints
+        return self.state.is_handing_over or self.needs_checkpoints
 
     def _is_open(self, group: int) -> bool:
-        is_start = not self.ever_committed and self.clock() < self._machines_deadline
+        is_start = not self.state.ever_committed and self.clock() < self._machines_deadline
         if (is_start and 0 in self.sizes()) or self._holds_start:
             return False
         active = [m for m in self._members.values() if m.active and (m.group or 0) == group]

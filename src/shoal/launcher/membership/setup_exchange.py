@@ -130,7 +130,7 @@ class SetupExchange:
         return max(registry.expected_local + registry.remote_workers, registry.minimum)
 
     def _expects_replacement(self) -> bool:
-        return not self._registry.is_ending and len(self._registry.active()) < self._wanted()
+        return not self._registry.state.is_ending and len(self._registry.active()) < self._wanted()
 
     def _has_moved_on(
         self, worker: WorkerRecord, parts: dict[int, str], names: Sequence[str]

@@ -40,6 +40,7 @@ class RunStatusTracker:
     def __init__(self, groups: int | None = None) -> None:
         self._groups = groups or 0
         self._history: deque[tuple[float, float]] = deque()
+        self.latest = self.update([], 0.0)
 
     def update(self, members: Sequence[WorkerRecord], now: float) -> RunStatus:
         """Return the status at ``now``, based on the most advanced report."""
@@ -64,7 +65,7 @@ class RunStatusTracker:
         workers = sum(groups) if groups else workers
         # Some members of that step may not have reported it yet.
         new = sum(m.commits <= 0 and m.leave_requested_at is None for m in members)
-        return RunStatus(
+        self.latest = RunStatus(
             row=row,
             workers=workers,
             groups=tuple(groups),
@@ -74,6 +75,7 @@ class RunStatusTracker:
             total_samples=get_number(row, "total_samples", None),
             rate=rate,
         )
+        return self.latest
 
 
 def progress_line(status: RunStatus) -> str:

@@ -142,7 +142,7 @@ class ExitHandler:
 
     def pending_restarts(self, now: float) -> int:
         """Return the number of restarts that are still backing off."""
-        if self.registry.is_ending:
+        if self.registry.state.is_ending:
             self._restart_times.clear()
         self._restart_times = [due for due in self._restart_times if due > now]
         return len(self._restart_times)
@@ -155,7 +155,7 @@ class ExitHandler:
 
     def fail(self, code: int, message: str) -> None:
         """Stop the run with this exit code and message, unless it has already failed."""
-        if not self.shutdown.fail(code, message, already_stopping=self.registry.stopping):
+        if not self.shutdown.fail(code, message, already_stopping=self.registry.state.stopping):
             return
         seconds = self.config.drain_seconds if code == RESUMABLE else FAILURE_DRAIN_SECONDS
         self.stop(code, min(seconds, self.config.drain_seconds))
@@ -215,7 +215,7 @@ class ExitHandler:
 
     def on_local_exit(self, member: WorkerRecord, code: int, now: float) -> None:
         registry, log = self.registry, self.outputs.log_path(member.name)
-        stopping = registry.stopping
+        stopping = registry.state.stopping
         training = [m.name for m in registry.alive() if m.is_training]
         others_train = bool(training) and member.name not in self._has_script_error
         decision = classify_exit(
@@ -239,7 +239,7 @@ class ExitHandler:
             registry.grow(-1)
         if decision.stop_code is not None:
             self.fail(decision.stop_code, last_line(log))
-        elif registry.finished and decision.reason in ("crash", "killed", "hang"):
+        elif registry.state.finished and decision.reason in ("crash", "killed", "hang"):
             self._fail_after_finish(member, decision)
         elif decision.replace and not stopping:
             # Workers that are too few to train only wait for this one's replacement.
@@ -279,7 +279,7 @@ class ExitHandler:
     def _check_remote_results(self, member: WorkerRecord) -> None:
         """Fail a finished run if a remote script raised or the writer of the results was lost."""
         code = member.code or SUCCESS
-        if not self.registry.finished or code in (SUCCESS, RESUMABLE):
+        if not self.registry.state.finished or code in (SUCCESS, RESUMABLE):
             return
         has_raised = code > 0 and member.name in self._past_loop
         if (has_raised or member.name in self._writers) and self.shutdown.exit_code is None:
@@ -292,10 +292,10 @@ class ExitHandler:
     def on_last_exit(self) -> None:
         """Fail a run that lacks its final model, or whose last worker failed on another machine."""
         registry = self.registry
-        if registry.stopping:
+        if registry.state.stopping:
             return
         last = max(registry.members(), key=lambda member: member.exited_at or 0.0)
-        if last.host and last.code and not registry.finished:
+        if last.host and last.code and not registry.state.finished:
             self.fail(
                 RESUMABLE if last.code < 0 or last.code == RESUMABLE else FAILURE,
                 f"The last worker, {last.name} on {last.host}, exited with code {last.code} before "
@@ -323,7 +323,7 @@ class ExitHandler:
         fields.update(member.group_field)
         if member.code is not None and member.code < 0:
             fields["signal"] = _SIGNAL_NAMES.get(-member.code, f"signal {-member.code}")
-        if not self.registry.is_ending and self._survivors.counts(member, reason):
+        if not self.registry.state.is_ending and self._survivors.counts(member, reason):
             fields["survivor"] = True
         self.outputs.record(
             "worker_exited",
@@ -335,7 +335,7 @@ class ExitHandler:
         )
         ran_alone = member.code == SUCCESS or member.killed == "hang"
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
-            if member.code == SUCCESS and self.registry.ever_committed:
+            if member.code == SUCCESS and self.registry.state.ever_committed:
                 self._report_exit_in_setup(member)
             elif not self._warned_no_init:
                 self._warned_no_init = True
@@ -354,7 +354,7 @@ class ExitHandler:
             "replacement runs the script's set-up again, including rank 0's, so that code must accept "
             f"the files of the running job. Its last output: {output}"
         )
-        if len(self.registry.active()) < self.config.minimum and not self.registry.finished:
+        if len(self.registry.active()) < self.config.minimum and not self.registry.state.finished:
             self.fail(FAILURE, text)  # The others write a checkpoint instead of waiting.
         else:
             self.outputs.note(text)
@@ -417,7 +417,7 @@ class ExitHandler:
     ) -> None:
         registry, config = self.registry, self.config
         give_up = is_unrecoverable or self._policy.is_script_broken(
-            by_exception=decision.is_crash, ever_committed=registry.ever_committed
+            by_exception=decision.is_crash, ever_committed=registry.state.ever_committed
         )
         self._max_commits = max([self._max_commits, *(m.commits for m in registry.members())])
         due = self._schedule_restart(member, decision, now)
@@ -426,7 +426,11 @@ class ExitHandler:
             self.outputs.record("respawn", worker=member.name, delay_seconds=due - now)
             return
         registry.grow(-1)
-        if not give_up and registry.ever_committed and len(registry.active()) >= config.minimum:
+        if (
+            not give_up
+            and registry.state.ever_committed
+            and len(registry.active()) >= config.minimum
+        ):
             self.outputs.note(f"{member.name} is not replaced: too many failures (--max-restarts).")
         elif decision.is_crash:
             traceback = last_traceback(self.outputs.log_path(member.name))
@@ -439,4 +443,4 @@ class ExitHandler:
                 f"Workers were killed more often than --max-restarts {config.max_restarts} "
                 f"allows. The system may have killed them for lack of memory. {_MEMORY_ADVICE}"
             )
-            self.fail(RESUMABLE if registry.ever_committed else FAILURE, why)
+            self.fail(RESUMABLE if registry.state.ever_committed else FAILURE, why)

@@ -100,7 +100,7 @@ class ControlHandlers:
 
     def on_fleet(self, name: str, number: int) -> Reply:
         current = self._registry.wait_for_fleet(self._live(name), number, WATCH_SECONDS)
-        return {"current": current, "stopping": self._registry.stopping}
+        return {"current": current, "stopping": self._registry.state.stopping}
 
     def on_hello(self, name: str, pid: int, host: str, versions: Reply) -> Reply:
         _check_versions(versions)
@@ -110,7 +110,7 @@ class ControlHandlers:
 
     def on_ready(self, name: str) -> Reply:
         is_open = self._registry.wait_ready(name, WATCH_SECONDS)
-        stopping = self._registry.stopping or self._registry.is_unneeded(name)
+        stopping = self._registry.state.stopping or self._registry.is_unneeded(name)
         member = self._registry.get(name)
         return {"open": is_open, "stopping": stopping, "start_rank": member and member.start_rank}
 
@@ -128,9 +128,9 @@ class ControlHandlers:
 
     def on_claim_results(self, name: str, step: int) -> None:
         self._live(name)
-        if self._registry.is_closed or self._count_valid_seconds() <= 0:
+        if self._registry.state.is_closed or self._count_valid_seconds() <= 0:
             raise HttpError(503, "This supervisor may have been replaced.")
-        self._registry.final_step = step
+        self._registry.state.final_step = step
         self._registry.notify()
 
     def on_bye(self, name: str) -> None:
@@ -189,7 +189,7 @@ class ControlHandlers:
 
     def on_heartbeat(self, running: dict[str, bool]) -> Reply:
         self._registry.record_heartbeat(running)
-        return {"seconds": self._registry.timing.heartbeat_seconds}
+        return {"seconds": self._registry.timing.timeouts.heartbeat_seconds}
 
     def on_metrics(self, name: str, first: int, rows: list[Reply]) -> Reply:
         return {"next": self._registry.add_metrics(name, first, rows)}
@@ -202,18 +202,20 @@ class ControlHandlers:
             raise UsageError("Only exits of remote workers can be reported.")
         if error:
             self._registry.events.put(name, {"kind": "repeated_error", "error": error})
-        with (
-            self._informed
-        ):  # This exit may end the run, whose result must then wait for the agent.
+        # This exit may end the run, whose result must then wait for the agent.
+        with self._informed:
             self._registry.record_exit(name, code)
             is_unasked = code == 0 and member.leave_requested_at is None
-            has_completed = self._registry.finished or is_unasked
+            has_completed = self._registry.state.finished or is_unasked
             if has_completed and agent:
                 self._uninformed.add(agent)
         rejoin = member.rebalancing or (
             code == DIVERGED and self._registry.another_group_trains(member)
         )
-        return {"rejoin": rejoin and not self._registry.stopping, "has_completed": has_completed}
+        return {
+            "rejoin": rejoin and not self._registry.state.stopping,
+            "has_completed": has_completed,
+        }
 
     def on_confirm_result(self, agent: str) -> None:
         with self._informed:
@@ -226,14 +228,15 @@ class ControlHandlers:
         """Tell an agent what to do. One that could take over says what it has a ``copy`` of."""
         registry = self._registry
         kill, end = registry.remote_orders(names, host)
-        reply: Reply = {"kill": kill, "end": end, "stopping": registry.stopping}
-        reply |= {"launch": self.launch, "hand_over": registry.is_handing_over}
+        reply: Reply = {"kill": kill, "end": end, "stopping": registry.state.stopping}
+        reply |= {"launch": self.launch, "hand_over": registry.state.is_handing_over}
         # An agent that could take over must hear from the supervisor several times per lease.
         seconds = max(
-            ORDERS_SECONDS * registry.timeout_scale, 0 if copy else registry.slow_poll_seconds
+            ORDERS_SECONDS * registry.timing.timeout_scale,
+            0 if copy else registry.timing.slow_poll_seconds,
         )
-        reply |= {"fleet": registry.fleet, "seconds": seconds}
-        if registry.final_step is not None:
+        reply |= {"fleet": registry.state.fleet, "seconds": seconds}
+        if registry.state.final_step is not None:
             reply["valid_seconds"] = self._count_valid_seconds()
         if copy:
             self.standby_polled_at = time.monotonic()

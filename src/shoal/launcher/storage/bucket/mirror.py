@@ -25,7 +25,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import InitVar, dataclass
+from dataclasses import InitVar, dataclass, field
 from functools import partial
 from pathlib import Path, PurePosixPath
 from urllib.parse import quote
@@ -210,6 +210,17 @@ def find_durable_checkpoint(
 
 
 @dataclass
+class _UploadTask:
+    """One kind of upload, which a thread repeats every ``seconds``. ``error`` is that of its last pass."""
+
+    upload: Callable[[], None]
+    seconds: float
+    due: float = 0.0
+    error: str = ""
+    lock: threading.RLock = field(default_factory=threading.RLock)
+
+
+@dataclass
 class RunUploader:
     """Uploads what is new in ``directory``, from threads. ``objects`` is what the bucket has.
 
@@ -240,22 +251,21 @@ class RunUploader:
         self._sent_manifests: dict[str, bytes] = {}
         self._sent_frozen: set[str] = set()
         self._checkpoint: dict[str, object] | None = None
-        # In the order of their importance, with the seconds between two passes.
+        # In the order of their importance.
         self._tasks = {
-            self._upload_checkpoints: 0.0,
-            self.upload_records: FILES_SECONDS,
-            self._upload_other_files: FILES_SECONDS,
+            "checkpoints": _UploadTask(self._upload_checkpoints, 0.0),
+            "records": _UploadTask(self.upload_records, FILES_SECONDS),
+            "files": _UploadTask(self._upload_other_files, FILES_SECONDS),
         }
-        self._locks = {task: threading.RLock() for task in self._tasks}
-        self._errors = dict.fromkeys(self._tasks, "")
         self._error = ""
         self._reported: object = None
         self._report_lock = threading.Lock()
         self._report()
         self._urgent = threading.Lock()  # while it is held, the other files' upload pauses
         self._deleted: set[str] = set()
-        self._due = dict.fromkeys(self._tasks, 0.0)
-        self._threads = [Repeater(partial(self._run, t), lambda: POLL_SECONDS) for t in self._tasks]
+        self._threads = [
+            Repeater(partial(self._run, t), lambda: POLL_SECONDS) for t in self._tasks.values()
+        ]
 
     def close(self, *, wait: bool = True) -> None:
         for thread in self._threads:
@@ -266,9 +276,9 @@ class RunUploader:
         deadline = time.monotonic() + seconds
         while True:
             with self._urgent:
-                self._attempt(self._upload_checkpoints)
-                self._attempt(self.upload_records)
-            self._attempt(self._upload_other_files)
+                self._attempt(self._tasks["checkpoints"])
+                self._attempt(self._tasks["records"])
+            self._attempt(self._tasks["files"])
             if not self._error or time.monotonic() >= deadline:
                 return self._error
             time.sleep(POLL_SECONDS)
@@ -281,13 +291,10 @@ class RunUploader:
         def is_changed(name: str) -> bool:
             return is_script_file(name) and objects[name].time > self._sent_at.get(name, 0.0)
 
-        for task, kind in (
-            (self.upload_records, is_record),
-            (self._upload_other_files, is_changed),
-        ):
+        for task, kind in (("records", is_record), ("files", is_changed)):
             if not any(map(kind, names)):
                 continue
-            with self._locks[task]:  # or the copies would be uploaded again
+            with self._tasks[task].lock:  # or the copies would be uploaded again
                 wanted = set(filter(kind, names))
                 try:
                     download_files(self.bucket, objects, self.directory, wanted.__contains__)
@@ -296,31 +303,32 @@ class RunUploader:
 
     def upload_records(self) -> None:
         """Upload the journals now. This waits for no checkpoint and no other file."""
-        with self._locks[self.upload_records]:
+        with self._tasks["records"].lock:
             self._upload_files(filter(is_record, self._list_names()))
 
-    def _run(self, task: Callable[[], None]) -> None:
-        if time.monotonic() >= self._due[task]:
-            self._due[task] = time.monotonic() + self._tasks[task] * bool(self._sent)
+    def _run(self, task: _UploadTask) -> None:
+        if time.monotonic() >= task.due:
+            task.due = time.monotonic() + task.seconds * bool(self._sent)
             with contextlib.suppress(LeaseLost):
                 self._attempt(task)
 
-    def _attempt(self, task: Callable[[], None]) -> None:
-        with self._locks[task]:
+    def _attempt(self, task: _UploadTask) -> None:
+        with task.lock:
             try:
-                task()
-                self._errors[task] = ""
+                task.upload()
+                task.error = ""
             except OSError as error:
-                self._errors[task] = str(error)
+                task.error = str(error)
         self._report()
 
     def _report(self) -> None:
         """Write the state for ``shoal status``, and announce a change of it."""
         path = self.directory / UPLOADS_FILE
         with self._report_lock:
-            if any(self._errors.values()) != bool(self._error):
-                self._error = next(filter(None, self._errors.values()), "")
-                self.on_error(self._error)
+            error = next((task.error for task in self._tasks.values() if task.error), "")
+            if bool(error) != bool(self._error):
+                self._error = error
+                self.on_error(error)
             if self._reported and not os.path.exists(path):
                 self._sent = {}  # The directory was emptied, which must not empty the bucket.
                 self._sent_at = {}

@@ -1,0 +1,317 @@
+"""Keep a fleet at its target size: start, watch, replace and stop its workers."""
+
+from __future__ import annotations
+
+import math
+import signal
+import sys
+from dataclasses import InitVar, dataclass
+from typing import Any
+
+from shoal.errors import ResumableStop
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.file_watchers import ScriptChangeWatcher
+from shoal.launcher.membership import grouping
+from shoal.launcher.membership.liveness import is_running
+from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
+from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
+from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog
+from shoal.launcher.outputs.writer import RunOutputs
+from shoal.launcher.supervisor.event_player import EventScriptPlayer
+from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.worker_group import LocalWorkerGroup, WorkerGroup
+
+SWITCH_SECONDS = 0.005  # Python's default
+# How long a silent remote worker is awaited after training has finished.
+FINISHED_SILENCE_SECONDS = 10.0
+# An adopted worker is given up if its agent has not found this supervisor by then.
+UNCLAIMED_SECONDS = 10.0
+
+
+@dataclass
+class FleetKeeper:
+    """Acts on the registry in each pass of the supervisor's loop. It knows nothing of leases or storage.
+
+    Args:
+        workers: Those that this launcher starts. Unless they run on Ray, they are the ``local`` ones.
+        address: The supervisor's endpoint.
+        valid_at: The last time at which the lease let the workers run, on the monotonic clock.
+    """
+
+    config: LaunchConfig
+    registry: WorkerRegistry
+    outputs: RunOutputs
+    workers: WorkerGroup[Any]
+    local: LocalWorkerGroup
+    address: InitVar[str]
+    valid_at: float
+
+    def __post_init__(self, address: str) -> None:
+        config = self.config
+        self.shutdown = RunShutdown()
+        self.exits = ExitHandler(config, self.registry, self.outputs, self.shutdown, self.workers)
+        self.script = ScriptChangeWatcher(config.train_script)
+        self.has_logged_finish = False
+        self._player = EventScriptPlayer(
+            config.events, self.registry, self.workers, address, self.outputs
+        )
+        self._watchdog = HangWatchdog(config.hang_seconds, GRACE_FACTOR * config.hang_seconds)
+        self._local_slots = config.start
+        self._lapsed_at = -math.inf  # the last pass in which the workers could not run
+        self._unrecorded: list[WorkerRecord] = []
+        self._below_minimum_since: float | None = None
+
+    def collect_exits(self, now: float) -> None:
+        """Handle the workers that have exited or fallen silent, and log what was lost with them."""
+        self._reserve_workers()
+        self._reap(now)
+        self._log_losses()
+
+    def adjust(self, now: float) -> None:
+        """End the workers that have to go, and then start the missing ones."""
+        self._replace_preempted()
+        self._watch_script(now)
+        self._player.play()
+        self._terminate_cancelled()
+        self._kill_hung(now)
+        self._kill_overdue(now)
+        self._rebalance()
+        self._restore_rank_zero()
+        self.registry.follow_fleet_size(now)
+        # Each thread that waits for the GIL wakes once per interval. With a thread per connection, these
+        # wake-ups alone can use up this process's share of a busy machine.
+        sys.setswitchinterval(SWITCH_SECONDS * self.registry.timing.timeout_scale**2)
+        self._start_missing(now)
+        self._check_minimum(now)
+
+    def finish(self) -> None:
+        """Handle the last events and exits, once the registry is closed."""
+        self.handle_events()
+        self._handle_remote_exits()
+        self._log_early_finish()
+        if not self.registry.state.is_handing_over:
+            self.exits.on_last_exit()
+
+    def note_suspension(self, now: float, *, may_run: bool) -> None:
+        """Workers are suspended in their final code while the lease cannot be renewed."""
+        if may_run:
+            self.valid_at = now
+            return
+        self._lapsed_at = now
+        if now - self.valid_at > self.config.patience_seconds:
+            raise ResumableStop("The lease cannot be renewed. Use --resume to write the results.")
+
+    def _replace_preempted(self) -> None:
+        """Let the workers on a draining node leave gracefully, and request others."""
+        if self.registry.state.finished:
+            return
+        names = list(filter(self.registry.request_leave, self.workers.list_preempted()))
+        if names:
+            self.registry.grow(len(names))
+            self.outputs.record("notice", names=names)
+
+    def stop(self) -> None:
+        """Ask all workers to write a checkpoint and leave."""
+        self.exits.stop(RESUMABLE, self.config.drain_seconds)
+
+    def handle_events(self) -> None:
+        for name, row in self.registry.events.drain():
+            kind = str(row.get("kind", "note"))
+            if kind == "loop_end":
+                self.exits.on_loop_end(name, row.get("model_error"))
+                continue
+            member = self.registry.get(name)
+            more = {} if member is None else member.group_field
+            fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
+            self.outputs.record(kind, **fields)
+            self.exits.on_event(name, row)
+            if kind == "finish":
+                self.has_logged_finish = True
+                self.registry.finish(name)
+            if kind == "stop_step" and not self.registry.state.stopping:
+                self.stop()
+            if kind == "advice":
+                self._release_workers(row)
+            if kind == "describe":
+                self.exits.expect_model()
+                self.outputs.write_run_config(row)
+        self.outputs.write_metrics(self.registry.metrics.drain())
+
+    def _release_workers(self, advice: dict[str, object]) -> None:
+        most, minimum = int(get_number(advice, "max_workers", 0)), self.config.minimum
+        if not 0 < most < get_number(advice, "workers", 0):
+            return
+        if names := self.registry.release(most):
+            self.outputs.record("release", names=names, reason=advice.get("reason"))
+        if most < minimum:
+            self.outputs.note(f"Keeping {minimum} workers, the minimum of --workers.")
+
+    def _log_early_finish(self) -> None:
+        """Log the end of a run whose workers all left without reporting it."""
+        if self.registry.state.finished and not self.has_logged_finish:
+            rows = [m.row for m in self.registry.members() if m.code == 0]
+            last = max(rows, key=lambda row: get_number(row, "samples", 0))
+            self.outputs.record("finish", step=last.get("step"), samples=last.get("samples"))
+
+    def _reserve_workers(self) -> None:
+        self.registry.local_capacity = self.workers.reserve(self.registry.target_local)
+
+    def _reap(self, now: float) -> None:
+        exits = list(self.workers.reap())
+        self._record_starts()
+        for name, code in exits:
+            self.handle_events()  # log its last events before its exit
+            member = self.registry.record_exit(name, code)
+            assert member is not None
+            self.exits.on_local_exit(member, code, now)
+            self._reserve_workers()  # its node may have been excluded
+        self._handle_remote_exits()
+        for member in self.registry.alive():
+            silent = now - (member.reported_at or member.started_at)
+            if member.closed or member.reported_at is None:
+                # It sends no heartbeats after training or while starting, but its agent does.
+                silent = min(silent, now - member.agent_polled_at)
+            limit = 2 * self.config.hang_seconds
+            if self.registry.state.finished and not member.closed:
+                limit = min(limit, FINISHED_SILENCE_SECONDS)
+            if member.is_adopted and not member.agent_polled_at:
+                silent, limit = now - member.started_at, UNCLAIMED_SECONDS
+            if member.host and min(silent, now - self._lapsed_at) > limit:
+                self.registry.record_exit(member.name, -signal.SIGKILL)
+                self._handle_remote_exits(lost=member.name)
+
+    def _handle_remote_exits(self, lost: str = "") -> None:
+        for member in self.registry.pop_remote_exits():
+            self.handle_events()
+            reason = "lost" if member.name == lost else "elsewhere"
+            self.exits.on_remote_exit(member, alone=not self.workers.processes, reason=reason)
+
+    def _log_losses(self) -> None:
+        registry = self.registry
+        if (
+            not registry.state.is_ending
+            and registry.pop_fleet_lost()
+            and not registry.state.is_handing_over
+        ):
+            self.outputs.record("fleet_lost")
+        for group in registry.pop_emptied_groups():
+            if not registry.state.is_ending:
+                self.outputs.record("group_empty", group=group, workers=registry.sizes())
+
+    def _rebalance(self) -> None:
+        if self.config.rebalance == grouping.LEAVE and (moved := self.registry.rebalance()):
+            member, large, small = moved
+            self.outputs.record("rebalance", worker=member.name, group=large, to_group=small)
+
+    def _restore_rank_zero(self) -> None:
+        """Replace one survivor if rank 0 was lost with a supervisor, and the script's guards need one."""
+        alive = self.registry.alive()
+        is_needed = any(m.row.get("needs_rank_zero") for m in alive)
+        # A worker that is starting takes rank 0 anyway.
+        if is_needed and all(m.active and m.commits > 0 and m.start_rank != 0 for m in alive):
+            local = [m.name for m in alive if m.is_adopted and not m.host]
+            if (
+                local
+                and not self.registry.state.finished
+                and self.registry.request_leave(local[-1])
+            ):
+                self.registry.grow(1)
+                text = f"Restarting {local[-1]} as rank 0, because the script has stored its rank."
+                self.outputs.note(text)
+
+    def update_quorums(self) -> None:
+        """Stop waiting for stopped children, which send SIGCHLD, and for silent machines."""
+        for name, process in self.local.processes.items():
+            if member := self.registry.get(name):
+                member.is_running = is_running(process.pid)
+        self.registry.quorums.update()
+
+    def _terminate_cancelled(self) -> None:
+        """Terminate unneeded workers that may not see their leave request. They have no state."""
+        for member in self.registry.alive():
+            is_late = self.registry.state.finished and member.commits <= 0
+            if (member.cancelled_before_connect or is_late) and not member.is_terminated:
+                member.is_terminated = True
+                self.workers.terminate(member.name)
+
+    def _kill_hung(self, now: float) -> None:
+        if now - self._lapsed_at < self.config.hang_seconds:
+            return
+        is_over = self.registry.state.finished
+        watched = [m for m in self.registry.alive() if m.name not in self.outputs.console.debugged]
+        scale = self.registry.timing.timeout_scale
+        for hang in self._watchdog.find_hung(watched, now, is_over=is_over, scale=scale):
+            member = self.registry.get(hang.name)
+            assert member is not None
+            self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
+            if hang.phase not in ("start", "silent"):
+                self.outputs.note(
+                    f"If {hang.name} was working, wrap that code in `with fleet.long_operation():`, "
+                    "or raise --hang-seconds."
+                )
+            self.exits.on_hang(member)
+            self.workers.kill(hang.name)
+
+    def _kill_overdue(self, now: float) -> None:
+        limit = self.config.drain_seconds
+        for member in self.registry.alive():
+            alone = (
+                member.leave_requested_at is not None and now - member.leave_requested_at > limit
+            )
+            if (alone or self.shutdown.is_overdue(now)) and member.killed is None:
+                member.killed = "drain"
+                self.shutdown.record_forced_kill()
+                self.outputs.record("kill_overdue", worker=member.name)
+                if not self.workers.kill(member.name):  # its machine is not responding
+                    self.registry.record_exit(member.name, -signal.SIGKILL)
+
+    def count_missing(self) -> int:
+        # A hung worker counts until it is reaped, so its restart goes through the policy.
+        here = [m for m in self.registry.alive() if not m.host and m.leave_requested_at is None]
+        local = sum(m.killed in (None, "hang") for m in here)
+        return self.registry.target_local - local
+
+    def _start_missing(self, now: float) -> None:
+        if self.registry.state.is_ending or self.registry.state.is_handing_over:
+            return
+        # A leaving worker keeps its LOCAL_RANK, and so its GPU, until it exits.
+        self._local_slots = max(self._local_slots, self.registry.target_local)
+        free = min(self._local_slots, self.registry.local_capacity) - len(self.workers.processes)
+        for _ in range(min(free, self.count_missing() - self.exits.pending_restarts(now))):
+            self._watch_script(now, force=True)
+            member = self.registry.add()
+            try:
+                self.workers.start(member.name, member.group)
+            except OSError as error:
+                self.registry.record_exit(member.name, FAILURE)
+                self.exits.on_spawn_failure(member, error, now)
+            else:
+                self._unrecorded.append(member)
+                self._record_starts()
+
+    def _record_starts(self) -> None:
+        """Record the workers that no longer wait for the fork server, and so have their pid."""
+        for member in list(self._unrecorded):
+            process = self.local.processes.get(member.name)
+            if process is None or process.pid is not None:
+                self._unrecorded.remove(member)
+                member.pid = process and process.pid
+                self.outputs.record(
+                    "worker_started", worker=member.name, pid=member.pid, **member.group_field
+                )
+
+    def _watch_script(self, now: float, *, force: bool = False) -> None:
+        if change := self.script.poll(now, force=force):
+            self.outputs.record("script_changed", **change)
+
+    def _check_minimum(self, now: float) -> None:
+        """Stop a fleet that is too small and whose workers failed to time out themselves."""
+        config = self.config
+        enough = len(self.registry.active()) >= config.minimum or self.registry.state.finished
+        can_grow = self.count_missing() > 0 and self.registry.local_capacity >= config.minimum
+        if enough or self.registry.state.stopping or can_grow:
+            self._below_minimum_since = None
+        elif self._below_minimum_since is None:
+            self._below_minimum_since = now
+        elif now - self._below_minimum_since > config.patience_seconds + config.drain_seconds:
+            self.exits.fail(RESUMABLE, f"Timed out waiting for at least {config.minimum} workers.")
