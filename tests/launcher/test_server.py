@@ -254,7 +254,7 @@ def test_report_at_a_trigger_is_sent_immediately(serve, monkeypatch):
     served = serve()
     worker = served.worker()
     served.registry.set_report_triggers(40, None)
-    until(lambda: worker._state["mark_step"] == 40, "the news of the mark")
+    until(lambda: worker._state.mark_step == 40, "the news of the mark")
     worker.report({"step": 39})
     worker.report({"step": 40})
     until(lambda: served.registry.get("w0").row.get("step") == 40, "the report")
