@@ -438,7 +438,7 @@ def test_polls_follow_a_long_heartbeat(serve):
     served = serve(start=1)
     served.registry.timing.options = {"heartbeat": 60.0}
     assert served.call("orders", names=[])["seconds"] == 2.0
-    assert served.worker()._state["report_seconds"] == 2.0
+    assert served.worker()._state.report_seconds == 2.0
 
 
 def test_agent_receives_names_and_kill_orders(serve):

@@ -7,6 +7,7 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
+from shoal.check.texts import explain
 from shoal.check.trace import Row
 
 SAMPLES = "samples"
@@ -20,49 +21,6 @@ FILE = "file"
 # Relative. With two micro-batches per step, one and two workers add the same numbers.
 _TOLERANCE = 1e-4
 _STATE_TOLERANCE = 2e-5
-
-_STATE_CAUSES = {
-    "buffer": "A buffer is created or changed differently on each worker, or is missing from the "
-    "state_dict. Create it from a fixed seed, and make it persistent if it changes.",
-    "registered": "A registered object is updated from one worker's batches, on some workers only, or "
-    "once per micro-batch. Update it on every worker, under `if fleet.step():`, from values that all "
-    "workers share (fleet.all_reduce).",
-}
-_WORKER_CAUSES = {
-    SAMPLES: "The data depends on the worker. Build the same data set on every worker, and let "
-    "fleet.batches divide it. Look for a shard by rank, an unsorted file list, and a split or sampler "
-    "that is seeded per process.",
-    LR: "A scheduler is stepped once per micro-batch, or follows a value that one worker computed. Step "
-    "it under `if fleet.step():`, and take such values from fleet.evaluate or fleet.all_reduce.",
-    LOSS: "The forward pass uses something that differs between workers: a counter that the loop "
-    "keeps (use fleet.step_count), a generator of its own, or a tensor that is neither a parameter "
-    "nor a buffer.",
-    STATE: "The loop changes weights, gradients or the optimizer once per micro-batch, or differently "
-    "on each worker. Make the change on every worker, under `if fleet.step():` or, for gradients, "
-    "`if fleet.sync_gradients:`.",
-}
-_UNREGISTERED = (
-    "Give it state_dict() and load_state_dict() and call fleet.register, or compute it from "
-    "fleet.step_count or the epoch."
-)
-_SPLIT_BY_RANK = (
-    "Each rank has its own part of this state, but a joiner or a resumed run gets one rank's. Keep it "
-    "whole and equal on all workers."
-)
-_RESTART_CAUSES = {
-    VARIABLE: "Nothing carries this variable to a new process. Pass it to fleet.register, or pass "
-    "carry_variables=True to shoal.init.",
-    FILE: "A value in the file depends on something that a new process lacks, such as a sum over the "
-    "epoch's earlier steps, or on code that it repeats. Register that value, or take it from "
-    "fleet.evaluate.",
-    SAMPLES: "A new process reads other data at this position. The data depends on the process (an "
-    "unsorted file list), or on what was read earlier (a generator, or a data set that changes itself). "
-    "Make it a function of the epoch, or give a stream state_dict() and load_state_dict().",
-    LR: f"A new process lacks a value that the learning rate depends on. {_UNREGISTERED}",
-    LOSS: f"A new process lacks a value that the forward pass uses, such as a counter. {_UNREGISTERED}",
-    STATE: "A new process lacks a value that the update uses, or repeats code whose effect is already "
-    f"in the state. Look for state outside the model and the optimizer's state_dict. {_UNREGISTERED}",
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -203,8 +161,7 @@ def _is_close(a: float, b: float, tolerance: float) -> bool:
 def likely_cause(difference: Difference, reference: Sequence[Row], *, after_restart: bool) -> str:
     """Explain a difference. ``after_restart``: a worker has joined or resumed by that step."""
     kind = difference.name.partition(" ")[0]
-    if not after_restart:
-        return _STATE_CAUSES.get(kind) or _WORKER_CAUSES[difference.quantity]
-    if difference.name and is_split_by_rank(reference, difference.name):
-        return _SPLIT_BY_RANK
-    return _RESTART_CAUSES.get(kind) or _RESTART_CAUSES[difference.quantity]
+    causes = explain.templates["restart_causes" if after_restart else "worker_causes"]
+    if after_restart and difference.name and is_split_by_rank(reference, difference.name):
+        return causes["split_by_rank"]
+    return causes.get(kind) or causes[difference.quantity]

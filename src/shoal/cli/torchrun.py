@@ -14,6 +14,7 @@ from shoal.distributed.control.http import join_address, listen
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, count_devices, is_loopback
 from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
+from shoal.launcher.texts import explain
 
 RENDEZVOUS_PORT = 29400
 MASTER_PORT = 29500
@@ -39,10 +40,7 @@ class TorchrunOptions:
     def apply(self, config: LaunchConfig) -> LaunchConfig:
         """Set the fleet's size. As under torchrun, it does not train below the smallest number of nodes."""
         if self.rdzv_backend not in (None, "c10d", "static"):
-            raise UsageError(
-                f"--rdzv-backend {self.rdzv_backend} is not supported, because the first machine is the "
-                "rendezvous. Omit it, and pass that machine as --rdzv-endpoint HOST:PORT."
-            )
+            raise UsageError(explain("rendezvous_backend", backend=self.rdzv_backend))
         fewest, most = self._parse_nodes()
         if self.nproc_per_node is None and most == 1:
             return config
@@ -63,10 +61,7 @@ class TorchrunOptions:
         if self._parse_nodes()[1] == 1:
             return None
         if not (self.rdzv_endpoint or self.master_addr):
-            raise UsageError(
-                f"--nnodes {self.nnodes} needs the first machine's address. Pass --rdzv-endpoint "
-                "HOST:PORT on every machine, or --auto-resume with a --run-dir that they share."
-            )
+            raise UsageError(explain("no_endpoint", nnodes=self.nnodes))
         text = self.rdzv_endpoint or join_address(
             str(self.master_addr), self.master_port or MASTER_PORT
         )
@@ -121,10 +116,7 @@ class TorchrunOptions:
 def share_token(token_file: Path | None, rdzv_id: str | None) -> None:
     """Set the run's token from the one that all machines were given. Jobs with other ids cannot join."""
     if token_file is None and not os.environ.get(TOKEN_VARIABLE):
-        raise UsageError(
-            f"A run on several machines needs a shared secret. Give all of them the same {TOKEN_VARIABLE} "
-            "or --token-file, for example the output of `openssl rand -hex 16`."
-        )
+        raise UsageError(explain("no_shared_token"))
     os.environ[TOKEN_VARIABLE] = read_token(token_file) + (
         f"-{rdzv_id.encode().hex()}" if rdzv_id else ""
     )

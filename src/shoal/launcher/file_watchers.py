@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
+from shoal.launcher.texts import explain
+
 POLL_SECONDS = 1.0
 
 
@@ -35,10 +37,7 @@ class ScriptChangeWatcher:
         elif digest is None:
             text = "is no longer readable, so new workers will fail. Restore it."
         else:
-            text = (
-                "has changed since the start, so new workers will run different code. Restore "
-                "it, or stop and resume the run."
-            )
+            text = explain("script_edited")
         return {
             "text": f"{self._path.name} {text}",
             "sha256_at_start": self.sha256 and self.sha256[:16],

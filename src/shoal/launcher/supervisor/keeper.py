@@ -19,6 +19,7 @@ from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.supervisor.event_player import EventScriptPlayer
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.texts import explain
 from shoal.launcher.worker_group import LocalWorkerGroup, WorkerGroup
 
 SWITCH_SECONDS = 0.005  # Python's default
@@ -245,10 +246,7 @@ class FleetKeeper:
             assert member is not None
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
             if hang.phase not in ("start", "silent"):
-                self.outputs.note(
-                    f"If {hang.name} was working, wrap that code in `with fleet.long_operation():`, "
-                    "or raise --hang-seconds."
-                )
+                self.outputs.note(explain("hang_advice", name=hang.name))
             self.exits.on_hang(member)
             self.workers.kill(hang.name)
 

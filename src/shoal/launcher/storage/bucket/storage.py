@@ -26,6 +26,7 @@ from shoal.launcher.storage.bucket.copy import name_directory
 from shoal.launcher.storage.bucket.lease import AGENTS, HEARTBEAT_KEY, BucketLease, check_holder
 from shoal.launcher.storage.directory import publish_address
 from shoal.launcher.storage.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord
+from shoal.launcher.texts import explain
 
 _MODEL = "model.safetensors"
 _LAUNCH_FILE = ".launch"  # the launch whose files the local directory holds
@@ -142,10 +143,7 @@ class BucketStorage(RunStorage):
         with contextlib.suppress(OSError):
             unsent.touch() if error else unsent.unlink()
         if error:
-            self.print_line(
-                f"The newest files are only in {self.directory}, because uploads failed "
-                f"({error}). Repeat the command here with --resume to upload them."
-            )
+            self.print_line(explain("unsent_files", directory=self.directory, error=error))
         return not error
 
     def has_new_model(self, wait: Callable[[], None]) -> bool:
