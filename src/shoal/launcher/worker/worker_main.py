@@ -264,7 +264,7 @@ def skip_final_collections() -> None:
 def find_import_root(script: str) -> str:
     """Return the first entry of ``sys.path``. The neighbors of shoal's runners must shadow no module."""
     directory = os.path.dirname(os.path.abspath(script))
-    return os.getcwd() if os.path.dirname(directory) == _PACKAGE else directory
+    return os.getcwd() if directory.startswith(_PACKAGE + os.sep) else directory
 
 
 def preload_and_fork(command: list[str]) -> None:
@@ -273,7 +273,7 @@ def preload_and_fork(command: list[str]) -> None:
     command = command[command[0] == os.path.join(_PACKAGE, "check", "worker_script.py") :]
     imports = LeadingImports()
     sys.path[0] = find_import_root(command[0])
-    if command[0] == os.path.join(_PACKAGE, "launcher", "module_main.py"):
+    if command[0] == os.path.join(_PACKAGE, "launcher", "worker", "module_main.py"):
         sys.argv = ["-m", *command[2:]]
         statements = imports.read_module(f"{command[1]}.__main__")
     else:
