@@ -37,7 +37,6 @@ from multiprocessing.context import ForkServerContext, ForkServerProcess
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from time import monotonic
-from types import TracebackType
 
 from shoal._support.processes import die_with_parent
 
@@ -140,24 +139,19 @@ def _run(
         torch.set_num_threads(1)
         call, arguments, keywords = pickle.loads(function)
         outcome = ("result", call(*arguments, **keywords))
+        code = 0
     except SystemExit as stop:
         outcome = ("exit", stop.code)
+        code = stop.code if isinstance(stop.code, int) else int(stop.code is not None)
     except BaseException as error:
         traceback.print_exc()
         outcome = ("error", f"{target}: {type(error).__name__}: {error}")
+        code = 1
     pipe.send(outcome)
     sys.stdout.flush()
     sys.stderr.flush()
     # Exit without waiting for leftover threads.
-    os._exit(
-        0 if outcome[0] == "result" else 1 if outcome[0] == "error" else _exit_code(outcome[1])
-    )
-
-
-def _exit_code(code: object) -> int:
-    if code is None:
-        return 0
-    return code if isinstance(code, int) else 1
+    os._exit(code)
 
 
 class Child:
@@ -336,12 +330,7 @@ class WorkerProcesses:
     def __enter__(self) -> WorkerProcesses:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 
