@@ -5,10 +5,10 @@ import io
 from shoal.launcher.membership.registry import WorkerRecord
 from shoal.launcher.outputs.display import (
     RunStatusTracker,
+    describe_event,
     label_workers,
     progress_line,
 )
-from shoal.launcher.outputs.messages import describe_event
 
 
 class Terminal(io.StringIO):

@@ -2,7 +2,7 @@
 
 import os
 
-from shoal.launcher.file_watchers import ScriptChangeWatcher
+from shoal.launcher.notices import ScriptChangeWatcher
 
 
 def test_each_script_change_is_reported_once(tmp_path):

@@ -169,7 +169,7 @@ def _read_files(rows: Sequence[Row], scratch: Path) -> dict[str, Row]:
     paths = [row["path"] for row in rows if row["kind"] == "file"]
     if not (paths := [path for path in paths if not Path(path).is_relative_to(scratch)]):
         return {}
-    from shoal.check.written_files import sketch_files  # It imports torch.
+    from shoal.check.digests import sketch_files  # It imports torch.
 
     return sketch_files(paths)
 

@@ -86,7 +86,7 @@ def check_script(
     )
     check = _ScriptCheck(traced, scratch, announce)
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
-    threading.Thread(target=importlib.import_module, args=["shoal.check.written_files"]).start()
+    threading.Thread(target=importlib.import_module, args=["shoal.check.digests"]).start()
     try:
         with _worker_variables(scratch), ForkServer().share():
             check.run(steps)

@@ -29,7 +29,6 @@ from shoal.distributed.control.http import listen
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
@@ -44,6 +43,7 @@ from shoal.launcher.membership.restart_policy import (
     USER_ERROR,
     RepeatedErrorDetector,
 )
+from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.storage.lease import RUNNING_FRACTION
 from shoal.launcher.supervisor.exit_handler import advise_on
 from shoal.launcher.worker.processes import last_traceback
@@ -579,7 +579,9 @@ class NodeAgent:
             "host": platform.node(),
             "agent": self.link.agent_id,
         }
-        return body | ({"copy": self.link.describe_copy(is_new=is_new)} if self.is_standby else {})
+        if self.is_standby:
+            body["copy"] = self.link.describe_copy(is_new=is_new)
+        return body
 
     def _take_orders(self, orders: dict[str, Any]) -> None:
         self._awaits_result &= orders["fleet"] == self.link.orders.get("fleet", orders["fleet"])

@@ -1,15 +1,19 @@
-"""Tell a launcher that its machine is about to be preempted."""
+"""What a launcher polls for: a notice that its machine will be preempted, and edits to the script."""
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import subprocess
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from shoal.launcher.texts import explain
+
 COMMAND_INTERVAL_SECONDS = 1.0
 COMMAND_TIMEOUT_SECONDS = 10.0
+SCRIPT_POLL_SECONDS = 1.0
 
 
 class PreemptionNotices:
@@ -95,3 +99,44 @@ class PreemptionNotices:
             self._has_warned = True
             self._print(f"--notice-command failed, so a preemption may be missed: {problem}")
         return self._is_preempted
+
+
+class ScriptChangeWatcher:
+    """Detects edits to the training script, which workers started later would pick up.
+
+    Attributes:
+        sha256: Hash of the script at the start of the run, or None if it was unreadable.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self.sha256 = self._hash()
+        self._known = self.sha256
+        self._next_poll = 0.0
+
+    def poll(self, now: float, *, force: bool = False) -> dict[str, object] | None:
+        """Return event fields if the script changed. Checks once a second unless forced."""
+        if now < self._next_poll and not force:
+            return None
+        self._next_poll = now + SCRIPT_POLL_SECONDS
+        digest = self._hash()
+        if digest == self._known:
+            return None
+        self._known = digest
+        if digest == self.sha256:
+            text = "has been restored to its original content."
+        elif digest is None:
+            text = "is no longer readable, so new workers will fail. Restore it."
+        else:
+            text = explain("script_edited")
+        return {
+            "text": f"{self._path.name} {text}",
+            "sha256_at_start": self.sha256 and self.sha256[:16],
+            "sha256": digest and digest[:16],
+        }
+
+    def _hash(self) -> str | None:
+        try:
+            return hashlib.sha256(self._path.read_bytes()).hexdigest()
+        except OSError:
+            return None

@@ -1,4 +1,4 @@
-"""Messages of several lines, which are kept as ``str.format`` templates in a TOML file."""
+"""Long messages, which are kept as ``str.format`` templates in a TOML file."""
 
 from __future__ import annotations
 

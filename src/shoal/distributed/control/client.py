@@ -1,4 +1,4 @@
-"""A JSON-over-HTTP client for the control endpoint, and the version handshake."""
+"""A JSON-over-HTTP client for the control endpoint, a thread that calls it, and the version handshake."""
 
 from __future__ import annotations
 
@@ -6,9 +6,13 @@ import contextlib
 import functools
 import hashlib
 import json
+import logging
 import os
 import sys
+import threading
+import time
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -28,6 +32,10 @@ _PROTOCOL_PACKAGES = ("data", "distributed", "fleet", "scaling", "sync")
 MAX_PORT = 65535
 TIMEOUT_SECONDS = 10.0
 SUPERVISOR_FILE_VARIABLE = "SHOAL_SUPERVISOR_FILE"
+RETRY_SECONDS = 0.1
+CLOSE_SECONDS = 5.0
+
+_log = logging.getLogger(__name__)
 
 
 class RequestRejected(ShoalError):
@@ -202,3 +210,55 @@ class ControlClient(JsonClient):
             with contextlib.suppress(OSError):
                 return json.loads(Path(self._file).read_bytes())["address"]
         return self.address
+
+
+@dataclass
+class BackgroundCaller:
+    """Repeats ``step`` in a thread until it is closed, so that its owner never waits for the network.
+
+    It is retried after any error.
+
+    Args:
+        step: Returns the seconds until its next run, or None to wait for :meth:`wake`.
+        flush: Delivers what is left at :meth:`close`. Without it, a call in progress is interrupted.
+    """
+
+    client: ControlClient
+    step: Callable[[ControlClient], float | None]
+    flush: Callable[[ControlClient], None] | None = None
+
+    def __post_init__(self) -> None:
+        self._wake = threading.Event()
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="shoal-calls", daemon=True)
+        self._thread.start()
+
+    def wake(self) -> None:
+        self._wake.set()
+
+    def close(self) -> None:
+        """Stop, within ``CLOSE_SECONDS``. Idempotent."""
+        self._closed.set()
+        self._wake.set()
+        if self.flush is None:
+            self.client.interrupt()
+        self._thread.join(CLOSE_SECONDS)
+
+    def _run(self) -> None:
+        while not self._closed.is_set():
+            try:
+                self._wake.wait(self.step(self.client))
+                self._wake.clear()
+            except Exception:  # the owner depends on this thread, whatever the reply was
+                _log.debug("A call to the supervisor failed.", exc_info=True)
+                self._closed.wait(RETRY_SECONDS)
+        deadline = time.monotonic() + CLOSE_SECONDS
+        while self.flush is not None and time.monotonic() < deadline:
+            try:
+                self.flush(self.client)
+                break
+            except ConnectionRefusedError:  # the supervisor is gone
+                break
+            except Exception:
+                time.sleep(RETRY_SECONDS)
+        self.client.close()

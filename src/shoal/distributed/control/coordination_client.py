@@ -19,8 +19,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from shoal.data.coverage import EMPTY, Coverage
-from shoal.distributed.control.background import BackgroundCaller
-from shoal.distributed.control.client import ControlClient, RequestRejected
+from shoal.distributed.control.client import BackgroundCaller, ControlClient, RequestRejected
 from shoal.errors import ResumableStop, ShoalError, UsageError
 
 WAIT_SECONDS = 10.0  # duration of a long poll

@@ -20,8 +20,12 @@ from dataclasses import dataclass, fields
 from functools import cached_property, partial
 from typing import Any
 
-from shoal.distributed.control.background import BackgroundCaller
-from shoal.distributed.control.client import ControlClient, RequestRejected, versions
+from shoal.distributed.control.client import (
+    BackgroundCaller,
+    ControlClient,
+    RequestRejected,
+    versions,
+)
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.control.failover import (
     RETRY_SECONDS,

@@ -5,8 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from shoal.distributed.control.background import BackgroundCaller
-from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.client import BackgroundCaller, ControlClient
 from shoal.launcher.forking.client import ChildProcess
 
 

@@ -18,9 +18,15 @@ from shoal.launcher.membership.registry import WorkerRecord
 from shoal.launcher.membership.restart_policy import RESUMABLE
 from shoal.launcher.outputs import summary
 from shoal.launcher.outputs.console import RunConsole
-from shoal.launcher.outputs.display import RunStatus, label_workers, progress_line
+from shoal.launcher.outputs.display import (
+    RunStatus,
+    count_workers,
+    describe_event,
+    describe_finish,
+    label_workers,
+    progress_line,
+)
 from shoal.launcher.outputs.goal import format_goal
-from shoal.launcher.outputs.messages import count_workers, describe_event, describe_finish
 from shoal.launcher.outputs.noise_scale import format_options
 from shoal.launcher.rundir import explain_os_error, log_file, remove_created
 

@@ -10,12 +10,12 @@ from typing import Any
 
 from shoal.errors import ResumableStop
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.file_watchers import ScriptChangeWatcher
 from shoal.launcher.membership import grouping
 from shoal.launcher.membership.liveness import is_running
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
 from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog
+from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.supervisor.event_player import EventScriptPlayer
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
