@@ -24,7 +24,7 @@ train()
 
 FULL_DISK = """
 import torch, shoal
-from shoal.fleet import weights
+from shoal.fleet.state import weights
 
 def full(*_):
     raise OSError(28, "No space left on device")
