@@ -73,11 +73,13 @@ bench: install
 
 docs: install
 	PYTHONPATH=tests/startup $(BIN)/python docs/generate.py
+	$(BIN)/mkdocs build --strict
 
 lint: install
-	$(BIN)/ruff check src tests benchmarks examples docs/generate.py
-	$(BIN)/ruff format --check src tests benchmarks examples docs/generate.py
+	$(BIN)/ruff check src tests benchmarks examples docs/*.py
+	$(BIN)/ruff format --check src tests benchmarks examples docs/*.py
 	$(BIN)/lint-imports --no-cache
+	$(BIN)/mkdocs build --strict
 	$(BIN)/pyright
 
 clean:

@@ -13,6 +13,8 @@ import typer
 
 import shoal.cli
 from shoal._support.patches import list_declared
+from shoal.distributed.elastic import timeouts
+from shoal.study.recipes.config import read_catalog
 from shoal.sync.conflicts import CONFLICTS
 
 NOTICE = "Generated from the source by `make docs`. Do not edit."
@@ -39,12 +41,17 @@ API = {
     "Reports": ["shoal.report"],
 }
 WITH_MEMBERS = {"Fleet", "TrainingStep", "Rule", "SyncRule", "Exchange"}
+ESCAPES = {"*": "\\*", "<": "&lt;"}
 
 
 def format_prose(text: str) -> str:
     text = re.sub(r":\w+:`~?", "`", text).replace("``", "`")
     parts = re.sub(r"::$", ":", text, flags=re.MULTILINE).split("`")
-    parts[::2] = [re.sub(r"([*<])(?=\S)", r"\\\1", part) for part in parts[::2]]
+    # Asterisks are literal, except for a pair around a *term*.
+    literal = r"((?<![\w*])\*[a-z][a-z -]*\*(?![\w*]))|([*<])(?=\S)"
+    parts[::2] = [
+        re.sub(literal, lambda found: found[1] or ESCAPES[found[2]], part) for part in parts[::2]
+    ]
     return "`".join(parts)
 
 
@@ -58,8 +65,10 @@ def format_docstring(text: str | None) -> Iterator[str]:
             yield f"{heading}\n\n{format_prose(items)}"
         elif heading == "Example:":
             yield f"```pycon\n{body}\n```"
+        elif block.startswith("    "):
+            yield f"```text\n{textwrap.dedent(block)}\n```"
         elif block:
-            yield block if block.startswith("    ") else format_prose(block)
+            yield format_prose(block)
 
 
 def format_signature(name: str, value: Any) -> str:
@@ -99,6 +108,7 @@ def find_exports(path: str) -> dict[str, Any]:
 
 
 def describe_api() -> Iterator[str]:
+    yield "All names on this page are [public](architecture.md#public-names)."
     yield " · ".join(f"[{title}](#{title.lower().replace(' ', '-')})" for title in API)
     seen = set()
     for title, paths in API.items():
@@ -136,6 +146,27 @@ def describe_command(path: str, command: Any) -> Iterator[str]:
             yield from describe_command(f"{path} {name}", subcommand)
 
 
+def describe_timeouts() -> Iterator[str]:
+    yield "## Timeouts"
+    yield "Set with `shoal run --timeout NAME=SECONDS`. Some grow with the size of the fleet."
+    defaults = timeouts.ElasticTimeouts()
+    arguments = inspect.cleandoc(defaults.__doc__ or "").partition("Args:")[2]
+    meanings = dict(re.findall(r"^    (\w+): (.*(?:\n {8}.*)*)", arguments, flags=re.MULTILINE))
+    rows = ["| Name | Default | Meaning |", "|---|---|---|"]
+    for name, field in timeouts.OPTIONS.items():
+        meaning = " ".join(meanings[field].split())
+        rows.append(f"| `{name}` | {getattr(defaults, field):g} | {format_prose(meaning)} |")
+    yield "\n".join(rows)
+
+
+def describe_recipes() -> Iterator[str]:
+    yield "## Built-in recipes"
+    rows = ["| Recipe | Paper | Variants |", "|---|---|---|"]
+    for name, recipe in read_catalog().items():
+        rows.append(f"| `{name}` | {recipe.paper} | {', '.join(recipe.variants)} |")
+    yield "\n".join(rows)
+
+
 def describe_conflicts() -> Iterator[str]:
     yield (
         "[Sync rules](sync-rules.md), triggers, groups and kinds of data work together, except for the "
@@ -171,7 +202,14 @@ def render_pages() -> dict[str, str]:
     command = typer.main.get_command(shoal.cli.application())
     _, *exit_codes = format_docstring(shoal.cli.__doc__)
     pages = {
-        "cli.md": ["# CLI reference", NOTICE, *exit_codes, *describe_command("shoal", command)],
+        "cli.md": [
+            "# CLI reference",
+            NOTICE,
+            *exit_codes,
+            *describe_command("shoal", command),
+            *describe_timeouts(),
+            *describe_recipes(),
+        ],
         "api.md": ["# API reference", NOTICE, *describe_api()],
         "combinations.md": ["# What combines", NOTICE, *describe_conflicts()],
         "patches.md": ["# What shoal patches", NOTICE, *describe_patches()],

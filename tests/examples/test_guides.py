@@ -58,7 +58,9 @@ def make_context():
     }
 
 
-DIFFS = find_blocks("docs/porting.md", "diff")
+DIFFS = [
+    diff for page in ("porting", "data", "loops") for diff in find_blocks(f"docs/{page}.md", "diff")
+]
 FRAGMENTS = [
     *(select_side(diff, "+") for diff in DIFFS if "shoal.init" in diff),
     *find_blocks("docs/sync-rules.md", "python"),
@@ -76,8 +78,8 @@ def test_readme_example_trains_and_saves():
     assert Path("model.safetensors").exists()
 
 
-def test_quickstart_example_learns():
-    (code,) = find_blocks("docs/quickstart.md", "python")
+def test_tutorial_example_learns():
+    (code,) = find_blocks("docs/tutorial.md", "python")
     assert run_example(code)["scores"]["accuracy"] > 0.9
 
 
@@ -121,8 +123,19 @@ def test_links_resolve(page):
 
 
 def test_architecture_paths_exist():
-    paths = re.findall(r"`(\w+/[\w/]*\.py)`", read("docs/architecture.md"))
+    paths = re.findall(r"`(?!src/)(\w+/(?:\w+/)*(?:\w+\.py)?)`", read("docs/architecture.md"))
     assert paths and [path for path in paths if not (ROOT / "src/shoal" / path).exists()] == []
+
+
+def test_repository_paths_exist():
+    text = "".join(read(page) for page in PAGES)
+    paths = re.findall(r"`((?:src|tests|examples|benchmarks|results)/[\w/.]*)`", text)
+    assert paths and [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_the_hand_written_pages_stay_short():
+    texts = [text for text in map(read, PAGES) if "Generated from the source" not in text]
+    assert sum(len(text.split()) for text in texts) <= 22_000
 
 
 @pytest.mark.slow

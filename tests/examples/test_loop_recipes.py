@@ -27,7 +27,7 @@ def update(optimizer, loss):
 
 
 def check_recipe(word, build, train_plain, script=None):
-    (code,) = [block for block in find_blocks("docs/porting.md", "python") if word in block]
+    (code,) = [block for block in find_blocks("docs/loops.md", "python") if word in block]
 
     def worker(world):
         class Shoal:
@@ -113,7 +113,7 @@ def test_truncated_backpropagation_through_time(script):
 
 
 def test_the_ported_ddp_loop_trains():
-    (diff,) = find_blocks("docs/distributed.md", "diff")
+    (diff,) = find_blocks("docs/torchrun.md", "diff")
     trained = run_example(select_side(diff, "+"), dist=dist, **make_context())["model"].module
     assert not torch.equal(trained.weight, make_context()["model"].weight)
     assert not dist.is_initialized()

@@ -1,4 +1,4 @@
-"""Every command of the README and the quickstart runs as printed, in order, in a fresh clone."""
+"""Every command of the README and the tutorial runs as printed, in order, in a fresh clone."""
 
 import os
 
@@ -18,7 +18,7 @@ until [ -s "$(echo runs/*/control.json | xargs dirname)/metrics/w0.jsonl" ]; do 
 
 @pytest.mark.parametrize(
     ("page", "expected"),
-    [("README.md", "The advice predicted"), ("docs/quickstart.md", "shoal: Resumed from step")],
+    [("README.md", "The advice predicted"), ("docs/tutorial.md", "shoal: Resumed from step")],
 )
 def test_commands_run_as_printed(page, expected, wheel_venv, tmp_path):
     run("git", "clone", "--quiet", ROOT, ".", cwd=tmp_path)

@@ -1,0 +1,74 @@
+site_name: shoal
+site_description: Elastic data-parallel training for PyTorch
+site_dir: build/site
+use_directory_urls: false
+exclude_docs: |
+  *.py
+  __pycache__/
+hooks:
+  - docs/hooks.py
+
+theme:
+  name: material
+  font: false  # The site loads nothing from other hosts.
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - search.highlight
+extra_css:
+  - style.css
+
+plugins:
+  - search:
+      separator: '[\s\-.,:=()`"/]+'
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - tables
+  - toc:
+      permalink: true
+      toc_depth: 4
+
+# `--strict` turns these warnings into errors.
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Home: index.md
+  - Start:
+      - tutorial.md
+      - concepts.md
+      - torchrun.md
+  - Porting guide:
+      - The training loop: porting.md
+      - data.md
+      - loops.md
+      - Trainers: trainers.md
+      - debugging.md
+  - Clusters:
+      - clusters.md
+      - spot.md
+      - schedulers.md
+      - sync-rules.md
+      - security.md
+  - Choosing settings:
+      - advice.md
+      - studies.md
+      - recipes.md
+  - Reference:
+      - limits.md
+      - results.md
+      - cli.md
+      - api.md
+      - formats.md
+      - combinations.md
+      - patches.md
+      - changelog.md
+  - Development:
+      - architecture.md
+      - contributing.md
