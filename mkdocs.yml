@@ -24,7 +24,8 @@ plugins:
       separator: '[\s\-.,:=()`"/]+'
 
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true
   - pymdownx.superfences
   - tables
   - toc:
