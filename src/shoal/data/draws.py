@@ -14,9 +14,9 @@ import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
 from itertools import islice
 from multiprocessing.process import BaseProcess
-from types import TracebackType
 from typing import Any, cast
 
 import torch
@@ -105,8 +105,9 @@ class Draws:
         Order(n=self.n, seed=seed, epoch=0)
         self._pins = _may_pin(pin_memory)
         self._prefetcher: _Prefetcher | None = None
-        reading = {"n": self.n, "seed": seed}
-        self._reader = SpanReader(self._source, **reading, shuffled=shuffled, restores=restores)
+        self._reader = SpanReader(
+            self._source, n=self.n, seed=seed, shuffled=shuffled, restores=restores
+        )
         self._readers = [self._reader]
         if num_workers and self._source.in_memory:
             warnings.warn(
@@ -115,10 +116,10 @@ class Draws:
                 stacklevel=2,
             )
         elif num_workers:
-            remote = SpanReader(self._source, **reading, shuffled=shuffled, restores=False)
+            remote = replace(self._reader, restores=False)
             self._readers.append(remote)
             self._prefetcher = _Prefetcher(
-                RemoteReader(remote, unwrap_members(dataset)),
+                reader=RemoteReader(remote, unwrap_members(dataset)),
                 seed=seed,
                 processes=num_workers,
                 prefetch=prefetch,
@@ -137,7 +138,11 @@ class Draws:
         Raises:
             ValueError: The span is empty or crosses an epoch boundary, or the loader is closed.
         """
-        self._check_span((start, stop))
+        if not 0 <= start < stop or (stop - 1) // self.n != start // self.n:
+            raise ValueError(
+                f"Expected a non-empty span that lies within one epoch of {self.n} samples, got "
+                f"[{start}, {stop})."
+            )
         return self.read((start, stop), upcoming)
 
     def read(self, request: Request, upcoming: _Requests | None = None) -> object:
@@ -187,21 +192,8 @@ class Draws:
     def __enter__(self) -> Draws:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         self.close()
-
-    def _check_span(self, span: Span) -> None:
-        start, stop = span
-        if not 0 <= start < stop or (stop - 1) // self.n != start // self.n:
-            raise ValueError(
-                f"Expected a non-empty span that lies within one epoch of {self.n} samples, got "
-                f"[{start}, {stop})."
-            )
 
 
 class _SpanSampler:
@@ -229,38 +221,32 @@ class _SpanSampler:
         self._padding = -self._sent % self._processes
 
 
+@dataclass(eq=False, kw_only=True)
 class _Prefetcher:
-    def __init__(
-        self,
-        reader: RemoteReader,
-        *,
-        seed: int,
-        processes: int,
-        prefetch: int,
-        pins: bool,
-        user_init: Callable[[int], None] | None,
-        context: str,
-    ) -> None:
-        if context not in multiprocessing.get_all_start_methods():
+    """Loader processes that read the predicted spans ahead. They start with the first fetch."""
+
+    reader: RemoteReader
+    seed: int
+    processes: int
+    prefetch: int
+    pins: bool
+    user_init: Callable[[int], None] | None
+    context: str
+    generator: torch.Generator | None = None
+
+    def __post_init__(self) -> None:
+        if self.context not in multiprocessing.get_all_start_methods():
             raise UsageError(
                 "multiprocessing_context must be one of "
-                f"{', '.join(multiprocessing.get_all_start_methods())}, got {context!r}."
+                f"{', '.join(multiprocessing.get_all_start_methods())}, got {self.context!r}."
             )
-        self.generator: torch.Generator | None = None
-        self._reader = reader
-        self._seed = seed
-        self._processes = processes
-        self._prefetch = prefetch
-        self._pins = pins
-        self._user_init = user_init
-        self._context = context
-        self.feed = _SpanSampler(self._processes)
+        self.feed = _SpanSampler(self.processes)
         self._prefetched: dict[Request, object] = {}
         self._answers: Iterator[tuple[Request, object]] | None = None
         self._children: list[BaseProcess] = []
 
     def fetch(self, span: Request, upcoming: _Requests | None) -> object:
-        ahead = islice(upcoming(), self._processes * self._prefetch) if upcoming else ()
+        ahead = islice(upcoming(), self.processes * self.prefetch) if upcoming else ()
         wanted = dict.fromkeys((span, *ahead))
         self._prefetched = {s: batch for s, batch in self._prefetched.items() if s in wanted}
         in_flight = set(self.feed.in_flight)
@@ -297,18 +283,18 @@ class _Prefetcher:
 
     def _start(self, first: Request) -> None:
         place = (first.epoch, first.start) if isinstance(first, IndexRequest) else (0, first[0])
-        seed = sample_seed(self._seed, *place, LOADER_STREAM)
+        seed = sample_seed(self.seed, *place, LOADER_STREAM)
         loader = DataLoader(
-            cast("torch.utils.data.Dataset[tuple[Request, object]]", self._reader),
+            cast("torch.utils.data.Dataset[tuple[Request, object]]", self.reader),
             batch_size=None,
             sampler=self.feed,
-            num_workers=self._processes,
-            prefetch_factor=self._prefetch,
+            num_workers=self.processes,
+            prefetch_factor=self.prefetch,
             collate_fn=_unchanged,
-            pin_memory=self._pins,
+            pin_memory=self.pins,
             # Without a generator of its own it would draw from the training process's.
             generator=self.generator or torch.Generator().manual_seed(seed),
-            **loader_process_options(self._context, self._user_init),
+            **loader_process_options(self.context, self.user_init),
         )
         before = set(multiprocessing.active_children())
         self._answers = start_loader(loader)
@@ -317,7 +303,7 @@ class _Prefetcher:
     def close(self) -> None:
         answers, self._answers = self._answers, None
         self._prefetched.clear()
-        self.feed = _SpanSampler(self._processes)
+        self.feed = _SpanSampler(self.processes)
         if answers is None:
             return
         # Dropping the iterator would do, but only once the last traceback that holds it is gone.

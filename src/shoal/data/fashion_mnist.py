@@ -18,8 +18,7 @@ import time
 import urllib.error
 import urllib.request
 import zlib
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from http.client import HTTPException
 from pathlib import Path
@@ -167,12 +166,14 @@ def fetch_fashion_mnist(
     reasons: list[str] = []
     for name, way in ways:
         try:
-            with _sibling_temp_dir(folder) as scratch:
-                unpacked = way(scratch)
-                for file, path in find_fashion_mnist(unpacked).items():
+            # On the same file system, moving the files out of it is atomic.
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(prefix=".fetch-", dir=folder.parent) as scratch:
+                unpacked = find_fashion_mnist(way(Path(scratch)))
+                for file, path in unpacked.items():
                     _array(path, file)
                 folder.mkdir(parents=True, exist_ok=True)
-                for path in find_fashion_mnist(unpacked).values():
+                for path in unpacked.values():
                     os.replace(path, folder / path.name)
             return folder
         except (OSError, HTTPException, ShoalError, subprocess.SubprocessError) as error:
@@ -228,14 +229,6 @@ def _from_mirror(scratch: Path, mirror: str, limit_seconds: float) -> Path:
                         f"{name}.gz exceeded the limit of {_LARGEST_BYTES} bytes or {limit_seconds:g} s"
                     )
     return scratch
-
-
-@contextmanager
-def _sibling_temp_dir(folder: Path) -> Generator[Path, None, None]:
-    """A temporary folder on the same file system, so that moving files out of it is atomic."""
-    folder.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".fetch-", dir=folder.parent) as name:
-        yield Path(name)
 
 
 def _files_in(folder: Path) -> tuple[dict[str, Path], list[str]]:

@@ -29,9 +29,9 @@ from torch.utils.data import (
     default_collate,
 )
 
+from shoal._support import trees
 from shoal.data.order import MAX_SAMPLES, Indices
 from shoal.data.randomness import GlobalRandomState, SampleRandomness
-from shoal.data.samples import extend_checksum
 from shoal.data.sources import Collate, ListIndexed, Members
 from shoal.data.wrappers import LoaderWrapper
 from shoal.errors import UsageError
@@ -313,7 +313,7 @@ class _AllRanks:
         for sampler in ranks:
             start.restore()
             drawn.append(list(sampler))
-        if len(drawn[0]) > 1 and len({extend_checksum(each, 0) for each in drawn}) == 1:
+        if len(drawn[0]) > 1 and len({trees.checksum(each) for each in drawn}) == 1:
             raise UsageError(
                 f"The sampler {type(self.sampler).__name__} fixed its share when it was created, so shoal "
                 "cannot get the other ranks' indices. Create it as rank 0 of 1: shoal splits each step."
@@ -432,5 +432,5 @@ def run_sampler(
         checksum = zlib.crc32(indices.tobytes(), checksum)
     except TypeError:
         indices: Any = np.fromiter(drawn, object, len(drawn))
-        checksum = extend_checksum(drawn, checksum)
+        checksum = trees.checksum(drawn, checksum)
     return SampledEpoch(epoch, indices, boundaries, checksum, generator)

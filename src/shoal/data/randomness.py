@@ -11,7 +11,6 @@ import hashlib
 import random
 import struct
 from contextvars import ContextVar, Token
-from types import TracebackType
 
 import numpy as np
 import torch
@@ -96,12 +95,7 @@ class SampleRandomness:
         self._token = _reading.set(self)
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *exc: object) -> None:
         assert self._token is not None
         _reading.reset(self._token)
         if self._before is not None:

@@ -10,7 +10,7 @@ import pickle
 import signal
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any
 
 import numpy as np
@@ -44,71 +44,58 @@ class IndexRequest:
 Request = Span | IndexRequest
 
 
+@dataclass(eq=False)
 class SpanReader:
     """Reads the micro-batch at a span of positions.
 
-    Args:
+    Attributes:
         shuffled: Map positions through the epoch's permutation.
         restores: Restore the global random generators after each read.
-
-    Attributes:
         parts: Number of fixed shards, or 0 if all workers share one order.
     """
 
-    def __init__(
-        self, source: IndexedSource, *, n: int, seed: int, shuffled: bool, restores: bool
-    ) -> None:
-        self._source = source
-        self._n = n
-        self._seed = seed
-        self._shuffled = shuffled
-        self._restores = restores
-        self.parts = 0
-        self._window = _Window(-1, 0, np.empty(0, dtype=np.int64))
+    source: IndexedSource
+    _: KW_ONLY
+    n: int
+    seed: int
+    shuffled: bool
+    restores: bool
+    parts: int = 0
+    # A cached part of the order: its epoch, its offsets in that epoch, and its samples.
+    _window: tuple[int, range, Indices] | None = None
 
     def read(self, span: Request) -> object:
         """Return the collated batch. Dataset errors propagate, annotated with the sample index."""
         if isinstance(span, IndexRequest):
-            return self._source.batch(
+            return self.source.batch(
                 span.indices,
-                seed=self._seed,
+                seed=self.seed,
                 epoch=span.epoch,
-                restores=self._restores,
+                restores=self.restores,
                 offset=span.start,
             )
         start, stop = span
-        epoch, offset = divmod(start, self._n)
-        if self._shuffled:
+        epoch, offset = divmod(start, self.n)
+        if self.shuffled:
             samples = self._ordered(epoch, offset, offset + stop - start)
         else:
             samples = np.arange(offset, offset + stop - start, dtype=np.int64)
-        return self._source.batch(samples, seed=self._seed, epoch=epoch, restores=self._restores)
+        return self.source.batch(samples, seed=self.seed, epoch=epoch, restores=self.restores)
 
     def _ordered(self, epoch: int, start: int, stop: int) -> Indices:
         """Slice a cached window of the order, since thousands of positions cost little more than 64."""
         window = self._window
-        first = start - start % _WINDOW
-        if window.epoch != epoch or window.first > start or window.last < stop:
-            last = min(max(first + _WINDOW, stop), self._n)
-            order = self._order(epoch)
-            window = self._window = _Window(epoch, first, order.take(first, last))
-        return window.samples[start - window.first : stop - window.first]
+        if window is None or window[0] != epoch or window[1].start > start or window[1].stop < stop:
+            first = start - start % _WINDOW
+            last = min(max(first + _WINDOW, stop), self.n)
+            window = self._window = epoch, range(first, last), self._order(epoch).take(first, last)
+        _, offsets, samples = window
+        return samples[start - offsets.start : stop - offsets.start]
 
     def _order(self, epoch: int) -> Order | ShardedOrder:
         if self.parts:
-            return ShardedOrder(n=self._n, seed=self._seed, epoch=epoch, parts=self.parts)
-        return Order(n=self._n, seed=self._seed, epoch=epoch)
-
-
-@dataclass(frozen=True)
-class _Window:
-    epoch: int
-    first: int
-    samples: Indices
-
-    @property
-    def last(self) -> int:
-        return self.first + len(self.samples)
+            return ShardedOrder(n=self.n, seed=self.seed, epoch=epoch, parts=self.parts)
+        return Order(n=self.n, seed=self.seed, epoch=epoch)
 
 
 class DatasetProxy:

@@ -5,9 +5,12 @@ datasets are read sample by sample, each with its own random state, or through `
 that draws no random numbers.
 """
 
+# The user's data sets and samples are untyped.
+# pyright: reportUnknownVariableType=false, reportUnknownMemberType=false, reportUnknownArgumentType=false
+
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, cast
 
@@ -22,9 +25,10 @@ from torch.utils.data import (
     IterableDataset,
     Subset,
     TensorDataset,
+    default_collate,
 )
-from torch.utils.data import default_collate as _collate  # pyright: ignore
 
+from shoal._support.trees import list_children
 from shoal.data.order import Indices
 from shoal.data.randomness import SampleRandomness
 from shoal.errors import UsageError
@@ -81,7 +85,7 @@ def source_of(dataset: object, collate: Collate | None = None) -> IndexedSource:
     """
     _reject_iterables(dataset)
     if isinstance(dataset, list):
-        dataset = _tuple_of_columns(cast("list[object]", dataset))
+        dataset = _tuple_of_columns(dataset)
     source = _columns_of(dataset) if collate is None else None
     if source is None:
         source = _Samples(_indexed(dataset), collate)
@@ -120,12 +124,12 @@ def unwrap_members(dataset: object) -> object:
     return dataset.container if isinstance(dataset, Members) else dataset
 
 
-def runs_user_code(dataset: object) -> bool:
+def runs_user_code(dataset: Any) -> bool:
     """Whether reading a sample does more than look it up in a sequence or in columns."""
     if type(dataset) is Subset:
-        return runs_user_code(cast("Subset[object]", dataset).dataset)
+        return runs_user_code(dataset.dataset)
     if type(dataset) is ConcatDataset:
-        return any(map(runs_user_code, cast("ConcatDataset[object]", dataset).datasets))
+        return any(map(runs_user_code, dataset.datasets))
     return type(unwrap_members(dataset)) not in (list, tuple, range) and not _columns_of(dataset)
 
 
@@ -134,7 +138,7 @@ class _Samples:
 
     def __init__(self, dataset: _Indexed, collate: Collate | None) -> None:
         self._dataset = dataset
-        self._collate = cast("Collate", _collate) if collate is None else collate
+        self._collate: Collate = default_collate if collate is None else collate
         self._reads_batches = _has_getitems(dataset)
 
     def __len__(self) -> int:
@@ -172,33 +176,45 @@ def _inherits(dataset: object, base: type, method: str) -> bool:
     return getattr(type(dataset), method, None) is getattr(base, method)
 
 
-def _has_getitems(dataset: object) -> bool:
+def _has_getitems(dataset: Any) -> bool:
     if _inherits(dataset, Subset, "__getitems__"):
-        inner = cast("Subset[object]", dataset).dataset
-        return _inherits(dataset, Subset, "__getitem__") and _has_getitems(inner)
+        return _inherits(dataset, Subset, "__getitem__") and _has_getitems(dataset.dataset)
     return callable(getattr(type(dataset), "__getitems__", None))
 
 
 class _Columns:
+    """One column, or a tuple or mapping of them. A custom collate function gets them row by row."""
+
     in_memory = True
 
-    def __init__(self, columns: Sequence[_Column], build: Callable[[list[Tensor]], object]) -> None:
-        lengths = [len(column) for column in columns]
+    def __init__(self, columns: _Column | tuple[_Column, ...] | Mapping[object, _Column]) -> None:
+        self._columns = dict(columns.items()) if isinstance(columns, Mapping) else columns
+        self._members = [column for _, column in list_children(self._columns) or [(0, columns)]]
+        lengths = [len(column) for column in self._members]
         if len(set(lengths)) > 1:
             raise UsageError(
                 f"The dataset has tensors of {', '.join(map(str, lengths))} rows. Their first "
                 "dimensions must be equal."
             )
-        self._columns = tuple(columns)
-        self._build = build
 
     def __len__(self) -> int:
-        return len(self._columns[0])
+        return len(self._members[0])
+
+    def __getitem__(self, index: int, /) -> object:
+        return self._arrange([column[index] for column in self._members], tuple)
 
     def batch(
         self, samples: Indices, *, seed: int, epoch: int, restores: bool, offset: int | None = None
     ) -> object:
-        return self._build([_gather(column, samples) for column in self._columns])
+        return self._arrange([_gather(column, samples) for column in self._members], list)
+
+    def _arrange(self, parts: list[Any], sequence: type) -> object:
+        """Give one part of each column the columns' structure, with ``sequence`` for a plain tuple."""
+        if isinstance(self._columns, dict):
+            return dict(zip(self._columns, parts, strict=True))
+        if isinstance(self._columns, tuple):
+            return getattr(type(self._columns), "_make", sequence)(parts)
+        return parts[0]
 
 
 class _Selected:
@@ -221,83 +237,47 @@ class _Selected:
         return self._columns.batch(rows, seed=seed, epoch=epoch, restores=restores)
 
 
-class _Rows:
-    """Presents columns as a map-style dataset, for a custom collate function."""
-
-    def __init__(self, columns: tuple[_Column, ...] | Mapping[object, _Column]) -> None:
-        self._columns = columns
-        members = list(columns.values()) if isinstance(columns, Mapping) else columns
-        self._length = len(_Columns(members, list))
-
-    def __len__(self) -> int:
-        return self._length
-
-    def __getitem__(self, index: int, /) -> object:
-        if isinstance(self._columns, Mapping):
-            return {name: column[index] for name, column in self._columns.items()}
-        return _tuple_maker(self._columns)([column[index] for column in self._columns])
-
-
 def _gather(column: _Column, rows: Indices) -> Tensor:
     if isinstance(column, Tensor):
         return column.index_select(0, torch.as_tensor(rows, device=column.device))
     return torch.as_tensor(np.take(column, rows, axis=0))
 
 
-def _is_column(value: object) -> bool:
-    if isinstance(value, Tensor):
-        return value.ndim > 0
-    if not isinstance(value, np.ndarray):
-        return False
-    array = cast("npt.NDArray[np.generic]", value)
-    return array.ndim > 0 and array.dtype.kind in "biufc"
+def _is_column(value: Any) -> bool:
+    is_numeric_array = isinstance(value, np.ndarray) and value.dtype.kind in "biufc"
+    return (is_numeric_array or isinstance(value, Tensor)) and value.ndim > 0
 
 
-def _tuple_maker(like: object) -> Callable[[Sequence[object]], object]:
-    return cast("Callable[[Sequence[object]], object]", getattr(type(like), "_make", tuple))
-
-
-def _columns_of(dataset: object) -> IndexedSource | None:
+def _columns_of(dataset: Any) -> IndexedSource | None:
     if type(dataset) is Subset:
-        subset = cast("Subset[object]", dataset)
-        inner = _columns_of(subset.dataset)
-        return None if inner is None else _Selected(inner, subset)
+        inner = _columns_of(dataset.dataset)
+        return None if inner is None else _Selected(inner, dataset)
     if isinstance(dataset, TensorDataset):
         # Respect an overridden __getitem__, which may apply augmentation.
-        if type(dataset).__getitem__ is not TensorDataset.__getitem__:  # pyright: ignore
+        if not _inherits(dataset, TensorDataset, "__getitem__"):
             return None
-        dataset = cast("tuple[object, ...]", dataset.tensors)
-    if _is_column(dataset):
-        return _Columns([cast("_Column", dataset)], _only)
-    if isinstance(dataset, Mapping):
-        named = _all_columns(cast("Mapping[object, object]", dataset))
-        return None if named is None else _Columns(list(named.values()), _Named(tuple(named)))
-    if isinstance(dataset, tuple):
-        members = _all_columns(dict(enumerate(cast("tuple[object, ...]", dataset))))
-        if members is None:
-            return None
-        make = _tuple_maker(cast("object", dataset))
-        return _Columns(list(members.values()), list if make is tuple else make)
-    return None
+        dataset = dataset.tensors
+    return _Columns(dataset) if _is_column(dataset) or _holds_columns(dataset) else None
 
 
-def _all_columns(members: Mapping[object, object]) -> dict[object, _Column] | None:
-    columns = {name: cast("_Column", x) for name, x in members.items() if _is_column(x)}
-    if columns and len(columns) < len(members):
-        other = next(x for x in members.values() if not _is_column(x))
+def _holds_columns(dataset: Any) -> bool:
+    """Whether it is a tuple or mapping of columns. Raise TypeError if only some members are."""
+    if not isinstance(dataset, Mapping | tuple):
+        return False
+    members = [member for _, member in list_children(dataset) or ()]
+    others = [member for member in members if not _is_column(member)]
+    if 0 < len(others) < len(members):
         raise TypeError(
-            f"The dataset mixes tensors and a {_type_name(other)}. Convert every member with "
+            f"The dataset mixes tensors and a {_type_name(others[0])}. Convert every member with "
             "torch.as_tensor, or pass a Dataset with __getitem__ and __len__."
         )
-    return columns or None
+    return len(others) < len(members)
 
 
-def _tuple_of_columns(members: list[object]) -> object:
-    if not members or not all(_is_column(member) for member in members):
-        return members
-    columns = cast("list[_Column]", members)
-    if len({len(column) for column in columns}) > 1:
-        return members
+def _tuple_of_columns(columns: list[Any]) -> object:
+    """Return a list that holds columns as a tuple, and a list of samples as it is."""
+    if not all(map(_is_column, columns)) or len(set(map(len, columns))) != 1:
+        return columns
     if len({(column.ndim, str(column.dtype)) for column in columns}) > 1:
         return tuple(columns)
     if len(columns) <= _FEW and len(columns[0]) > len(columns):
@@ -306,35 +286,18 @@ def _tuple_of_columns(members: list[object]) -> object:
             "could be samples or columns. Pass a tuple for columns, or torch.stack(list) for "
             "samples."
         )
-    return members
+    return columns
 
 
-class _Named:
-    def __init__(self, names: tuple[object, ...]) -> None:
-        self._names = names
-
-    def __call__(self, columns: list[Tensor]) -> object:
-        return dict(zip(self._names, columns, strict=True))
-
-
-def _only(columns: list[Tensor]) -> object:
-    return columns[0]
-
-
-def _indexed(dataset: object) -> _Indexed:
-    if isinstance(dataset, Mapping):
-        columns = _all_columns(cast("Mapping[object, object]", dataset))
-        if columns is not None:
-            return _Rows(columns)
-    elif isinstance(dataset, tuple):
-        members = cast("tuple[object, ...]", dataset)
-        if members and _all_columns(dict(enumerate(members))) is not None:
-            return _Rows(cast("tuple[_Column, ...]", members))
-        return cast("_Indexed", members)
-    elif not isinstance(dataset, (str, bytes)) and _has_length(dataset):
-        return cast("_Indexed", dataset)
+def _indexed(dataset: Any) -> _Indexed:
+    if _holds_columns(dataset):
+        return _Columns(dataset)
+    is_scalar = isinstance(dataset, Tensor | np.ndarray) and dataset.ndim == 0
+    has_items = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+    if has_items and not (is_scalar or isinstance(dataset, Mapping | str | bytes)):
+        return dataset
     raise TypeError(
-        f"The dataset is a {_type_name(cast('object', dataset))}. Pass an object with "
+        f"The dataset is a {_type_name(dataset)}. Pass an object with "
         "__getitem__ and __len__, a tensor, or a tuple or dict of tensors."
     )
 
@@ -343,18 +306,10 @@ def _type_name(value: object) -> str:
     return type(value).__name__
 
 
-def _has_length(dataset: object) -> bool:
-    if isinstance(dataset, Tensor):
-        return dataset.ndim > 0
-    if isinstance(dataset, np.ndarray):
-        return cast("npt.NDArray[np.generic]", dataset).ndim > 0
-    return hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-
-
 def _reject_iterables(dataset: object) -> None:
     if isinstance(dataset, IterableDataset):
         raise TypeError(
-            f"The dataset is an IterableDataset ({_type_name(cast('object', dataset))}), but shoal "
+            f"The dataset is an IterableDataset ({_type_name(dataset)}), but shoal "
             "reads by index to train each sample exactly once. Pass a map-style Dataset, or "
             "list(dataset) if it fits in memory."
         )

@@ -23,20 +23,21 @@ import pickle
 import time
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from dataclasses import replace
 from itertools import chain
 from typing import Any
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from shoal._support.torch_internals import iterator_of, stop_loader_processes, tree_map_only
+from shoal._support.trees import CHECKSUM_VERSION, attributes_of, checksum
 from shoal.data.draws import loader_process_options, start_loader
 from shoal.data.loaders import LoaderSettings, set_epoch
 from shoal.data.randomness import GlobalRandomState, SampleRandomness, sample_seed
 from shoal.data.reading import DatasetProxy
-from shoal.data.samples import CHECKSUM_VERSION, copy_sample, extend_checksum
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
@@ -45,6 +46,7 @@ STATE_EVERY_SAMPLES = 256
 REPEAT_SECONDS = 5.0
 """How long a new reader repeats earlier passes in full. It then repeats only their first steps."""
 StreamPosition = dict[str, Any]
+_SCALARS = frozenset({int, float, bool, str, bytes, type(None)})
 
 
 class Stream:
@@ -240,7 +242,7 @@ class StreamWindow:
         for sample in samples:
             self._samples.append(sample)
             crc = zlib.crc32(b";", self._checksums[-1])
-            self._checksums.append(extend_checksum(sample, crc, self._version))
+            self._checksums.append(checksum(sample, crc, self._version))
         if (before - 1) // STATE_EVERY_SAMPLES != (self.stop - 1) // STATE_EVERY_SAMPLES:
             state = self._pass.state_dict()
             # Seeding here lets a reader that starts from this state draw the same numbers. Other
@@ -378,3 +380,38 @@ def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> Strea
             'worker_data="unchecked".'
         )
     return window
+
+
+def copy_sample(value: Any) -> Any:
+    """Copy the tensors, arrays and containers in a sample, and share all other objects.
+
+    ``copy.deepcopy`` would copy the whole storage behind a slice of a tensor.
+    """
+    if type(value) in _SCALARS:
+        return value
+    if type(value) is dict:  # the most common sample, at a fraction of the cost below
+        return {key: copy_sample(member) for key, member in value.items()}
+    if isinstance(value, torch.Tensor):
+        return value.clone()
+    if isinstance(value, np.ndarray):
+        return value.copy(order="K")
+    if isinstance(value, bytearray):
+        return value.copy()
+    if isinstance(value, list):
+        copied = copy.copy(value)
+        if not set(map(type, value)) <= _SCALARS:
+            copied[:] = map(copy_sample, value)
+        return copied
+    if type(value) is tuple or (isinstance(value, tuple) and hasattr(value, "_make")):
+        return getattr(value, "_make", tuple)(map(copy_sample, value))
+    if isinstance(value, MutableMapping):
+        copied = copy.copy(value)
+        for key in list(value):
+            copied[key] = copy_sample(value[key])
+        return copied
+    if (attributes := attributes_of(value)) is not None:
+        copied = copy.copy(value)
+        for name, member in attributes.items():
+            object.__setattr__(copied, name, copy_sample(member))
+        return copied
+    return value

@@ -37,8 +37,7 @@ from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.sources.fingerprint import DataCheck
 from shoal.fleet.sources.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
-from shoal.fleet.sources.shard_source import ShardSource
-from shoal.fleet.sources.source import BatchSource, EpochBatches
+from shoal.fleet.sources.source import BatchSource, EpochBatches, ShardSource
 from shoal.fleet.state import bucket_files
 from shoal.fleet.state.plain_values import make_stateful
 from shoal.fleet.state.weights import write_weights

@@ -19,13 +19,14 @@ import logging
 import math
 import zlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor
 
+from shoal._support import trees
 from shoal._support.tensors import byte_view, is_dense
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
@@ -240,33 +241,28 @@ class ReplicaCheck:
     def _entries(self) -> Entries:
         """Return the replica's tensors and plain values, by kind and name."""
         session = self._session
-        entries: Entries = {}
-        for name, parameter in self._model.named_parameters():
-            entries["parameter" if parameter.requires_grad else "frozen parameter", name] = (
-                parameter
-            )
+        entries: Entries = {
+            ("parameter" if parameter.requires_grad else "frozen parameter", name): parameter
+            for name, parameter in self._model.named_parameters()
+        }
         entries |= {("buffer", name): buffer for name, buffer in self._model.named_buffers()}
-        entries = {key: tensor for key, tensor in entries.items() if is_dense(tensor)}
         with suppress(UsageError):  # reported at the first step
-            for name, value in _walk(session.executor.managed_optimizer.state_by_name()):
+            optimizer = session.executor.managed_optimizer.state_by_name()
+            for name, value in trees.walk(optimizer, _list_parts):
                 entries["optimizer state", name] = value
-        for name, value in _walk(session.replica.shared_user_state()):
+        for name, value in trees.walk(session.replica.shared_user_state(), _list_parts):
             entries["registered state", name] = value
-        return entries
+        return {k: v for k, v in entries.items() if is_dense(v) or not isinstance(v, Tensor)}
 
 
-def _walk(value: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield a state's leaves with their paths. A list of plain values is one leaf."""
-    if isinstance(value, list | tuple) and any(
-        isinstance(item, Tensor | Mapping | list | tuple) for item in value
-    ):
-        value = dict(enumerate(value))
+def _list_parts(value: Any) -> trees.Children:
+    """Return the parts of a state that are compared. A list of plain values is one leaf."""
     if isinstance(value, Mapping):
-        for key, item in value.items():
-            if key != KEPT:
-                yield from _walk(item, f"{path}.{key}" if path else str(key))
-    elif is_dense(value) or not isinstance(value, Tensor):
-        yield path, value
+        return ((key, item) for key, item in value.items() if key != KEPT)
+    if isinstance(value, list | tuple):
+        is_nested = any(isinstance(item, Tensor | Mapping | list | tuple) for item in value)
+        return enumerate(value) if is_nested else None
+    return None
 
 
 def _combine(entries: Entries) -> int:

@@ -12,7 +12,6 @@ import itertools
 import logging
 import sys
 import threading
-import zlib
 from argparse import Namespace
 from collections import deque
 from collections.abc import Container, Iterable, Iterator, Mapping
@@ -21,20 +20,19 @@ from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from shoal._support.tensors import byte_view, is_dense
+from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import (
     non_persistent_names,
     own_buffers,
     own_modules,
     own_parameters,
-    tree_leaves,
     version_of,
 )
+from shoal._support.trees import checksum, list_tensors
 from shoal.data.loaders import LoaderSettings
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
@@ -231,7 +229,7 @@ class ScriptVariables:
                 if isinstance(value, np.ndarray) or _find_address(value) not in carried:
                     summary[path] = _summarize_array(value)
             elif kind in GENERATORS:
-                summary[path] = zlib.crc32(read_generator(value).encode())
+                summary[path] = checksum(read_generator(value))
             elif issubclass(kind, _CONTAINERS):
                 summary[path] = kind, len(value)
                 parts = _list_items(value)
@@ -316,7 +314,7 @@ class ScriptVariables:
             is_batch = isinstance(value, Tensor | tuple | list)
             return Use.TEMPORARY if is_batch and owner is None else Use.STATE
         # A model or a large tensor is not there for a message.
-        is_large = any(isinstance(v, Tensor) and v.numel() > 1 for v in tree_leaves(value))
+        is_large = any(tensor.numel() > 1 for tensor in list_tensors(value))
         return Use.STATE if use is Use.DISPLAY and (is_large or _is_stateful(type(value))) else use
 
     def list_state(self, also: Container[str] = ()) -> dict[str, Any]:
@@ -597,6 +595,4 @@ def _summarize_array(array: Any) -> tuple[Any, ...]:
         version = version_of(array) if is_tensor and not array.is_inference() else 0
         count = max(2, int(_SAMPLED_ELEMENTS ** (1 / len(shape))))
         array = array[tuple(slice(None, None, max(1, size // count)) for size in shape)]
-    with torch.no_grad():
-        data = byte_view(array).cpu().numpy() if is_tensor else array
-    return shape, version, zlib.crc32(data.tobytes())
+    return shape, version, checksum(array)

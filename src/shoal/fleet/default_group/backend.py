@@ -14,8 +14,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import create_work_from_future, name_of_group
+from shoal._support.trees import read_bytes
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import Peers, warn_about_missing
 from shoal.fleet.script.caller import find_caller
@@ -260,7 +260,7 @@ def _describe(tensor: Tensor) -> str:
 
 
 def _to_bytes(tensor: Tensor) -> bytes:
-    return byte_view(tensor.cpu()).numpy().tobytes()
+    return read_bytes(tensor).tobytes()
 
 
 def _from_bytes(data: bytes, like: Tensor) -> Tensor:

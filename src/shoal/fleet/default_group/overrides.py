@@ -8,7 +8,6 @@ created with.
 from __future__ import annotations
 
 import logging
-import zlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partialmethod
@@ -20,8 +19,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.patches import Patch, Undo
-from shoal._support.tensors import byte_view, is_dense
+from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import ignored_by_ddp, version_of
+from shoal._support.trees import checksum
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.script.caller import find_caller
@@ -93,7 +93,7 @@ def _broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers:
     ignored = ignored_by_ddp(module)
     named = [*module.named_parameters(), *(module.named_buffers() if buffers else ())]
     tensors = [tensor for name, tensor in named if is_dense(tensor) and name not in ignored]
-    own = [zlib.crc32(byte_view(tensor).cpu().numpy().data) for tensor in tensors]
+    own = [checksum(tensor) for tensor in tensors]
     rows = group.gather_objects(f"DistributedDataParallel({len(own)} tensors)", own)
     for tensor, *checksums in zip(tensors, *rows, strict=True):
         if len(set(checksums)) > 1:

@@ -26,9 +26,9 @@ import numpy as np
 import torch
 from torch.utils.data import ConcatDataset, Subset
 
+from shoal._support.trees import attributes_of
 from shoal.data.isolation import run_isolated
 from shoal.data.randomness import SampleRandomness
-from shoal.data.samples import attributes_of
 from shoal.data.sources import IndexedSource, runs_user_code, source_of
 from shoal.distributed.base import Membership, World
 from shoal.distributed.gather import all_gather_bytes

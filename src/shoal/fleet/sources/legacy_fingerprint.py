@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 import torch
 
+from shoal._support.trees import list_children, walk
 from shoal.data.draws import Draws
 from shoal.data.isolation import run_isolated
 from shoal.data.sources import source_of
@@ -61,16 +61,15 @@ def _are_close(one: list[float], other: list[float]) -> bool:
 
 def _moments(sample: Any) -> list[float]:
     """Return the mean and standard deviation of each numeric field."""
-    vectors = [_numbers(member) for member in _members(sample) or [sample]]
+    members = [member for _, member in list_children(sample) or ()]
+    leaves = ([_numbers(leaf) for _, leaf in walk(member)] for member in members or [sample])
+    vectors = [np.concatenate([np.empty(0), *parts]) for parts in leaves]
     values = [float(value) for v in vectors if v.size for value in (v.mean(), v.std())]
     return [value if math.isfinite(value) else 0.0 for value in values]
 
 
 def _numbers(value: Any) -> npt.NDArray[np.float64]:
-    """Flatten a nested value into numbers, using the bytes of any text."""
-    members = _members(value)
-    if members is not None:
-        return np.concatenate([np.empty(0), *map(_numbers, members)])
+    """Flatten a leaf into numbers, using the bytes of any text."""
     if isinstance(value, str):
         value = value.encode()
     if isinstance(value, bytes):
@@ -82,9 +81,3 @@ def _numbers(value: Any) -> npt.NDArray[np.float64]:
     if array.dtype.kind not in "biufc":
         return np.empty(0)
     return (np.abs(array) if array.dtype.kind == "c" else array).astype(np.float64).ravel()
-
-
-def _members(value: Any) -> list[Any] | None:
-    if isinstance(value, Mapping):
-        return list(value.values())
-    return list(value) if isinstance(value, (list, tuple)) else None

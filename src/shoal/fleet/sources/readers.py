@@ -10,10 +10,9 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Any
 
-from torch import Tensor
 from torch.utils.data import default_collate
 
-from shoal._support.torch_internals import tree_leaves
+from shoal._support.trees import list_tensors
 from shoal.data.draws import Draws, Upcoming
 from shoal.data.interleaving import InterleavedStep
 from shoal.data.loaders import (
@@ -30,13 +29,13 @@ from shoal.data.loaders import (
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.data.reading import IndexRequest, Request
-from shoal.data.samples import copy_sample
 from shoal.data.sources import Collate, runs_user_code, source_of
 from shoal.data.streams import (
     Stream,
     StreamPass,
     StreamPosition,
     StreamWindow,
+    copy_sample,
     first_bookmark,
     open_window,
     repeat_passes,
@@ -542,8 +541,5 @@ class EvaluationReader:
             start, stop = self._boundaries[start], self._boundaries[stop]
         batch, self.rows = self._reader.fetch(start, stop, list, restores=True), stop - start
         if self._reader.settings.is_prebatched and not self._boundaries:
-            tensors = (
-                leaf for leaf in tree_leaves(batch) if isinstance(leaf, Tensor) and leaf.dim()
-            )
-            self.rows = next(map(len, tensors), 1)
+            self.rows = next((len(t) for t in list_tensors(batch) if t.dim()), 1)
         return batch

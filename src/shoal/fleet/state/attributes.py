@@ -15,7 +15,6 @@ from __future__ import annotations
 import json
 import random
 import weakref
-import zlib
 from collections.abc import Container, Mapping
 from typing import Any
 
@@ -24,7 +23,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from shoal._support.torch_internals import non_persistent_names, own_buffers, tree_leaves
+from shoal._support.torch_internals import non_persistent_names, own_buffers
+from shoal._support.trees import checksum, list_tensors
 from shoal.fleet.script.stack import MODULE_INTERNALS
 
 Values = dict[str, Any]
@@ -58,7 +58,7 @@ class ChangedAttributes:
             if _is_number(value) and key not in saved and key.lstrip("_") not in saved
         }
         self._initial_draws[name] = {
-            key: _checksum(read_generator(generator))
+            key: checksum(read_generator(generator))
             for key, generator in _list_generators(owner).items()
         }
         if isinstance(owner, nn.Module):
@@ -184,8 +184,8 @@ def list_unsaved_tensors(module: nn.Module) -> list[Tensor]:
     attributes = (value for key, value in vars(module).items() if key not in MODULE_INTERNALS)
     plain = [value for value in attributes if isinstance(value, Tensor | list | tuple | dict)]
     buffers = [own_buffers(module)[name] for name in sorted(non_persistent_names(module))]
-    leaves = tree_leaves([plain, buffers]) if plain or buffers else ()
-    return [t for t in leaves if isinstance(t, Tensor) and not t.requires_grad and _is_dense(t)]
+    tensors = list_tensors([plain, buffers]) if plain or buffers else ()
+    return [t for t in tensors if not t.requires_grad and _is_dense(t)]
 
 
 def _list_generators(owner: object) -> Values:
@@ -219,7 +219,3 @@ def write_generator(generator: Any, text: str) -> None:
         generator.set_state(json.loads(text))
     else:
         generator.bit_generator.state = json.loads(text)
-
-
-def _checksum(text: str) -> int:
-    return zlib.crc32(text.encode())

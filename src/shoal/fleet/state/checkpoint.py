@@ -34,7 +34,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal._support.torch_internals import tree_leaves
+from shoal._support.trees import list_tensors, walk
 from shoal.distributed.control.failover import check_lease, find_lease
 from shoal.distributed.transfer.serialization import (
     allocate_tensors,
@@ -72,7 +72,7 @@ class Checkpointer:
     """
 
     def __init__(self, directory: Path, *, every_seconds: float) -> None:
-        self._directory = directory
+        self.directory = directory
         self._interval_seconds = every_seconds
         self._last_write = time.monotonic()
         self._thread: threading.Thread | None = None
@@ -85,14 +85,10 @@ class Checkpointer:
         self.long_operation: Callable[[], AbstractContextManager[None]] = nullcontext
         self._frozen_sums: dict[str, str] = {}
 
-    @property
-    def directory(self) -> Path:
-        return self._directory
-
     def newest_step(self) -> int:
         """Return the step of the newest complete checkpoint, or -1."""
         found = self._list_complete()
-        return _step_of(found[-1]) if found else -1
+        return int(found[-1].name.removeprefix("step-")) if found else -1
 
     def load_newest(self) -> dict[str, Any]:
         """Load the newest checkpoint that is not damaged, or raise UsageError if there is none."""
@@ -105,7 +101,7 @@ class Checkpointer:
                     "Checkpoint %s is damaged (%s). Trying the previous one.", path.name, error
                 )
         raise UsageError(
-            f"Cannot resume: no checkpoint in {self._directory} is readable. Either restore one from "
+            f"Cannot resume: no checkpoint in {self.directory} is readable. Either restore one from "
             "a copy, or start a new run directory."
         )
 
@@ -118,26 +114,26 @@ class Checkpointer:
 
     def write(self, snapshot: Callable[[], Mapping[str, Any]], step: int, *, wait: bool) -> None:
         """Take a snapshot now and write it in a thread. With ``wait``, block until that ends."""
-        self._join()
+        self.close()
         self._last_write = time.monotonic()
         started = time.thread_time()
         tree = snapshot()
         self._throttle = CpuThrottle(spent_seconds=time.thread_time() - started)
-        if sum(t.nbytes for t in tree_leaves(tree) if isinstance(t, Tensor)) < LARGE_STATE_BYTES:
+        if sum(t.nbytes for t in list_tensors(tree)) < LARGE_STATE_BYTES:
             self._throttle.lifted.set()
         with self.long_operation() if tree.get("frozen") else nullcontext():
-            if _is_up_to_date(self._directory / _name(step), tree):
+            if _is_up_to_date(self.directory / _name(step), tree):
                 return
             tree = self._hash_frozen(tree)
             # New files are written from the live parameters, which the next step may change.
-            stored = {path.name for path in self._directory.glob(f"step-*/{PREFIX}*")}
+            stored = {path.name for path in self.directory.glob(f"step-*/{PREFIX}*")}
             has_new = any(
                 isinstance(value, FrozenTensor) and PREFIX + value.sha256 not in stored
                 for value in read_frozen(tree).values()
             )
             self._start(tree, step, is_periodic=not wait)
             if wait or has_new:
-                self._join()
+                self.close()
 
     def write_once(self, snapshot: Callable[[], Mapping[str, Any]], step: int) -> None:
         """Write and wait, unless another worker that stops at the same step does so.
@@ -146,7 +142,7 @@ class Checkpointer:
         """
         launch = Path(find_lease()).name
         for attempt in range(_CLAIM_ATTEMPTS):
-            claim = self._directory / f".{_name(step)}{launch}.{attempt}.part"
+            claim = self.directory / f".{_name(step)}{launch}.{attempt}.part"
             try:
                 claim.mkdir(parents=True)
             except FileExistsError:
@@ -202,10 +198,7 @@ class Checkpointer:
         self._thread.start()
 
     def close(self) -> None:
-        """Wait for any write in progress."""
-        self._join()
-
-    def _join(self) -> None:
+        """Wait for any write in progress. Later writes are still possible."""
         if self._thread is not None:
             self._throttle.lifted.set()
             self._thread.join()
@@ -217,11 +210,11 @@ class Checkpointer:
             self.on_event(self._events.popleft())
 
     def _list_complete(self) -> list[Path]:
-        if not self._directory.is_dir():
+        if not self.directory.is_dir():
             return []
         return sorted(
             path
-            for path in self._directory.glob("step-*")
+            for path in self.directory.glob("step-*")
             if path.name[5:].isdigit()
             and path not in self._damaged
             and (path / "manifest.json").is_file()
@@ -231,19 +224,19 @@ class Checkpointer:
         """Remove old checkpoints, and the partial ones of killed writers."""
         old = self._list_complete()[:-KEPT]
         for kind in (".", ".old-"):
-            parts = self._directory.glob(f"{kind}step-*.part")
+            parts = self.directory.glob(f"{kind}step-*.part")
             old += [path for path in parts if path.name.removeprefix(kind) < newest.name]
         for path in old:
             shutil.rmtree(path, ignore_errors=True)
 
     def _part(self, step: int) -> Path:
-        return self._directory / f".{_name(step)}.{self._writer_id}.part"
+        return self.directory / f".{_name(step)}.{self._writer_id}.part"
 
     def _write(self, tree: Mapping[str, Any], step: int, *, is_periodic: bool = False) -> None:
         try:
             if name := _find_diverged(tree):
                 raise ValueError(f"{name} is not finite")
-            final = self._directory / _name(step)
+            final = self.directory / _name(step)
             part = self._part(step)
             shutil.rmtree(part, ignore_errors=True)
             part.mkdir(parents=True)
@@ -259,14 +252,14 @@ class Checkpointer:
             os.replace(part, final)
             shutil.rmtree(old, ignore_errors=True)
             self._damaged.discard(final)
-            _sync(self._directory)
+            _sync(self.directory)
             if is_periodic:
                 self._events.append({"kind": "checkpoint", "step": step})
             self._prune(final)
         except Exception as error:
             # A partial checkpoint would keep a full disk full.
             shutil.rmtree(self._part(step), ignore_errors=True)
-            if _is_up_to_date(self._directory / _name(step), tree):
+            if _is_up_to_date(self.directory / _name(step), tree):
                 return  # Another worker wrote the same checkpoint.
             self._events.append({"kind": "checkpoint_failed", "step": step, "error": str(error)})
             logger.warning(
@@ -289,10 +282,6 @@ def _await_claim(claim: Path) -> None:
 
 def _name(step: int) -> str:
     return f"step-{step:012d}"
-
-
-def _step_of(path: Path) -> int:
-    return int(path.name.removeprefix("step-"))
 
 
 def _save(tree: Mapping[str, Any], part: Path, pause: Callable[[], None]) -> None:
@@ -399,17 +388,11 @@ def _check_files(path: Path) -> None:
             raise ValueError(f"{name} has the wrong checksum")
 
 
-def _is_intact(path: Path) -> bool:
+def _is_up_to_date(path: Path, tree: Mapping[str, Any]) -> bool:
+    """Check for an intact checkpoint that is as recent. An epoch can complete without a new step."""
     try:
         _check_files(path)
     except _DAMAGE:
-        return False
-    return True
-
-
-def _is_up_to_date(path: Path, tree: Mapping[str, Any]) -> bool:
-    """Check for an intact checkpoint that is as recent. An epoch can complete without a new step."""
-    if not _is_intact(path):
         return False
     entries = json.loads((path / "state.json").read_text())["tree"]["dict"]
     stored = {key: unflatten_state(value, {}) for key, value in entries if key == "progress"}
@@ -425,18 +408,15 @@ def _completed_epochs(tree: Mapping[str, Any]) -> int:
 
 def is_finite(value: Any, *, allow_inf: bool = False) -> bool:
     """Return whether every dense floating-point tensor in a nested state is finite."""
-    if isinstance(value, Tensor):
-        if not value.is_floating_point() or value.layout != torch.strided:
-            return True
-        value = value.float() if value.element_size() == 1 else value
-        release_staged_pages()
-        if value.sum().isfinite():  # Ten times as fast, and needs no temporary tensors.
-            return True
-        return not value.isnan().any() if allow_inf else bool(value.isfinite().all())
-    items = list(value.values()) if isinstance(value, Mapping) else value
-    return not isinstance(items, list | tuple) or all(
-        is_finite(item, allow_inf=allow_inf) for item in items
-    )
+    for _, leaf in walk(value):
+        if isinstance(leaf, Tensor) and leaf.is_floating_point() and leaf.layout == torch.strided:
+            leaf = leaf.float() if leaf.element_size() == 1 else leaf
+            release_staged_pages()
+            if leaf.sum().isfinite():  # Ten times as fast, and needs no temporary tensors.
+                continue
+            if leaf.isnan().any() if allow_inf else not leaf.isfinite().all():
+                return False
+    return True
 
 
 def _find_diverged(tree: Mapping[str, Any]) -> str | None:

@@ -18,8 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal._support.tensors import byte_view
-from shoal._support.torch_internals import tree_leaves
+from shoal._support.trees import list_tensors, read_bytes, tensor_sha256
 from shoal.distributed.transfer.serialization import allocate_tensors, copy_to_host
 from shoal.fleet.state.staging import StagingBuffers, StagingFile, open_staging_file
 
@@ -70,7 +69,7 @@ def copy_snapshot(
     """
     shared = read_frozen(tree) if share_frozen else {}
     rest = replace_frozen(tree, dict.fromkeys(shared))
-    staging = staging or open_staging_file(tree_leaves(rest), directory) or StagingBuffers()
+    staging = staging or open_staging_file(list_tensors(rest), directory) or StagingBuffers()
     return replace_frozen(copy_to_host(rest, copy=staging.copy), shared)
 
 
@@ -84,7 +83,7 @@ class FrozenTensor:
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> FrozenTensor:
         # Version counters would miss writes through `.data`, as in most moving averages.
-        return cls(tensor, hashlib.sha256(_as_bytes(tensor)).hexdigest())
+        return cls(tensor, tensor_sha256(tensor))
 
     def store(self, directory: Path, earlier: Iterable[Path]) -> dict[str, Any]:
         """Link an intact file of an ``earlier`` checkpoint or write a new one, and describe it."""
@@ -94,7 +93,7 @@ class FrozenTensor:
                 if not path.exists() and file_sha256(source) == self.sha256:
                     os.link(source, path)
         if not path.exists():
-            path.write_bytes(_as_bytes(self.tensor))
+            path.write_bytes(read_bytes(self.tensor))
             if file_sha256(path) != self.sha256:
                 raise ValueError("a frozen parameter changed while it was written")
         dtype = str(self.tensor.dtype).removeprefix("torch.")
@@ -105,7 +104,7 @@ def load_frozen(directory: Path, description: Mapping[str, Any]) -> Tensor:
     """Read the tensor that :meth:`FrozenTensor.store` described."""
     ((name, tensor),) = allocate_tensors(description).items()
     with (directory / Path(name).name).open("rb") as file:
-        if file.readinto(_as_bytes(tensor)) != tensor.nbytes:
+        if file.readinto(read_bytes(tensor)) != tensor.nbytes:
             raise ValueError(f"{name} is truncated")
     return tensor
 
@@ -117,7 +116,3 @@ def file_sha256(path: Path, pause: Callable[[], None] = lambda: None) -> str:
             digest.update(block[:size])
             pause()
     return digest.hexdigest()
-
-
-def _as_bytes(tensor: Tensor) -> memoryview:
-    return byte_view(tensor.cpu()).numpy().data

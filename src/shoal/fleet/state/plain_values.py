@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal._support.torch_internals import tree_leaves
+from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.attributes import GENERATORS, read_generator, write_generator
 
@@ -97,7 +97,7 @@ class ValueState:
         """Return the state, without a copy of its tensors."""
         state = {"value": self.encode(value)}
         if (kept := self._list_kept(value)) != list(_list_mutable(value)):
-            tensors = (leaf for leaf in tree_leaves(state["value"]) if isinstance(leaf, Tensor))
+            tensors = list_tensors(state["value"])
             state[KEPT] = {"paths": kept, "is_on_cpu": all(tensor.is_cpu for tensor in tensors)}
         return state
 
@@ -124,7 +124,7 @@ class ValueState:
                 return saved.numpy().copy()
             own[...] = saved.numpy()
         else:
-            devices = [leaf.device for leaf in tree_leaves(own) if isinstance(leaf, Tensor)]
+            devices = [tensor.device for tensor in list_tensors(own)]
             device = devices[0] if devices else None if layout.get("is_on_cpu") else device
             return _load(own, saved, "", kept, device)
         return own

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import copy
 import ctypes
-import dataclasses
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from shoal._support.torch_internals import input_metadata_of
+from shoal._support.trees import map_children, map_tensors
 from shoal.errors import UsageError
 from shoal.fleet.step.overrides import MethodOverrides
 
@@ -32,7 +31,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
         return batch.to(device, non_blocking=True)
     if callable(move := getattr(batch, "to", None)):
         return move(device)
-    return _map_children(lambda child: to_device(child, device), batch)
+    return map_children(lambda child: to_device(child, device), batch)
 
 
 def upload(values: Sequence[float] | Tensor, target: Tensor) -> None:
@@ -112,10 +111,13 @@ def install_autocast(
     Parameters, gradients and their reduction keep their dtype.
     """
 
+    def to_float32(tensor: Tensor) -> Tensor:
+        return tensor.float() if tensor.dtype == dtype else tensor
+
     def run(module: nn.Module, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with torch.autocast(device_type, dtype=dtype):
             output = method(*args, **kwargs)
-        return _to_float32(output, dtype)
+        return map_tensors(to_float32, output)
 
     for name in _ENTRY_POINTS:
         if callable(getattr(type(model), name, None)):
@@ -156,40 +158,3 @@ def walk_graph(loss: Tensor) -> Iterator[Any]:
             seen.add(node)
             pending += [parent for parent, _ in node.next_functions]
             yield node
-
-
-def _to_float32(value: Any, dtype: torch.dtype) -> Any:
-    if isinstance(value, Tensor):
-        return value.float() if value.dtype == dtype else value
-    return _map_children(lambda child: _to_float32(child, dtype), value)
-
-
-def _map_children(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply ``function`` to the items of a container, keeping its type. Return other values as is."""
-    kind: Any = type(value)
-    if isinstance(value, Mapping):
-        items = {key: function(item) for key, item in value.items()}
-        if kind is dict:
-            return items
-        if not isinstance(value, MutableMapping):
-            try:
-                return kind(items)
-            except TypeError:
-                return items
-        fields = getattr(kind, "__dataclass_fields__", None)
-        if fields is not None and all(key in fields for key in items):
-            return kind(**items)  # torch.compile can trace this for a transformers ModelOutput.
-        mapping = copy.copy(value)
-        for key, item in items.items():
-            mapping[key] = item
-        return mapping
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return kind(*[function(item) for item in value])
-    if isinstance(value, (list, tuple)):
-        return kind([function(item) for item in value])
-    if dataclasses.is_dataclass(kind):
-        instance = copy.copy(value)
-        for field in dataclasses.fields(kind):
-            object.__setattr__(instance, field.name, function(getattr(value, field.name)))
-        return instance
-    return value
