@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -11,37 +10,26 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
 
 from shoal._support.tensors import states_equal
-from shoal._support.torch_internals import STATE_METADATA, tree_leaves, version_of
+from shoal._support.trees import list_tensors
 from shoal.distributed.base import Position, Tree
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.state.attributes import ChangedAttributes
-from shoal.fleet.state.checkpoint import is_finite
 from shoal.fleet.state.frozen import copy_snapshot, list_frozen
+from shoal.fleet.state.model import ModelState, check_unchanged
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.fleet.state.progress import FORMAT, EvaluationState, TrainingProgress
 from shoal.fleet.state.staging import StagingBuffers, StagingFile, open_staging_file
 from shoal.fleet.state.weights import (
     WeightOverlay,
     find_copied_parameter,
-    list_masked,
-    list_nonpersistent,
-    list_pruned,
-    load_masked,
-    load_model_state,
-    load_nonpersistent,
-    match_pruning,
     name_parameters,
-    unwrap_compiled,
 )
-from shoal.fleet.step.combined import split
-from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.step.executor import StepExecutor, read_settings
 from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
-from shoal.scaling.base import optimizer_kind
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +70,7 @@ class Replica:
     """Implements :class:`shoal.distributed.base.StateHolder` over a model and its optimizer.
 
     Attributes:
+        announced_kind: The kind of collective being announced, or ``""``.
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
         given_seed: The seed that the run must have. With None, the worker that starts the run decides.
@@ -112,16 +101,14 @@ class Replica:
         self._unclaimed: dict[str, Any] = {}
         self.on_unequal: dict[str, Callable[[str], None]] = {}
         self.attributes = ChangedAttributes()
-        self._announced_kind = ""
+        self.announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
-        self._model = unwrap_compiled(executor.model)
-        executor.managed_optimizer.names = name_parameters(self._model)
+        self._model = ModelState(
+            executor.model, executor.reducer.parameters, executor.buffers.reshaped
+        )
+        executor.managed_optimizer.names = name_parameters(self._model.module)
         # Where replicas differ, shows the output model in the user's module after training.
-        self.overlay = WeightOverlay(self._model)
-        self._initially_trainable = self._trainable()
-        self._initially_nonfinite: list[str] = []
-        self._initially_pruned = list_pruned(self._model)
-        self._has_trainable_of_run = True
+        self.overlay = WeightOverlay(self._model.module)
         self._is_training = False
         self._staging: StagingBuffers | StagingFile | None = None
         self._staging_directory = checkpoints.directory if checkpoints else None
@@ -131,16 +118,11 @@ class Replica:
     @contextmanager
     def announcing(self, kind: str) -> Iterator[None]:
         """Label the snapshots taken in this context with the ``kind`` of the next collective."""
-        self._announced_kind = kind
+        self.announced_kind = kind
         try:
             yield
         finally:
-            self._announced_kind = ""
-
-    @property
-    def announced_kind(self) -> str:
-        """The kind of collective being announced, or ``""``."""
-        return self._announced_kind
+            self.announced_kind = ""
 
     @property
     def expected_kind(self) -> str:
@@ -225,10 +207,11 @@ class Replica:
     def reserve_staging(self) -> bool:
         """Start to allocate memory for the next checkpoint's snapshot, and return whether it is ready."""
         if (staging := self._staging) is None:
-            frozen = set(list_frozen(self._model))
-            model = [value for key, value in self._model.state_dict().items() if key not in frozen]
+            frozen = set(list_frozen(self._model.module))
+            state = self._model.module.state_dict()
+            model = [value for key, value in state.items() if key not in frozen]
             optimizer = self.executor.managed_optimizer.state_dict()
-            tensors = tree_leaves([model, optimizer, self._read_cheap_state()])
+            tensors = list_tensors([model, optimizer, self.user_state(without="runs_hooks")])
             staging = open_staging_file(tensors, self._staging_directory) or StagingBuffers(tensors)
             self._staging = staging
         return staging.is_ready
@@ -239,7 +222,7 @@ class Replica:
         names = (
             list_frozen(m, n) for n, m in objects if getattr(type(m), "state_dict", None) is plain
         )
-        return sum(names, list_frozen(self._model))
+        return sum(names, list_frozen(self._model.module))
 
     def release_staging(self) -> None:
         self._staging = None
@@ -252,46 +235,23 @@ class Replica:
         Args:
             share_frozen: for a checkpoint: refer to large frozen parameters instead of copying them.
         """
-        rule, state = self.executor.rule, self.executor.rule_state
         extra = {name: obj.state_dict() for name, obj in self._registered.items()}
-        model = self._model.state_dict()
-        optimizer = self.executor.managed_optimizer
+        # Checkpoints leave the non-persistent buffers out, as state_dict does.
+        model = self._model.save(with_nonpersistent=not share_frozen)
         if self.progress.step:
-            optimizer.rates.search(is_thorough=True)
-        loss_scale = self.executor.loss_scale
+            self.executor.rates.search(is_thorough=True)
         tree = {
             "format": FORMAT,
-            "coming": self._announced_kind,
+            "coming": self.announced_kind,
             "resumed": self.is_resumed,
             "progress": self.progress.state_dict(),
             "evaluation": self.evaluation.state_dict(),
-            "model": model,
+            **model,
             "frozen": self._list_frozen(),
-            "model_metadata": _plain_metadata(model),
-            "buffers": [name for name, _ in self._model.named_buffers(remove_duplicate=False)],
-            "reshaped_buffers": self.executor.buffers.reshaped(),
-            # Checkpoints leave these out, as state_dict does.
-            "nonpersistent": {} if share_frozen else list_nonpersistent(self._model),
-            "masked": list_masked(self._model),
             "attributes": self.attributes.state_dict(),
             "begun_epoch": self.begun_epoch,
-            "initially_pruned": self._initially_pruned,
-            "initially_nonfinite": self._initially_nonfinite,
-            "initially_trainable": self._initially_trainable,
-            "trainable": self._trainable(),
-            "bucket_layout": self.executor.reducer.layout,
-            "optimizer_kind": _describe_optimizer(self.executor.optimizer),
-            "rates": optimizer.rates.state_dict(self.progress.completed_epochs),
-            "loss_scale": loss_scale and dataclasses.asdict(loss_scale),
-            "optimizer": optimizer.state_dict(),
-            "optimizer_has_collectives": self.executor.split_state.has_collectives,
-            "added_groups": optimizer.added_groups(),
-            "base_lrs": list(self.executor.base_lrs),
-            "rule": {
-                "name": rule.name,
-                "settings": _rule_settings(rule),
-                "state": None if state is None else rule.to_dict(state),
-            },
+            **self.executor.managed_optimizer.save(self.progress.completed_epochs),
+            **self.executor.save(),
             "settings": self.settings,
             "batching": self._batching,
             "extra": {**self._unclaimed, **extra},
@@ -321,14 +281,17 @@ class Replica:
             name: obj for name, obj in self._registered.items() if not name.startswith("shoal.")
         }
 
-    def user_state(self) -> dict[str, Any]:
-        """Return the state of the objects that the script has registered, without a copy."""
-        return {name: obj.state_dict() for name, obj in self.user_objects().items()}
+    def user_state(self, *, without: str = "") -> dict[str, Any]:
+        """Return the state of the objects that the script has registered, without a copy.
 
-    def _read_cheap_state(self) -> dict[str, Any]:
-        """Return :meth:`user_state` without the objects that run a framework's checkpoint hooks."""
+        Args:
+            without: leave out the objects that set this attribute. ``runs_hooks`` marks those that run
+                a framework's checkpoint hooks, and ``differs_by_worker`` those that are not compared.
+        """
         objects = self.user_objects().items()
-        return {n: o.state_dict() for n, o in objects if not getattr(o, "runs_hooks", False)}
+        return {
+            n: o.state_dict() for n, o in objects if not (without and getattr(o, without, False))
+        }
 
     def list_carried(self) -> list[Any]:
         """Return the registered objects, and those that they name in ``carried_objects()``."""
@@ -336,20 +299,19 @@ class Replica:
         named = (getattr(each, "carried_objects", list)() for each in objects)
         return [*objects, *(each for group in named for each in group)]
 
-    def shared_user_state(self) -> dict[str, Any]:
-        """Return :meth:`user_state` without the objects that declare ``differs_by_worker = True``."""
-        objects = self.user_objects().items()
-        return {n: o.state_dict() for n, o in objects if not getattr(o, "differs_by_worker", False)}
-
     def check_storable(self) -> None:
         """Find out now, without a copy, whether :meth:`snapshot` will fail later.
 
         Raises:
             UsageError: The state holds something that cannot be stored.
         """
-        model = self._model.state_dict()
+        model = self._model.module.state_dict()
         optimizer = self.executor.managed_optimizer.state_dict()
-        state = {"model": model, "optimizer": optimizer, "registered": self._read_cheap_state()}
+        state = {
+            "model": model,
+            "optimizer": optimizer,
+            "registered": self.user_state(without="runs_hooks"),
+        }
         copy_to_host(state, copy=lambda tensor: tensor)
         if names := [name for name, v in model.items() if hasattr(v, "__tensor_flatten__")]:
             logger.warning(
@@ -361,32 +323,22 @@ class Replica:
 
     def save_script_state(self) -> dict[str, Any]:
         """Copy all that the script can change, except the rates, which rewind themselves."""
-        model = self._model.state_dict()
         state = {
-            "model": model,
-            "masked": list_masked(self._model),
-            "nonpersistent": list_nonpersistent(self._model),
+            **self._model.save_weights(),
             "optimizer": self.executor.managed_optimizer.state_dict(),
             "extra": self.user_state(),
             "attributes": self.attributes.state_dict(),
-            "trainable": self._trainable() if self._has_trainable_of_run else None,
+            "trainable": self._model.list_trainable() if self._model.has_trainable_of_run else None,
         }
         return copy_to_host(state)
 
     def restore_script_state(self, state: Mapping[str, Any]) -> None:
         """Undo the script's changes since :meth:`save_script_state`."""
-        match_pruning(self._model, state["model"])
-        self._reshape_buffers(state)
-        load_model_state(self._model, self._model.state_dict() | state["model"])
-        load_masked(self._model, state["masked"])
-        load_nonpersistent(self._model, state["nonpersistent"])
+        self._model.undo(state)
         managed = self.executor.managed_optimizer
-        current = managed.state_dict()
-        groups = {key: current[key] for key in ("param_groups", "owners") if key in current}
-        del current
-        managed.load_state_dict(state["optimizer"] | groups, [])
+        managed.load_state_dict(state["optimizer"] | _select_groups(managed.state_dict()), [])
         if state["trainable"] is not None:
-            self._set_trainable(state["trainable"])
+            self._model.set_trainable(state["trainable"])
         self.load_user_state(state["extra"])
         self.attributes.load_state_dict(state["attributes"])
 
@@ -399,9 +351,8 @@ class Replica:
     @property
     def has_loop_state(self) -> bool:
         """Whether the user's loop is known to change anything in :meth:`loop_state`."""
-        is_changed = self._trainable() != self._initially_trainable
         return bool(
-            is_changed
+            self._model.list_trainable() != self._model.initially_trainable
             or self.executor.rates.is_user_owned
             or self.user_objects()
             or self.executor.managed_optimizer.added_groups()
@@ -409,19 +360,13 @@ class Replica:
 
     def loop_state(self, *, with_weights: bool) -> dict[str, Any]:
         """Copy what the user's loop can change, for a worker whose replica may differ from this one."""
-        managed = self.executor.managed_optimizer
-        rates = managed.rates.state_dict(self.progress.completed_epochs)
-        optimizer = managed.state_dict()
-        settings = {key: optimizer[key] for key in ("param_groups", "owners") if key in optimizer}
-        state = {
-            "rates": rates,
+        state = self.executor.managed_optimizer.save(self.progress.completed_epochs)
+        if not with_weights:
+            state["optimizer"] = _select_groups(state["optimizer"])
+        state |= {
             "attributes": self.attributes.state_dict(),
             "extra": self.user_state(),
-            "trainable": self._trainable(),
-            "optimizer_kind": _describe_optimizer(self.executor.optimizer),
-            "optimizer": optimizer if with_weights else settings,
-            "added_groups": managed.added_groups(),
-            "base_lrs": self.executor.base_lrs,
+            "trainable": self._model.list_trainable(),
             "parameters": self.executor.reducer.parameters if with_weights else [],
         }
         return copy_to_host(state)
@@ -432,7 +377,7 @@ class Replica:
         optimizer = managed.state_dict() | state["optimizer"]
         managed.load_state_dict(optimizer, self._find_missing_groups(state))
         managed.base_lrs[: len(state["base_lrs"])] = state["base_lrs"]
-        self._set_trainable(state["trainable"])
+        self._model.set_trainable(state["trainable"])
         parameters = self.executor.reducer.parameters
         for parameter, value in zip(parameters, state["parameters"], strict=False):
             parameter.copy_(value)
@@ -449,22 +394,17 @@ class Replica:
         if self._is_training:
             return
         early, self._early_state, self._is_training = self._early_state, None, True
-        self.attributes.watch_model(self._model)
+        self.attributes.watch_model(self._model.module)
         for name, obj in self._registered.items():
             self._watch_attributes(name, obj)
         if early is None:
-            self._initially_nonfinite = _nonfinite_entries(self._model)
-            self._initially_trainable = self._trainable()
+            self._model.note_initial_state()
             return
         state, versions = early
         self.executor.rates.undo_setup()
-        self._resume_trainable(state)
+        self._model.resume_trainable(state)
         self.load_user_state({k: v for k, v in state["extra"].items() if k == PLAIN_LOOP})
-        is_written = versions != self._model_versions()
-        if is_written and not states_equal(self._model.state_dict(), state["model"]):
-            match_pruning(self._model, state["model"])
-            load_model_state(self._model, state["model"], state.get("model_metadata"))
-            load_masked(self._model, state.get("masked", {}))
+        if self._model.undo_setup(state, versions):
             logger.warning(
                 "Ignored the weights that the script set before training, because the run continues "
                 "from step %d. To change the weights of a run in progress, do so inside the loop.",
@@ -483,25 +423,18 @@ class Replica:
         state: Any = tree
         executor, progress = self.executor, self.progress
         self._check_run(state)
-        # Masks that only the resumed script adds are a different model, and are reported below.
-        added = {*self._initially_pruned} - {*state.get("initially_pruned", ())}
-        match_pruning(self._model, state["model"], keep=added)
-        self._reshape_buffers(state)
-        self._check_model(state["model"])
+        self._model.match(state)
         if from_peer:
             _check_same_settings(self.settings, state["settings"])
         missing_groups = self._find_missing_groups(state)
         if from_peer and progress.commits < 0 and not state["progress"]["step"]:
             self._warn_about_copies(state["model"])
-        load_model_state(self._model, state["model"], state.get("model_metadata"))
-        load_masked(self._model, state.get("masked", {}))
-        if from_peer:
-            load_nonpersistent(self._model, state["nonpersistent"])
+        self._model.load_weights(state, with_nonpersistent=from_peer)
         known_groups = len(executor.base_lrs)
         # A script that resumes in another dtype needs its optimizer's state in that dtype.
         keep_dtypes = all(
             getattr(state["model"].get(name), "dtype", p.dtype) == p.dtype
-            for name, p in self._model.named_parameters()
+            for name, p in self._model.module.named_parameters()
         )
         try:
             executor.managed_optimizer.load_state_dict(
@@ -518,15 +451,13 @@ class Replica:
         else:
             executor.reducer.reset_layout(also=list(state.get("bucket_layout", ())))
         if self._is_training and from_peer:
-            self._initially_trainable = state["initially_trainable"]
-            self._set_trainable(state["trainable"])
+            self._model.initially_trainable = state["initially_trainable"]
+            self._model.set_trainable(state["trainable"])
         elif self._is_training:
-            self._resume_trainable(state)
+            self._model.resume_trainable(state)
         elif progress.step:
-            self._early_state = state, self._model_versions()
-        self._initially_nonfinite = sorted(
-            {*self._initially_nonfinite, *state.get("initially_nonfinite", ())}
-        )
+            self._early_state = state, self._model.list_versions()
+        self._model.initially_nonfinite.update(state.get("initially_nonfinite", ()))
         executor.norm.save_baseline()
         executor.buffers.save_baseline()
         rule_state = state["rule"]["state"]
@@ -551,11 +482,14 @@ class Replica:
         script = self.executor.rates.script
         carried = (each for each in self.list_carried() if isinstance(each, torch.nn.Module))
         ignored = [
-            *tree_leaves(self._read_cheap_state()),
+            *list_tensors(self.user_state(without="runs_hooks")),
             *(p for m in carried for p in m.parameters()),
         ]
         if name := find_copied_parameter(
-            self._model, initial, lambda: script.reach(script.list_values(), 3), ignored=ignored
+            self._model.module,
+            initial,
+            lambda: script.reach(script.list_values(), 3),
+            ignored=ignored,
         ):
             logger.warning(
                 "This worker initialized %s differently from rank 0, and the script holds a copy of it, "
@@ -572,21 +506,8 @@ class Replica:
                 f"The seed is {self.given_seed} here, but {progress.seed} in the run's state. Pass the "
                 "run's seed on all workers, or omit seed= to accept it."
             )
-        _check_unchanged("scaling rule", rule.name, state["rule"]["name"])
-        _check_unchanged("scaling configuration", _rule_settings(rule), state["rule"]["settings"])
-
-    def _reshape_buffers(self, state: Mapping[str, Any]) -> None:
-        """Make room for the buffers that training has resized, here or in the saved state."""
-        reshaped = {*state.get("reshaped_buffers", ()), *self.executor.buffers.reshaped()}
-        for name, buffer in self._model.named_buffers() if reshaped else ():
-            if name in reshaped and name in state["model"]:
-                buffer.data = state["model"][name].to(buffer.device, copy=True)
-
-    def _check_model(self, saved: Mapping[str, Any]) -> None:
-        own, other = _shapes(self._model.state_dict()), _shapes(saved)
-        for name in sorted(own.keys() | other.keys()) if own != other else ():
-            shapes = own.get(name, "missing"), other.get(name, "missing")
-            _check_unchanged(f"model's {name}", *shapes)
+        check_unchanged("scaling rule", rule.name, state["rule"]["name"])
+        check_unchanged("scaling configuration", read_settings(rule), state["rule"]["settings"])
 
     def _find_missing_groups(self, state: Mapping[str, Any]) -> list[list[int]]:
         """Check the optimizer, and return the groups that the run has added and this worker has not."""
@@ -596,8 +517,8 @@ class Replica:
         sizes = [len(group["params"]) for group in optimizer.param_groups]
         missing = state.get("added_groups", [])[len(sizes) - count :] if len(sizes) < count else []
         sizes = sizes[: max(count, managed.initial_groups)] + [len(group) for group in missing]
-        own = _describe_optimizer(optimizer, sizes)
-        _check_unchanged("optimizer (kind and group sizes)", own, state["optimizer_kind"])
+        own = managed.describe(sizes)
+        check_unchanged("optimizer (kind and group sizes)", own, state["optimizer_kind"])
         return missing
 
     def _adopt_base_lrs(self, saved: list[float], known_groups: int, *, from_peer: bool) -> None:
@@ -614,33 +535,10 @@ class Replica:
             step = self.progress.step
             logger.warning("The base lr changes from %s to %s at step %d.", saved, own, step)
 
-    def _trainable(self) -> list[int]:
-        return [i for i, p in enumerate(self.executor.reducer.parameters) if p.requires_grad]
 
-    def _set_trainable(self, indices: list[int]) -> None:
-        trainable = set(indices)
-        for i, parameter in enumerate(self.executor.reducer.parameters):
-            parameter.requires_grad_(i in trainable)
-
-    def _resume_trainable(self, state: Mapping[str, Any]) -> None:
-        """Restore what the run froze or unfroze, unless the script now starts with another choice."""
-        self._initially_trainable = self._trainable()
-        self._has_trainable_of_run = self._initially_trainable == state.get("initially_trainable")
-        if self._has_trainable_of_run:
-            self._set_trainable(state["trainable"])
-
-    def _model_versions(self) -> list[int]:
-        """Return numbers that change when a parameter is written or a pruning mask is replaced."""
-        masks = [self._model.get_buffer(f"{name}_mask") for name in list_pruned(self._model)]
-        return [version_of(p) for p in self.executor.reducer.parameters] + list(map(id, masks))
-
-
-def _check_unchanged(what: str, own: object, saved: object) -> None:
-    if own != saved:
-        raise UsageError(
-            f"The {what} is {own} here, but {saved} in the run's state. Use the same as the run, "
-            "or start a new run directory."
-        )
+def _select_groups(optimizer: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the part of an optimizer's state that holds its groups' settings."""
+    return {key: optimizer[key] for key in ("param_groups", "owners") if key in optimizer}
 
 
 def _check_same_settings(own: Mapping[str, Any], peers: Mapping[str, Any]) -> None:
@@ -650,36 +548,3 @@ def _check_same_settings(own: Mapping[str, Any], peers: Mapping[str, Any]) -> No
                 f"This worker has {name} = {value}, but the fleet trains with {peers.get(name)}. "
                 "Start it with the run's own script and arguments."
             )
-
-
-def _describe_optimizer(optimizer: torch.optim.Optimizer, sizes: list[int] | None = None) -> str:
-    """Return the optimizer's kind and group sizes, such as ``heavy_ball [2, 2]``."""
-    sizes = sizes or [len(group["params"]) for group in optimizer.param_groups]
-    return f"{'+'.join(map(optimizer_kind, split(optimizer)))} {sizes}"
-
-
-def _rule_settings(rule: Any) -> dict[str, Any]:
-    if not dataclasses.is_dataclass(rule):
-        return {}
-    return {field.name: getattr(rule, field.name) for field in dataclasses.fields(rule)}
-
-
-def _shapes(state: Mapping[str, Any]) -> dict[str, object]:
-    return {
-        name: tuple(value.shape)
-        if isinstance(value, Tensor) and not name.endswith("_extra_state")
-        else "present"
-        for name, value in state.items()
-    }
-
-
-def _plain_metadata(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the serializable part of a state dict's ``_metadata``, such as module versions."""
-    return {
-        module: {key: v for key, v in entries.items() if isinstance(v, int | float | str)}
-        for module, entries in getattr(state, STATE_METADATA, {}).items()
-    }
-
-
-def _nonfinite_entries(model: torch.nn.Module) -> list[str]:
-    return [name for name, value in model.state_dict().items() if not is_finite(value)]

@@ -250,7 +250,8 @@ class ReplicaCheck:
             optimizer = session.executor.managed_optimizer.state_by_name()
             for name, value in trees.walk(optimizer, _list_parts):
                 entries["optimizer state", name] = value
-        for name, value in trees.walk(session.replica.shared_user_state(), _list_parts):
+        shared = session.replica.user_state(without="differs_by_worker")
+        for name, value in trees.walk(shared, _list_parts):
             entries["registered state", name] = value
         return {k: v for k, v in entries.items() if is_dense(v) or not isinstance(v, Tensor)}
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import platform
 from collections.abc import Mapping
 from importlib.metadata import PackageNotFoundError, version
@@ -49,9 +48,7 @@ def describe(
 ) -> dict[str, Any]:
     """Return a run's configuration and progress as a JSON-serializable dict."""
     group = executor.optimizer.param_groups[0]
-    rule: Any = executor.rule
-    rule_settings = {f.name: getattr(rule, f.name) for f in dataclasses.fields(rule)}
-    state = executor.rule_state
+    rule = executor.save()["rule"]
     described = {
         "model": {
             "name": type(executor.model).__name__,
@@ -68,10 +65,10 @@ def describe(
             "weight_decay": group.get("weight_decay", 0.0),
         },
         "scaling": {
-            **rule_settings,
-            "name": rule.name,
-            "reference_batch": rule.reference_batch,
-            "state": None if state is None else rule.to_dict(state),
+            **rule["settings"],
+            "name": rule["name"],
+            "reference_batch": executor.rule.reference_batch,
+            "state": rule["state"],
         },
         "batch_policy": {
             "name": batching.policy.name,

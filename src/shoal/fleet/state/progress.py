@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import enum
 import hashlib
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple
 
 import torch
@@ -15,6 +16,8 @@ from shoal.errors import UsageError
 
 FORMAT = 2
 _READABLE_FORMATS = (1, 2)
+_STORED_AS = {"completed_epochs": "bodies", "legacy_fingerprint": "mark"}
+"""The fields of :class:`TrainingProgress` whose key in a state is not their name."""
 _HEADER = struct.Struct("<Bqqq")
 
 
@@ -156,8 +159,8 @@ class TrainingProgress:
     sets_differ: bool = False
     workers: int = 0
     stopped: StopPoint = StopPoint.NONE
-    catch_up_due: bool = False
     limits: list[int | None] = field(default_factory=list)
+    catch_up_due: bool = False
 
     @property
     def epoch(self) -> int:
@@ -199,50 +202,24 @@ class TrainingProgress:
         self.stopped, self.catch_up_due, self.limits = StopPoint.NONE, False, []
 
     def state_dict(self) -> dict[str, Any]:
-        return {
-            "format": FORMAT,
-            "commits": self.commits,
-            "lineage": self.lineage,
-            "step": self.step,
-            "cursor": self.cursor,
-            "skipped": self.skipped,
-            "epoch_start_step": self.epoch_start_step,
-            "data": self.data,
-            "samples": self.samples,
-            "seed": self.seed,
-            "bodies": self.completed_epochs,
-            "row": self.row,
-            "fingerprint": self.fingerprint,
-            "mark": [] if self.fingerprint else list(self.legacy_fingerprint),
-            "sets_differ": self.sets_differ,
-            "workers": self.workers,
-            "stopped": int(self.stopped),
-            "limits": list(self.limits),
-            "catch_up_due": self.catch_up_due,
-        }
+        state: dict[str, Any] = {"format": FORMAT}
+        for each in fields(self):
+            state[_STORED_AS.get(each.name, each.name)] = copy.copy(getattr(self, each.name))
+        state["stopped"] = int(self.stopped)
+        if self.fingerprint:
+            state["mark"] = []
+        return state
 
     def load_state_dict(self, values: dict[str, Any]) -> None:
+        """Load a state. The fields that an earlier release did not store take their defaults."""
         if values.get("format") not in _READABLE_FORMATS:
             raise UsageError(
                 f"The state has format {values.get('format')}, but this version of shoal reads formats "
                 f"up to {FORMAT}. Use the version that wrote it."
             )
-        self.commits = int(values["commits"])
-        self.lineage = str(values["lineage"])
-        self.step = int(values["step"])
-        self.cursor = int(values["cursor"])
-        self.skipped = int(values.get("skipped", 0))
-        self.epoch_start_step = int(values.get("epoch_start_step", self.step))
-        self.data = dict(values.get("data", {}))
-        self.samples = None if values["samples"] is None else int(values["samples"])
-        self.seed = int(values["seed"])
-        # Format 1 treats every trained epoch as complete.
-        self.completed_epochs = self.epoch if values["format"] == 1 else int(values["bodies"])
-        self.row = str(values["row"])
-        self.fingerprint = str(values.get("fingerprint", ""))
-        self.legacy_fingerprint = [float(value) for value in values.get("mark", ())]
-        self.sets_differ = bool(values.get("sets_differ", False))
-        self.workers = int(values.get("workers", 0))
-        self.stopped = StopPoint(values.get("stopped", 0))
-        self.limits = list(values.get("limits", ()))
-        self.catch_up_due = bool(values.get("catch_up_due", False))
+        defaults = TrainingProgress(epoch_start_step=values["step"])
+        for name, default in vars(defaults).items():
+            setattr(self, name, copy.copy(values.get(_STORED_AS.get(name, name), default)))
+        self.stopped = StopPoint(self.stopped)
+        if values["format"] == 1:  # It treats every trained epoch as complete.
+            self.completed_epochs = self.epoch

@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from itertools import accumulate
 from typing import Any
 
@@ -438,6 +438,20 @@ class StepExecutor:
         self.world.finish_step(None)
         self._roll_back()
 
+    def save(self) -> dict[str, Any]:
+        """Return its entries of a replica's state, other than the model's and the optimizer's."""
+        rule, state = self.rule, self.rule_state
+        return {
+            "bucket_layout": self.reducer.layout,
+            "loss_scale": self.loss_scale and asdict(self.loss_scale),
+            "optimizer_has_collectives": self.split_state.has_collectives,
+            "rule": {
+                "name": rule.name,
+                "settings": read_settings(rule),
+                "state": None if state is None else rule.to_dict(state),
+            },
+        }
+
     def close(self) -> None:
         """Remove everything that was installed on the model and the optimizer."""
         self.reducer.close()
@@ -714,6 +728,11 @@ class StepExecutor:
                     "would not be synchronized. Finish building the model before shoal.init, and "
                     "load weights without assign=True."
                 )
+
+
+def read_settings(rule: Any) -> dict[str, Any]:
+    """Return a scaling rule's fields."""
+    return {f.name: getattr(rule, f.name) for f in fields(rule)} if is_dataclass(rule) else {}
 
 
 def _values(gradient: Tensor) -> Tensor:

@@ -20,6 +20,7 @@ from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
 from shoal.fleet.step.packing import StatePacker, is_plain
 from shoal.fleet.step.rates import LearningRates, write_rate
+from shoal.scaling.base import optimizer_kind
 
 OPTIMIZER_HOOKS = Patch(
     "The optimizer's `add_param_group`, and hooks before its `step` and around its `load_state_dict`",
@@ -135,6 +136,21 @@ class ManagedOptimizer:
         """Return the parameter indices of each group that was added after ``shoal.init``."""
         groups = self._optimizer.param_groups[self.initial_groups : len(self.base_lrs)]
         return [[self._indices[p] for p in group["params"]] for group in groups]
+
+    def describe(self, sizes: list[int] | None = None) -> str:
+        """Return the optimizer's kind and group sizes, such as ``heavy_ball [2, 2]``."""
+        sizes = sizes or [len(group["params"]) for group in self._optimizer.param_groups]
+        return f"{'+'.join(map(optimizer_kind, self._parts))} {sizes}"
+
+    def save(self, epoch: int) -> dict[str, Any]:
+        """Return its entries of a replica's state. ``epoch`` is as for the rates' ``state_dict``."""
+        return {
+            "optimizer_kind": self.describe(),
+            "rates": self.rates.state_dict(epoch),
+            "optimizer": self.state_dict(),
+            "added_groups": self.added_groups(),
+            "base_lrs": list(self.base_lrs),
+        }
 
     def state_dict(self) -> dict[str, Any]:
         """Return the optimizer's state dict in torch's layout, packed, with its parameters' names.
