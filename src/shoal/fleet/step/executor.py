@@ -17,9 +17,9 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass, fields, is_dataclass, replace
-from itertools import accumulate
-from typing import Any
+from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
+from itertools import accumulate, pairwise, starmap
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -88,6 +88,60 @@ class CommittedStep:
     noise: dict[str, float] | None = None
 
 
+class _HeaderSlots(NamedTuple):
+    """The parts of the header that follow its fixed slots."""
+
+    usage: slice
+    buffers: slice
+    norm: slice
+    flags: slice
+
+
+@dataclass(eq=False, slots=True)
+class _Attempt:
+    """The state of one attempt at a step. Its sums stay readable until the next one begins.
+
+    Attributes:
+        local_sums: This worker's fixed slots before the signals.
+        device_loss: Its ``_LOSS`` and ``_NONFINITE``, while they stay on a GPU.
+        sums: The summed header. Empty before the all-reduce, and if that has failed.
+        reduced: Whether the gradients are the global mean, or None before that is known.
+        bucket_norm: The norm of the scaled gradients, which shows an overflow.
+        mean_square: The squared norm of the global gradient, before any clipping.
+        unedited: Rank 0's gradients before the script's edits, if idle workers need those.
+        update: A plain loop's own call of ``optimizer.step()``.
+    """
+
+    plan: StepPlan
+    at: At
+    flag_slots: int
+    averages_statistics: bool = False
+    exact: ExactGradients | None = None
+    micro_batches_done: int = 0
+    local_sums: list[float] = field(default_factory=lambda: [0.0] * _SIGNALS)
+    device_loss: Tensor | None = None
+    sums: list[float] = field(default_factory=list)
+    reduced: bool | None = None
+    data_differs: bool = False
+    bucket_norm: float = 0.0
+    mean_square: float = 0.0
+    noise: dict[str, float] | None = None
+    unedited: list[Tensor | None] | None = None
+    update: Callable[[], object] | None = None
+
+    @property
+    def summed_weight(self) -> float:
+        return self.sums[_WEIGHT_HI] * _WEIGHT_RADIX + self.sums[_WEIGHT_LO]
+
+    @property
+    def mean_loss(self) -> float:
+        return self.sums[_LOSS] / weight if (weight := self.summed_weight) else math.nan
+
+    def release(self) -> None:
+        """Free what is as large as the model."""
+        self.exact = self.unedited = self.update = None
+
+
 class StepExecutor:
     """Runs the steps of one replica: :meth:`begin`, :meth:`backward` per micro-batch, then :meth:`finish`.
 
@@ -108,6 +162,7 @@ class StepExecutor:
     """
 
     _steps_with_peers = True
+    _attempt: _Attempt
 
     def __init__(
         self,
@@ -149,14 +204,11 @@ class StepExecutor:
         self.measures_noise = False
         self.retains_graph = False
         self.factors = (1.0, 1.0)
-        self._update: Callable[[], object] | None = None
         self._meter: NoiseMeter | StepPairMeter | None = None
-        self._noise: dict[str, float] | None = None
         self.on_wait: Callable[[bool], None] = lambda waiting: None
         self.on_launch: Callable[[], object] = lambda: None
-        self._buffers_start = _FIXED_SLOTS + len(self.reducer.parameters)
-        self._norm_start = self._buffers_start + self.buffers.slots
-        self._flags_start = self._norm_start + self.norm.slots
+        sizes = (_FIXED_SLOTS, len(self.reducer.parameters), self.buffers.slots, self.norm.slots)
+        self._slots = _HeaderSlots(*starmap(slice, pairwise([*accumulate(sizes), None])))
         self._deterministic = deterministic
         self._overrides = MethodOverrides()
         self._norm_sync: BatchNormSynchronizer | None = None
@@ -167,9 +219,6 @@ class StepExecutor:
         self._frozen_at_init = [
             i for i, p in enumerate(self.reducer.parameters) if not p.requires_grad
         ]
-        self._plan: StepPlan | None = None
-        self._device_loss: Tensor | None = None  # this worker's _LOSS and _NONFINITE
-        self._bucket_norm = 0.0
         self._grad_output: tuple[tuple[float, torch.dtype, torch.device], Tensor] | None = None
 
     @property
@@ -180,7 +229,7 @@ class StepExecutor:
     @property
     def summed_signals(self) -> list[float]:
         """The last step's signals, summed over workers. Empty if its all-reduce failed."""
-        return [] if self._sums is None else self._sums[_SIGNALS:_FIXED_SLOTS]
+        return self._attempt.sums[_SIGNALS:_FIXED_SLOTS]
 
     @property
     def synchronizes_norm(self) -> bool:
@@ -215,27 +264,27 @@ class StepExecutor:
 
     def begin(self, plan: StepPlan) -> None:
         """Start a step."""
-        self._plan = plan
-        self._at = At(
+        at = At(
             step=self.progress.step,
             samples=self.progress.cursor,
             global_batch=plan.global_batch,
             momentum=self.managed_optimizer.momentum,
             epoch_samples=self.progress.samples or 1,
         )
+        attempt = self._attempt = _Attempt(plan, at, self.world.flag_slots)
         if (epoch := self.progress.epoch) != self._checked_epoch:
             self._check_for_new_parameters()
             self._checked_epoch = epoch
             self.rates.mark_stepped()
-        self._flag_slots = self.world.flag_slots
         overlap = not (self.rule.needs_noise or self._deterministic or self._norm_sync)
-        self.reducer.begin(self._flags_start + self._flag_slots, overlap=overlap)
-        self._exact = ExactGradients(self.reducer, self.norm.size) if self._deterministic else None
+        self.reducer.begin(self._slots.flags.start + attempt.flag_slots, overlap=overlap)
+        if self._deterministic:
+            attempt.exact = ExactGradients(self.reducer, self.norm.size)
         # A step that is a single forward pass keeps torch's running statistics bit for bit.
         is_single = (
             plan.membership.workers == len(plan.micro_batches) == 1 and not self._deterministic
         )
-        self._averages_statistics = bool(self.norm.size) and not is_single
+        attempt.averages_statistics = bool(self.norm.size) and not is_single
         if self.norm.size:
             self.norm.begin()
         if self.buffers.slots:
@@ -250,15 +299,10 @@ class StepExecutor:
             if self.measures_noise
             else None
         )
-        self._micro_batches_done = 0
-        self._device_loss = None
-        self._local_sums, self.signals = [0.0] * _SIGNALS, [0.0] * (_FIXED_SLOTS - _SIGNALS)
+        self.signals = [0.0] * (_FIXED_SLOTS - _SIGNALS)
         if plan.checksum:
-            self._local_sums[_DATA_CHECKSUM:] = encode_checksum(plan.checksum)
-        self.defers_world_flags = self._data_differs = False
-        self._sums: list[float] | None = None
-        self._reduced: bool | None = None
-        self._unedited: list[Tensor | None] | None = None
+            attempt.local_sums[_DATA_CHECKSUM:] = encode_checksum(plan.checksum)
+        self.defers_world_flags = False
         self.launched = False
 
     def backward(
@@ -269,14 +313,14 @@ class StepExecutor:
         Args:
             loss: The mean over ``weight`` units, or their sum if ``summed``.
         """
-        assert self._plan is not None
+        attempt = self._attempt
         if self._unverified_precision:
             warn_if_autocast_was_bypassed(loss, self._unverified_precision)
             self._unverified_precision = ""
         scale = self._plain_scale
         if self.loss_scale is not None:
             loss, scale = loss.float(), self.loss_scale.value
-        total, sums = self._plan.stop - self._plan.start, self._local_sums
+        total, sums = attempt.plan.stop - attempt.plan.start, attempt.local_sums
         if loss.is_cuda and weight and loss.requires_grad and self._may_defer_loss:
             # Backward runs even if the loss is not finite. The header then prevents the commit.
             self._add_device_loss(loss, 1.0 if summed else weight)
@@ -303,17 +347,17 @@ class StepExecutor:
         meter = self._meter
         with meter.watching(weight, weight / total * scale) if meter else nullcontext():
             self._backward(loss, factor, skip=skip, last=last)
-        share = float(0 in self._plan.membership.ranks) if self._is_like_ddp else samples / total
-        update = self.norm.end_micro_batch(share) if self._averages_statistics else None
-        if self.buffers.slots and len(self._plan.shares) > 1:
-            self._end_virtual_rank(self._plan.shares)
+        share = float(0 in attempt.plan.membership.ranks) if self._is_like_ddp else samples / total
+        update = self.norm.end_micro_batch(share) if attempt.averages_statistics else None
+        if self.buffers.slots and len(attempt.plan.shares) > 1:
+            self._end_virtual_rank(attempt.plan.shares)
         if before is not None:
             # The micro-batch's own gradient g entered the sum as weight / total * g.
             added = float(torch.linalg.vector_norm(self._bucketed_gradients() - before))
             added = math.hypot(added, _squared_norm(self.reducer.last_unbucketed.values()) ** 0.5)
             sums[_SQUARES] += samples * (added / scale * total / weight) ** 2 if weight else 0.0
             sums[_MICRO_BATCHES] += 1
-        if self._exact is not None and not self._exact.add_micro_batch(update):
+        if attempt.exact is not None and not attempt.exact.add_micro_batch(update):
             sums[_NONFINITE if self.loss_scale is None else _OVERFLOWS] += 1
         if last:
             self.launch(abort=False)
@@ -323,38 +367,40 @@ class StepExecutor:
 
     def launch(self, *, abort: bool) -> None:
         """Send the rest of this worker's contribution. With ``abort``, all workers abort the step."""
+        attempt = self._attempt
         self.launched = True
         self.on_launch()
         if self._norm_sync is not None:
             self._norm_sync.end()
         if self.collectives is not None:
             abort = self.collectives.end_backward(abort=abort)
-        self._local_sums[_ABORTED] = float(abort)
+        attempt.local_sums[_ABORTED] = float(abort)
         header = self.reducer.header
         self.reducer.write_header(self._list_host_slots())
-        if self._device_loss is not None:
-            header[_LOSS : _NONFINITE + 1].add_(self._device_loss)
+        if attempt.device_loss is not None:
+            header[_LOSS : _NONFINITE + 1].add_(attempt.device_loss)
         if self.buffers.slots and self._steps_with_peers:
-            self.buffers.write(header[self._buffers_start : self._norm_start])
-        if self._averages_statistics:
-            self.norm.write(header[self._norm_start : self._flags_start])
-        if self._flag_slots and (abort or not self.defers_world_flags):
-            slots = header[self._flags_start :]
-            flags = slots if header.device.type == "cpu" else torch.zeros(self._flag_slots)
+            self.buffers.write(header[self._slots.buffers])
+        if attempt.averages_statistics:
+            self.norm.write(header[self._slots.norm])
+        if attempt.flag_slots and (abort or not self.defers_world_flags):
+            slots = header[self._slots.flags]
+            flags = slots if header.device.type == "cpu" else torch.zeros(attempt.flag_slots)
             self.world.write_flags(flags)
             if flags is not slots:
                 upload(flags, slots)
-        if self._exact is not None:
-            self._exact.send()
+        if attempt.exact is not None:
+            attempt.exact.send()
         self.reducer.send_rest()
 
     def wait(self) -> bool:
         """Wait for the exchange, once, and return whether the gradients are the global mean."""
-        if self._reduced is None:
-            self._reduced = self._reduce()
+        attempt = self._attempt
+        if attempt.reduced is None:
+            attempt.reduced = self._reduce()
             if self.collectives is not None:
-                self.collectives.begin_update(can_commit=self._reduced)
-        return self._reduced
+                self.collectives.begin_update(can_commit=attempt.reduced)
+        return attempt.reduced
 
     def plan_update(self, update: Callable[[], object], extra_steps: int, samples: int) -> None:
         """Let the commit call a plain loop's ``update``. Without one, it changes no weight.
@@ -363,9 +409,10 @@ class StepExecutor:
             extra_steps: The run's steps that had no update.
             samples: Those of the earlier steps whose gradients are part of this update.
         """
-        at = self._at
-        self._update = update
-        self._at = replace(
+        attempt = self._attempt
+        at = attempt.at
+        attempt.update = update
+        attempt.at = replace(
             at,
             step=at.step - extra_steps,
             samples=max(0, at.samples - samples),
@@ -395,8 +442,8 @@ class StepExecutor:
             DivergedError: Some worker's loss was not finite. All workers raise it.
         """
         can_commit = self.wait() and self._broadcast_changes()
-        sums = self._sums
-        flags = None if sums is None else torch.tensor(sums[self._flags_start :])
+        sums = self._attempt.sums
+        flags = torch.tensor(sums[self._slots.flags]) if sums else None
         if can_commit and self.collectives is not None and self._has_peers and self._all_update:
             # The optimizer's own collectives belong to this exchange. After an error it stays open,
             # so that this worker disconnects without waiting for its peers.
@@ -411,9 +458,9 @@ class StepExecutor:
             return self._commit()
         self._roll_back()
         self.restore_variables()
-        if self._data_differs:
+        if self._attempt.data_differs:
             raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
-        if sums is not None and sums[_NONFINITE]:
+        if sums and sums[_NONFINITE]:
             raise DivergedError(
                 f"The loss is not finite at step {self.progress.step} (sample "
                 f"{self.progress.cursor:,}) in {int(sums[_NONFINITE])} micro-batch(es). All workers "
@@ -427,8 +474,8 @@ class StepExecutor:
         self.launch(abort=True)
         try:
             self.reducer.wait()
-            self._sums = self.reducer.header.tolist()
-            self.world.finish_step(torch.tensor(self._sums[self._flags_start :]))
+            self._attempt.sums = self.reducer.header.tolist()
+            self.world.finish_step(torch.tensor(self._attempt.sums[self._slots.flags]))
         except ExchangeFailed:
             self.world.finish_step(None)
         self._roll_back()
@@ -461,22 +508,23 @@ class StepExecutor:
     @property
     def _all_update(self) -> bool:
         """In a plain loop, only the workers that run the script's body call its optimizer."""
-        assert self._plan is not None
-        is_shared = self._update is not None and not self._plan.has_idle_workers
+        is_shared = self._attempt.update is not None and not self._attempt.plan.has_idle_workers
         return is_shared or not self.reducer.keeps_gradients
 
     @property
     def _is_like_ddp(self) -> bool:
         """Whether each worker has one batch, that of its DDP rank, so that rank 0's statistics count."""
-        assert self._plan is not None
-        is_single = max(self._plan.all_shares, default=0) == len(self._plan.micro_batches) == 1
+        is_single = (
+            max(self._attempt.plan.all_shares, default=0)
+            == len(self._attempt.plan.micro_batches)
+            == 1
+        )
         return self.has_ddp_batches and is_single and not self._deterministic
 
     @property
     def _plain_scale(self) -> float:
         """Gives a plain backward pass DDP's magnitudes, so that float16 overflows in the same steps."""
-        assert self._plan is not None
-        return float(sum(self._plan.all_shares)) if self.reducer.keeps_gradients else 1.0
+        return float(sum(self._attempt.plan.all_shares)) if self.reducer.keeps_gradients else 1.0
 
     @property
     def _may_defer_loss(self) -> bool:
@@ -484,13 +532,14 @@ class StepExecutor:
         return not self._deterministic
 
     def _add_device_loss(self, loss: Tensor, weight: float) -> None:
+        attempt = self._attempt
         value = loss.detach().double()
         added = torch.stack([value * weight, (~value.isfinite()).double()])
-        self._device_loss = added if self._device_loss is None else self._device_loss + added
+        attempt.device_loss = added if attempt.device_loss is None else attempt.device_loss + added
 
     def _list_host_slots(self) -> list[float]:
         """Return the start of this worker's header, without ``_device_loss``."""
-        return [*self._local_sums, *self.signals, *self.reducer.usage]
+        return [*self._attempt.local_sums, *self.signals, *self.reducer.usage]
 
     def _read_header(self) -> list[float]:
         """Return the summed header. The same read fetches the norm that shows an overflow."""
@@ -499,18 +548,17 @@ class StepExecutor:
             return header.tolist()
         norms = _list_norms(self.reducer.gradients())
         values = torch.cat([header.double(), *(norm[None] for norm in norms)]).tolist()
-        self._bucket_norm = math.hypot(*values[len(header) :])
+        self._attempt.bucket_norm = math.hypot(*values[len(header) :])
         return values[: len(header)]
 
     def _unscale(self, scale: float) -> bool:
         """Divide the gradients by the loss scale, and return whether they have overflowed."""
-        assert self._sums is not None
         unscaled = [gradient.div_(scale) for gradient in self.reducer.gradients()]
-        if self._deterministic and self._sums[_OVERFLOWS]:
+        if self._deterministic and self._attempt.sums[_OVERFLOWS]:
             return True
         if self._deterministic or self.reducer.unbucketed:  # These are summed after the header.
             return not math.isfinite(_squared_norm(unscaled))
-        return not self._bucket_norm / scale <= _LARGEST_FLOAT32
+        return not self._attempt.bucket_norm / scale <= _LARGEST_FLOAT32
 
     def _backward(self, loss: Tensor, factor: float, *, skip: bool, last: bool) -> None:
         with self.reducer.collecting(last=last and not skip):
@@ -531,15 +579,14 @@ class StepExecutor:
         return self._grad_output[1]
 
     def _reduce(self) -> bool:
-        assert self._plan is not None
-        plan, reducer = self._plan, self.reducer
+        attempt = self._attempt
+        plan, reducer = attempt.plan, self.reducer
         if not self._wait_for_sums():
             # The loop may still touch p.grad before it learns that the step is aborted.
             reducer.publish(reducer.usage)
             return False
-        assert self._sums is not None
         total, weight = plan.stop - plan.start, self.summed_weight
-        assert total >= _EXACT_FLOAT32 or self._sums[_SAMPLES] == total, "each sample counts once"
+        assert total >= _EXACT_FLOAT32 or attempt.sums[_SAMPLES] == total, "each sample counts once"
         if self.loss_scale is not None:
             self.overflowed = self._unscale(self.loss_scale.value)
         if (divisor := weight * self._plain_scale) > 0 and divisor != total and divisor < math.inf:
@@ -547,37 +594,37 @@ class StepExecutor:
                 gradient.mul_(total / divisor)
         if self.rule.needs_noise:
             # The scaling rule needs the gradient before any clipping.
-            self._mean_square = _squared_norm(reducer.gradients())
-        reducer.publish(self._usage)
-        self._noise = self._meter.finish(weight) if self._meter else None
-        if self.on_unfrozen and (unfrozen := [i for i in self._frozen_at_init if self._usage[i]]):
+            attempt.mean_square = _squared_norm(reducer.gradients())
+        usage = attempt.sums[self._slots.usage]
+        reducer.publish(usage)
+        attempt.noise = self._meter.finish(weight) if self._meter else None
+        if self.on_unfrozen and (unfrozen := [i for i in self._frozen_at_init if usage[i]]):
             self.on_unfrozen(unfrozen)
         if plan.has_idle_workers and self._has_peers and 0 in plan.membership.ranks:
-            self._unedited = reducer.clone_gradients()
+            attempt.unedited = reducer.clone_gradients()
         return True
 
     def _wait_for_sums(self) -> bool:
+        attempt = self._attempt
         if has_peers := self._has_peers:
             self.on_wait(True)
         try:
             self.reducer.wait()
             if self._norm_sync is not None and self._norm_sync.failed:
                 return False
-            self._sums = self._read_header()
-            self._usage = self._sums[_FIXED_SLOTS : self._buffers_start]
-            if self._sums[_ABORTED] or self._sums[_NONFINITE]:
+            attempt.sums = self._read_header()
+            if attempt.sums[_ABORTED] or attempt.sums[_NONFINITE]:
                 return False
             if has_peers:
-                assert self._plan is not None
-                checksums = self._sums[_DATA_CHECKSUM:_SIGNALS]
-                if not checksums_agree(checksums, self._plan.membership.workers):
-                    self._data_differs = True
+                checksums = attempt.sums[_DATA_CHECKSUM:_SIGNALS]
+                if not checksums_agree(checksums, attempt.plan.membership.workers):
+                    attempt.data_differs = True
                     return False
-                self.reducer.reduce_unbucketed(self._usage)
-            if self._exact is not None:
-                self._exact.write_back()
+                self.reducer.reduce_unbucketed(attempt.sums[self._slots.usage])
+            if attempt.exact is not None:
+                attempt.exact.write_back()
         except ExchangeFailed:
-            self._sums = None
+            attempt.sums = []
             return False
         finally:
             if has_peers:
@@ -586,74 +633,73 @@ class StepExecutor:
 
     def _broadcast_changes(self) -> bool:
         """Give all workers rank 0's changed buffers, and idle workers its gradient edits."""
-        assert self._plan is not None and self._sums is not None
-        is_source, all_reduce = 0 in self._plan.membership.ranks, self.world.all_reduce
+        attempt = self._attempt
+        is_source, all_reduce = 0 in attempt.plan.membership.ranks, self.world.all_reduce
         try:
             if self.collectives is not None:
                 self.collectives.end_update()
-            if self._plan.has_idle_workers and self._has_peers:
-                self.reducer.broadcast_edits(self._unedited)
-            if self._averages_statistics and self._sums[self._flags_start - 1]:
+            if attempt.plan.has_idle_workers and self._has_peers:
+                self.reducer.broadcast_edits(attempt.unedited)
+            if attempt.averages_statistics and attempt.sums[self._slots.norm.stop - 1]:
                 self.norm.broadcast_base(all_reduce, is_source=is_source)
             if self.buffers.slots:
-                changed = self._sums[self._buffers_start : self._norm_start]
+                changed = attempt.sums[self._slots.buffers]
                 self.buffers.broadcast(changed, all_reduce, is_source=is_source)
         except ExchangeFailed:
-            self._sums = None
+            attempt.sums = []
             return False
         return True
 
     def _release_transferred_state(self) -> None:
         """Trim the heap once per membership. A state that was sent or loaded leaves resident gaps."""
-        assert self._plan is not None
-        if self._steps_with_peers and self._trimmed_token != self._plan.membership.token:
-            self._trimmed_token = self._plan.membership.token
+        if self._steps_with_peers and self._trimmed_token != self._attempt.plan.membership.token:
+            self._trimmed_token = self._attempt.plan.membership.token
             if sum(p.numel() * p.itemsize for p in self.reducer.parameters) >= _LARGE_MODEL_BYTES:
                 trim_heap()
 
     def _commit(self) -> CommittedStep:
-        assert self._plan is not None and self._sums is not None
+        attempt = self._attempt
         state, factor, multiplier, momentum_factor = self._schedule()
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.update(overflowed=self.overflowed)
         self.factors = (factor, multiplier)
-        is_skipped = self.overflowed or (self.reducer.keeps_gradients and self._update is None)
+        is_skipped = self.overflowed or (self.reducer.keeps_gradients and attempt.update is None)
         if is_skipped:
             rate = self.rates.unscaled()[0]
         else:
             rate = self.managed_optimizer.step(
-                factor, multiplier, momentum_factor=momentum_factor, run=self._update
+                factor, multiplier, momentum_factor=momentum_factor, run=attempt.update
             )
-        self.reducer.update_layout(self._usage)
-        if self._averages_statistics:
-            exact = None if self._exact is None else self._exact.statistics_update()
-            self.norm.commit(self.reducer.header[self._norm_start : self._flags_start], exact)
+        self.reducer.update_layout(attempt.sums[self._slots.usage])
+        if attempt.averages_statistics:
+            exact = None if attempt.exact is None else attempt.exact.statistics_update()
+            self.norm.commit(self.reducer.header[self._slots.norm], exact)
         elif self.norm.size:
             self.norm.commit(None)
         committed = CommittedStep(
-            plan=self._plan,
-            loss=self._mean_loss,
+            plan=attempt.plan,
+            loss=attempt.mean_loss,
             weight=self.summed_weight,
             lr=rate * factor * multiplier,
-            lr_target=rate * factor * self.rule.target(state, self._at),
+            lr_target=rate * factor * self.rule.target(state, attempt.at),
             multiplier=multiplier,
-            ramp_end=self.rule.ramp_end(state, self._at),
+            ramp_end=self.rule.ramp_end(state, attempt.at),
             parent_row=self.progress.row,
-            noise=self._noise,
+            noise=attempt.noise,
         )
         noise = None
         if self.rule.needs_noise:
             noise = GradientNoise(
-                weighted_squares=self._sums[_SQUARES],
-                pieces=round(self._sums[_MICRO_BATCHES]),
-                samples=round(self._sums[_SAMPLES]),
-                mean_square=self._mean_square,
+                weighted_squares=attempt.sums[_SQUARES],
+                pieces=round(attempt.sums[_MICRO_BATCHES]),
+                samples=round(attempt.sums[_SAMPLES]),
+                mean_square=attempt.mean_square,
             )
         if not is_skipped:
-            self.rule_state = self.rule.commit(state, self._at, noise)
-        self.progress.commit(token=self._plan.membership.token, cursor=self._plan.stop)
+            self.rule_state = self.rule.commit(state, attempt.at, noise)
+        self.progress.commit(token=attempt.plan.membership.token, cursor=attempt.plan.stop)
         if (clock := self.rates.clock) is not None:
-            clock.advance(self.progress.cursor, self._plan if self._steps_with_peers else None)
+            clock.advance(self.progress.cursor, attempt.plan if self._steps_with_peers else None)
         self._end_step()
         return committed
 
@@ -661,8 +707,8 @@ class StepExecutor:
         """Return the rule's state, the schedule's factor, and the lr and momentum multipliers."""
         assert self.rate is not None
         # The rule's state starts with the first committed step, not with the first attempt.
-        state = self.rule.init(self._at) if self.rule_state is None else self.rule_state
-        return self.rate.before_step(state, self._at)
+        state = self.rule.init(self._attempt.at) if self.rule_state is None else self.rule_state
+        return self.rate.before_step(state, self._attempt.at)
 
     def _roll_back(self) -> None:
         self.restore_buffers()
@@ -671,7 +717,7 @@ class StepExecutor:
 
     def _end_step(self) -> None:
         self.registered_buffers.end()
-        self._plan = self._exact = self._unedited = self._update = None
+        self._attempt.release()
         if not (isinstance(self._meter, StepPairMeter) and self._meter.has_first):
             self._meter = None
         self.launched = False
@@ -686,28 +732,20 @@ class StepExecutor:
     @property
     def _has_peers(self) -> bool:
         """Whether other processes take part in the current step's all-reduce."""
-        assert self._plan is not None
-        membership = self._plan.membership
+        membership = self._attempt.plan.membership
         return self._steps_with_peers and membership.workers > len(membership.ranks)
 
     @property
     def summed_weight(self) -> float:
-        assert self._sums is not None
-        return self._sums[_WEIGHT_HI] * _WEIGHT_RADIX + self._sums[_WEIGHT_LO]
-
-    @property
-    def _mean_loss(self) -> float:
-        assert self._sums is not None
-        weight = self.summed_weight
-        return self._sums[_LOSS] / weight if weight else math.nan
+        return self._attempt.summed_weight
 
     def _bucketed_gradients(self) -> Tensor:
         parts = [bucket.flat[: bucket.size].float() for bucket in self.reducer.buckets]
         return torch.cat(parts) if parts else torch.zeros(0)
 
     def _end_virtual_rank(self, shares: tuple[int, ...]) -> None:
-        self._micro_batches_done += 1
-        done = self._micro_batches_done
+        self._attempt.micro_batches_done += 1
+        done = self._attempt.micro_batches_done
         ends = [end for end, share in zip(accumulate(shares), shares, strict=True) if share]
         if done in ends:
             self.buffers.end_rank(first=done == ends[0], last=done == ends[-1])

@@ -123,7 +123,7 @@ class LocalStepExecutor(StepExecutor):
         self._loss_download = None
         if len(plan.micro_batches) == 1:
             self.reducer.skip_copy()
-        self._at = replace(self._at, global_batch=self.effective_batch)
+        self._attempt.at = replace(self._attempt.at, global_batch=self.effective_batch)
 
     def finish(self) -> CommittedStep | None:
         """Commit or skip the step. Return None if its gradient exchange was aborted."""
@@ -141,9 +141,9 @@ class LocalStepExecutor(StepExecutor):
 
     def _add_device_loss(self, loss: Tensor, weight: float) -> None:
         super()._add_device_loss(loss, weight)
-        assert self._device_loss is not None
+        assert self._attempt.device_loss is not None
         if self.loss_scale is None:
-            self._loss_download = Download(self._device_loss)
+            self._loss_download = Download(self._attempt.device_loss)
 
     def _read_header(self) -> list[float]:
         if self._loss_download is None:
@@ -154,18 +154,17 @@ class LocalStepExecutor(StepExecutor):
         is_finite = super()._reduce()
         if self.reduce is None:
             return is_finite
-        loss = self._mean_loss if self.summed_weight else 0.0
+        loss = self._attempt.mean_loss if self.summed_weight else 0.0
         reduced = self.reduce(loss if is_finite else math.nan, self.summed_weight)
         self.on_wait(False)
         return reduced
 
     def _skip(self) -> CommittedStep:
-        assert self._plan is not None
         _, factor, multiplier, _ = self._schedule()
         lr, parent_row = self.rates.unscaled()[0] * factor * multiplier, self.progress.row
         self.progress.commit(token="")
         return CommittedStep(
-            plan=self._plan,
+            plan=self._attempt.plan,
             loss=math.nan,
             weight=self.summed_weight,
             lr=lr,

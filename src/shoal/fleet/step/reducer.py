@@ -17,7 +17,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -66,6 +66,126 @@ class GradientBucket:
     indices: list[int]
 
 
+class _BucketMemory:
+    """The buckets of one layout, and the header's storage.
+
+    Attributes:
+        views: Each bucketed parameter's gradient, by its index.
+        outside: The indices of the other parameters.
+        header_bucket: The bucket that ends with the header, or None if that travels alone.
+        header_slots: The part of ``header_storage`` that is in use, or -1.
+        publishes_copies: Whether the script gets copies of the views, because it keeps them.
+    """
+
+    def __init__(
+        self, parameters: Sequence[Tensor], device: torch.device, bucket_bytes: int
+    ) -> None:
+        self._parameters = parameters
+        self._device = device
+        self._bucket_bytes = bucket_bytes
+        self.buckets: list[GradientBucket] = []
+        self.publishes_copies = False
+
+    def allocate(self, layout: BucketLayout, header_capacity: int) -> None:
+        """Free the old buckets first, so that the gradients never take twice their memory."""
+        self.layout = layout
+        self.header_slots = -1
+        self.header_bucket: GradientBucket | None = None
+        self.header_storage = torch.zeros(header_capacity, dtype=torch.float32, device=self._device)
+        self.buckets.clear()
+        self.views: dict[int, Tensor] = {}
+        self.outside = [i for i in range(len(self._parameters)) if i not in layout]
+        groups = self._partition()
+        for indices in groups:
+            dtype = self._parameters[indices[0]].dtype
+            size = sum(self._parameters[i].numel() for i in indices)
+            has_header = indices is groups[-1] and dtype == torch.float32
+            flat = torch.empty(
+                size + has_header * header_capacity, dtype=dtype, device=self._device
+            )
+            exposed = flat.new_empty(0).set_(flat.untyped_storage()[: flat.nbytes])
+            self.buckets.append(GradientBucket(flat, exposed, size, indices))
+            if has_header:
+                self.header_bucket, self.header_storage = self.buckets[-1], flat[size:]
+            offset = 0
+            for i in indices:
+                # Fused optimizers assume that a gradient has its parameter's strides.
+                self.views[i] = exposed.as_strided(self._parameters[i].shape, layout[i], offset)
+                offset += self._parameters[i].numel()
+        self._storages = [storage_handle_of(b.exposed.untyped_storage()) for b in self.buckets]
+        self._own_references = self._count_references()
+
+    def _partition(self) -> list[list[int]]:
+        # As in DDP, a bucket closes after it reaches the limit. Closing it before the parameter
+        # that does not fit would often leave a bias with a collective of its own.
+        groups: list[list[int]] = []
+        filled_bytes, dtype = 0, None
+        for i in sorted(self.layout, reverse=True):
+            parameter = self._parameters[i]
+            if parameter.dtype != dtype or filled_bytes >= self._bucket_bytes:
+                groups.append([])
+                filled_bytes, dtype = 0, parameter.dtype
+            groups[-1].append(i)
+            filled_bytes += parameter.nbytes
+        return groups
+
+    def detach_kept_gradients(self) -> bool:
+        """Move the gradients that the script still holds out of the buckets, if that is possible."""
+        if (counts := self._count_references()) == self._own_references:
+            return True
+        for i, count, own in zip(list(self.views), counts, self._own_references, strict=False):
+            if count > own:
+                replacement = self.views[i].clone()
+                with suppress(RuntimeError):  # it is in an autograd graph
+                    torch.utils.swap_tensors(self.views[i], replacement)
+                    self.views[i] = replacement
+                del replacement
+        if self._count_references() == self._own_references:
+            return True
+        # A derived tensor, such as p.grad.detach(), keeps its whole bucket. Let that happen once.
+        self.publishes_copies = True
+        return False
+
+    def _count_references(self) -> list[int]:
+        """Count the references to each view, and then the tensors on each bucket's memory."""
+        tensors = map(count_storage_users, self._storages)
+        return [*map(sys.getrefcount, self.views.values()), *tensors]
+
+
+@dataclass(slots=True)
+class _Reduction:
+    """How far one step's sums have come.
+
+    Attributes:
+        overlap: Whether buckets are sent during the last backward pass.
+        filled: For each parameter, whether its view holds the step's sum so far.
+        sealed: The gradients' version counters after the previous micro-batch.
+        uncopied: After ``skip_copy``, the gradients that stay in ``p.grad``.
+    """
+
+    overlap: bool
+    filled: list[bool]
+    works: list[Work] = field(default_factory=list)
+    next_bucket: int = 0
+    sealed: list[int] | None = None
+    uncopied: dict[int, Tensor] | None = None
+
+
+@dataclass(slots=True)
+class _BackwardPass:
+    """The gradients that have arrived in one backward pass.
+
+    Attributes:
+        missing: For each bucket, the number of gradients that it still waits for.
+        deferred: The parameters whose gradients are stored when the pass ends.
+    """
+
+    is_sending: bool
+    missing: list[int]
+    seen: set[int] = field(default_factory=set)
+    deferred: list[int] = field(default_factory=list)
+
+
 class GradientReducer:
     """Accumulates the gradients of one model and sums them across workers.
 
@@ -93,10 +213,10 @@ class GradientReducer:
             )
         self.device = devices.pop()
         self._sparse_weights = find_sparse_weights(model)
-        self._bucket_bytes = bucket_bytes
+        self._memory = _BucketMemory(self.parameters, self.device, bucket_bytes)
+        self.buckets = self._memory.buckets
         self._all_reduce = all_reduce
-        self._collecting = self._sending = False
-        self._publishes_copies = False
+        self._pass: _BackwardPass | None = None
         self.is_released = False
         self.keeps_gradients = False
         self._kept: list[Tensor | None] = []
@@ -146,25 +266,23 @@ class GradientReducer:
             self.set_aside()
         for parameter in () if self.is_released else self.parameters:
             parameter.grad = None
-        is_outdated = self.layout is not self._built_layout or header_slots > self._header_capacity
-        if is_outdated or not self._detach_kept_gradients():
+        memory = self._memory
+        is_outdated = (
+            self.layout is not memory.layout or header_slots > memory.header_storage.numel()
+        )
+        if is_outdated or not memory.detach_kept_gradients():
             self._build(header_slots + _SPARE_SLOTS)
-        if header_slots != self._header_slots:
-            self._header_slots = header_slots
-            self.header = self._header_storage[:header_slots]
+        if header_slots != memory.header_slots:
+            memory.header_slots = header_slots
+            self.header = memory.header_storage[:header_slots]
             self._header_array: Any = self.header.numpy() if self.device.type == "cpu" else None
         self.header.zero_()
         if not overlap:
             for bucket in self.buckets:
                 bucket.flat.zero_()
-        self._overlap = overlap
-        self._works: list[Work] = []
-        self._next_bucket = 0
-        self._filled = [not overlap] * len(self.parameters)
-        self._sealed: list[int] | None = None
+        self._step = _Reduction(overlap, filled=[not overlap] * len(self.parameters))
         self.usage = [0] * len(self.parameters)
         self.unbucketed: dict[int, Tensor] = {}
-        self._uncopied: dict[int, Tensor] | None = None
         self.put_back()
 
     def set_aside(self) -> bool:
@@ -186,35 +304,13 @@ class GradientReducer:
                 gradient = parameter.grad
                 parameter.grad = kept.clone() if gradient is None else gradient.add_(kept)
 
-    def _detach_kept_gradients(self) -> bool:
-        """Move the gradients that the script still holds out of the buckets, if that is possible."""
-        if (counts := self._count_references()) == self._own_references:
-            return True
-        for i, count, own in zip(list(self._views), counts, self._own_references, strict=False):
-            if count > own:
-                replacement = self._views[i].clone()
-                with suppress(RuntimeError):  # it is in an autograd graph
-                    torch.utils.swap_tensors(self._views[i], replacement)
-                    self._views[i] = replacement
-                del replacement
-        if self._count_references() == self._own_references:
-            return True
-        # A derived tensor, such as p.grad.detach(), keeps its whole bucket. Let that happen once.
-        self._publishes_copies = True
-        return False
-
-    def _count_references(self) -> list[int]:
-        """Count the references to each view, and then the tensors on each bucket's memory."""
-        tensors = map(count_storage_users, self._storages)
-        return [*map(sys.getrefcount, self._views.values()), *tensors]
-
     def skip_copy(self) -> None:
         """Leave the gradients in ``p.grad``, in a step with one backward pass and no peers.
 
         Several buckets are still filled, because that frees their gradients during backward.
         """
-        if self._overlap and len(self.buckets) == 1:
-            self._uncopied = {}
+        if self._step.overlap and len(self.buckets) == 1:
+            self._step.uncopied = {}
 
     @contextmanager
     def collecting(self, *, last: bool) -> Iterator[None]:
@@ -223,36 +319,35 @@ class GradientReducer:
         Raises:
             UsageError: The gradients were modified since the previous micro-batch.
         """
-        if self._sealed is not None:
+        if self._step.sealed is not None:
             self._check_unmodified()
         for i in self.unbucketed:
             self.parameters[i].grad = None
-        self._collecting, self._sending = True, last and self._overlap
-        self._missing = [len(bucket.indices) for bucket in self.buckets]
-        self._seen: set[int] = set()
-        self._deferred: list[int] = []
+        missing = [len(bucket.indices) for bucket in self.buckets]
+        backward = self._pass = _BackwardPass(last and self._step.overlap, missing)
         self.last_unbucketed: dict[int, Tensor] = {}
         try:
             yield
         finally:
-            self._collecting = False
-        self._store(self._deferred)
-        self._store(() if self.is_released else self._outside_buckets)
+            self._pass = None
+        self._store(backward.deferred)
+        self._store(() if self.is_released else self._memory.outside)
 
     def add_zeros(self, parameters: set[Tensor]) -> None:
         """Within :meth:`collecting`, give ``parameters`` a zero gradient without running backward."""
+        assert self._pass is not None
         for i, parameter in enumerate(self.parameters):
             if parameter in parameters and parameter.grad is None:
                 is_sparse = parameter in self._sparse_weights
                 zeros = torch.zeros_like(parameter)
                 parameter.grad = zeros.to_sparse(1) if is_sparse else zeros
-                self._deferred.append(i)
+                self._pass.deferred.append(i)
 
     def seal(self) -> None:
         """Expose the partial sums for reading, and detect writes before the next micro-batch."""
         for i, gradient in self.unbucketed.items():
             self.parameters[i].grad = gradient
-        self._sealed = self._versions()
+        self._step.sealed = self._versions()
 
     def write_header(self, values: Sequence[float]) -> None:
         """Write the first slots of the header."""
@@ -263,13 +358,13 @@ class GradientReducer:
 
     def send(self, tensor: Tensor) -> None:
         """Start summing a tensor as part of this step."""
-        self._works.append(self._all_reduce(tensor))
+        self._step.works.append(self._all_reduce(tensor))
 
     def send_rest(self) -> None:
         """Send the remaining buckets and the header, which must be filled by now."""
-        while self._next_bucket < len(self.buckets):
+        while self._step.next_bucket < len(self.buckets):
             self._send_next()
-        if self._header_bucket is None:
+        if self._memory.header_bucket is None:
             self.send(self.header)
 
     def wait(self) -> None:
@@ -279,46 +374,48 @@ class GradientReducer:
             ExchangeFailed: A peer was lost. Every reduction has ended by then.
         """
         failure: ExchangeFailed | None = None
-        for work in self._works:
+        for work in self._step.works:
             try:
                 work.wait()
             except ExchangeFailed as error:
                 failure = error
-        self._works = []
+        self._step.works = []
         if failure is not None:
             raise failure
 
     def reduce_unbucketed(self, usage: Sequence[float]) -> None:
         """Sum the gradients outside the buckets, given the summed ``usage`` of all workers."""
         for i, count in enumerate(usage):
-            if count >= _SPARSE or (count and i not in self._views):
-                sparse = i in self._views or not count % _SPARSE
+            if count >= _SPARSE or (count and i not in self._memory.views):
+                sparse = i in self._memory.views or not count % _SPARSE
                 self.unbucketed[i] = self._sum(i, self.unbucketed.get(i), sparse=sparse)
 
     def gradients(self) -> list[Tensor]:
         """Return the tensors that hold the step's gradients."""
         unbucketed = [self.unbucketed[i] for i in sorted(self.unbucketed)]
-        if self._uncopied is not None:
-            return [*self._uncopied.values(), *unbucketed]
+        if self._step.uncopied is not None:
+            return [*self._step.uncopied.values(), *unbucketed]
         return [bucket.flat[: bucket.size] for bucket in self.buckets] + unbucketed
 
     def publish(self, usage: Sequence[float]) -> None:
         """Set ``p.grad`` to the reduced gradient, for each parameter that some worker used."""
-        for i, view in self._views.items():
-            if self._uncopied and i in self._uncopied:
-                self.parameters[i].grad = match_strides(self._uncopied[i], self.parameters[i])
+        memory = self._memory
+        uncopied = self._step.uncopied
+        for i, view in memory.views.items():
+            if uncopied and i in uncopied:
+                self.parameters[i].grad = match_strides(uncopied[i], self.parameters[i])
             elif usage[i] % _SPARSE:
                 parameter = self.parameters[i]
                 if i in self.unbucketed:
                     view.add_(self.unbucketed[i])
-                if parameter.stride() != self._built_layout[i]:
+                if parameter.stride() != memory.layout[i]:
                     parameter.grad = match_strides(view, parameter)
-                elif self._publishes_copies:
+                elif memory.publishes_copies:
                     parameter.grad = view.clone()
                 elif parameter.grad is not view:
                     parameter.grad = view
         for i, gradient in self.unbucketed.items():
-            if i not in self._views or not usage[i] % _SPARSE:
+            if i not in memory.views or not usage[i] % _SPARSE:
                 self.parameters[i].grad = match_strides(gradient, self.parameters[i])
 
     def clone_gradients(self) -> list[Tensor | None]:
@@ -361,57 +458,20 @@ class GradientReducer:
     def _build(self, header_capacity: int) -> None:
         """Allocate the buckets and the header for the current layout, and register the hooks."""
         self.close()
-        self._built_layout = self.layout
-        self._header_capacity, self._header_slots = header_capacity, -1
-        self._header_bucket: GradientBucket | None = None
-        self._header_storage = torch.zeros(header_capacity, dtype=torch.float32, device=self.device)
-        self.buckets: list[GradientBucket] = []
-        self._views: dict[int, Tensor] = {}
-        self._outside_buckets = [i for i in range(len(self.parameters)) if i not in self.layout]
-        groups = self._partition()
-        for number, indices in enumerate(groups):
-            dtype = self.parameters[indices[0]].dtype
-            size = sum(self.parameters[i].numel() for i in indices)
-            has_header = indices is groups[-1] and dtype == torch.float32
-            flat = torch.empty(size + has_header * header_capacity, dtype=dtype, device=self.device)
-            exposed = flat.new_empty(0).set_(flat.untyped_storage()[: flat.nbytes])
-            self.buckets.append(GradientBucket(flat, exposed, size, indices))
-            if has_header:
-                self._header_bucket, self._header_storage = self.buckets[-1], flat[size:]
-            offset = 0
-            for i in indices:
+        self._memory.allocate(self.layout, header_capacity)
+        for number, bucket in enumerate(self.buckets):
+            for i in bucket.indices:
                 parameter = self.parameters[i]
-                # Fused optimizers assume that a gradient has its parameter's strides.
-                self._views[i] = exposed.as_strided(parameter.shape, self.layout[i], offset)
-                offset += parameter.numel()
                 # A hook survives freezing, but cannot be registered on a frozen parameter.
                 requires_grad = parameter.requires_grad
                 parameter.requires_grad_(True)
-                hook = partial(self._on_gradient, i, number, indices is groups[-1])
+                hook = partial(self._on_gradient, i, number, bucket is self.buckets[-1])
                 handle = parameter.register_post_accumulate_grad_hook(hook)
                 self._hooks.append(GRADIENT_HOOKS.track(handle.remove))
                 parameter.requires_grad_(requires_grad)
-        self._storages = [
-            storage_handle_of(bucket.exposed.untyped_storage()) for bucket in self.buckets
-        ]
-        self._own_references = self._count_references()
-
-    def _partition(self) -> list[list[int]]:
-        # As in DDP, a bucket closes after it reaches the limit. Closing it before the parameter
-        # that does not fit would often leave a bias with a collective of its own.
-        groups: list[list[int]] = []
-        filled_bytes, dtype = 0, None
-        for i in sorted(self.layout, reverse=True):
-            parameter = self.parameters[i]
-            if parameter.dtype != dtype or filled_bytes >= self._bucket_bytes:
-                groups.append([])
-                filled_bytes, dtype = 0, parameter.dtype
-            groups[-1].append(i)
-            filled_bytes += parameter.nbytes
-        return groups
 
     def _on_gradient(self, i: int, bucket: int, in_last_bucket: bool, parameter: Tensor) -> None:
-        if not self._collecting:
+        if (backward := self._pass) is None:
             raise UsageError(
                 "loss.backward() was called directly in a loop that uses fleet.backward, outside the "
                 "loop or as torch.autograd.backward, so its gradient would not be "
@@ -420,26 +480,28 @@ class GradientReducer:
             )
         if in_last_bucket:
             # This bucket waits for the end of backward anyway, and one batched copy is faster.
-            self._deferred.append(i)
+            backward.deferred.append(i)
             return
-        if self._sending and i in self._seen:
+        if backward.is_sending and i in backward.seen:
             raise UsageError(
                 "A parameter received its gradient in several parts, and its bucket may already "
                 "have been sent. If you use activation checkpointing, pass use_reentrant=False."
             )
         self._store((i,))
-        if self._sending:
-            self._seen.add(i)
-            self._missing[bucket] -= 1
-            while self._missing[self._next_bucket] == 0:
+        if backward.is_sending:
+            backward.seen.add(i)
+            backward.missing[bucket] -= 1
+            while backward.missing[self._step.next_bucket] == 0:
                 self._send_next()
 
     def _store(self, indices: Sequence[int]) -> None:
         """Move the new gradients of some parameters into the step's sums."""
+        step = self._step
+        views = self._memory.views
         targets: list[Tensor] = []
         sources: list[Tensor] = []
         for i in indices:
-            parameter, view = self.parameters[i], self._views.get(i)
+            parameter, view = self.parameters[i], views.get(i)
             gradient = parameter.grad
             if gradient is None or gradient is view:
                 continue
@@ -453,28 +515,30 @@ class GradientReducer:
                     gradient = earlier + gradient if is_sparse else gradient + earlier
                 self.unbucketed[i], parameter.grad = gradient, None
                 continue
-            if self._uncopied is not None:
-                self._uncopied[i], self._filled[i] = gradient, True
+            if step.uncopied is not None:
+                step.uncopied[i], step.filled[i] = gradient, True
                 continue
             # Copying the first gradient of a step saves zeroing the bucket.
-            if self._filled[i]:
+            if step.filled[i]:
                 view.add_(gradient)
             else:
                 targets.append(view)
                 sources.append(gradient)
-                self._filled[i] = True
+                step.filled[i] = True
             parameter.grad = view
         if targets:
             copy_all(targets, sources)
 
     def _send_next(self) -> None:
-        bucket = self.buckets[self._next_bucket]
+        memory = self._memory
+        step = self._step
+        bucket = self.buckets[step.next_bucket]
         for i in bucket.indices:
-            if not self._filled[i]:
-                self._views[i].zero_()
-        size = bucket.size + (self._header_slots if bucket is self._header_bucket else 0)
+            if not step.filled[i]:
+                memory.views[i].zero_()
+        size = bucket.size + (memory.header_slots if bucket is memory.header_bucket else 0)
         self.send(bucket.flat[:size])
-        self._next_bucket += 1
+        step.next_bucket += 1
 
     def _sum(self, i: int, local: Tensor | None, *, sparse: bool) -> Tensor:
         """Sum one gradient across workers. Of a sparse one, only the rows in use travel."""
@@ -508,11 +572,11 @@ class GradientReducer:
         # A gradient set to None is harmless: the step's sum is still here.
         replaced = any(
             (gradient := p.grad) is not None
-            and gradient is not self._views.get(i)
+            and gradient is not self._memory.views.get(i)
             and gradient is not self.unbucketed.get(i)
             for i, p in enumerate(self.parameters)
         )
-        if replaced or self._sealed != self._versions():
+        if replaced or self._step.sealed != self._versions():
             raise UsageError(
                 "Gradients were modified between two micro-batches of a step, while they held only "
                 "a partial sum. Edit them under `if fleet.sync_gradients:`, and remove any "
