@@ -15,7 +15,7 @@ from shoal.errors import UsageError
 from shoal.fleet.step.combined import unwrap_optimizer
 from shoal.fleet.step.schedulers import unwrap_scheduler
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
-from shoal.sync import AllReduce, SlowMo, SyncRule
+from shoal.sync import AllReduce, SyncRule
 
 
 def reject_unknown(function: str, unknown: Mapping[str, Any]) -> None:
@@ -133,12 +133,12 @@ def check_schedule(
     schedule: Any, rule: Rule[Any], sync: object, optimizers: list[torch.optim.Optimizer]
 ) -> Schedule:
     """Return the run's schedule, after checking that it and the rules fit the optimizers."""
+    # By name, so that a run imports no other rule than its own.
+    is_slowmo = "SlowMo" in {kind.__name__ for kind in type(sync).__mro__}
     for optimizer in optimizers:
         check_optimizer(rule, optimizer)
         has_lr = all(group.get("lr") is not None for group in optimizer.param_groups)
-        if not has_lr and (
-            schedule is not None or not isinstance(rule, Unscaled) or isinstance(sync, SlowMo)
-        ):
+        if not has_lr and (schedule is not None or not isinstance(rule, Unscaled) or is_slowmo):
             raise UsageError(
                 f"{type(optimizer).__name__} has no lr, which schedule=, scaling= and SlowMo need. Omit "
                 "them, or give the optimizer an lr."

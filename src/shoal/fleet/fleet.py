@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from numbers import Integral
 from pathlib import Path
 from types import CodeType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
@@ -32,8 +32,6 @@ from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.plain_loop.batch_counter import BatchCounter
 from shoal.fleet.plain_loop.loop import PlainLoop
 from shoal.fleet.plain_loop.optimizer_proxy import OptimizerProxy
-from shoal.fleet.rounds.output_model import Which, check_which
-from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.sources.fingerprint import DataCheck
 from shoal.fleet.sources.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
@@ -45,7 +43,10 @@ from shoal.fleet.step.batch_policy import BatchPolicy
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.sync.scoring import check_probe
+
+if TYPE_CHECKING:
+    from shoal.fleet.rounds.output_model import Which
+    from shoal.fleet.rounds.score import LossSum
 
 Collate = Callable[[list[Any]], Any]
 _OPEN_FLEETS: set[Fleet] = set()
@@ -744,9 +745,15 @@ class Fleet:
         self, dataset: Any, local_batch: int, collate: Collate | None, which: Which | None
     ) -> Evaluator:
         self._check_between_steps("evaluate")
-        check_which(which, self._rounds.rule if self._rounds else None)
+        self._check_which(which)
         chunk = check_count("local_batch", local_batch)
         return Evaluator(self._strategy, dataset, local_batch=chunk, collate=collate, which=which)
+
+    def _check_which(self, which: Which | None) -> None:
+        if which is not None:
+            from shoal.fleet.rounds.output_model import check_which
+
+            check_which(which, self._rounds.rule if self._rounds else None)
 
     def probe(
         self,
@@ -772,6 +779,9 @@ class Fleet:
                 "fleet.probe() has no effect with sync=AllReduce(), whose replicas are equal. Pass "
                 "shoal.init(sync=shoal.sync.Leader(...)), or remove the call."
             )
+        from shoal.fleet.rounds.score import ProbeScorer
+        from shoal.sync.scoring import check_probe
+
         if indices is not None:
             check_probe(indices, test)
         elif len(test):
@@ -816,7 +826,7 @@ class Fleet:
                 model of the kind that ``which`` names.
         """
         if self.is_primary:
-            check_which(which, self._rounds.rule if self._rounds else None)
+            self._check_which(which)
             with self.long_operation():
                 write_weights(self._strategy.output_model(which, exchange=False), Path(path))
                 bucket_files.keep(Path(path))

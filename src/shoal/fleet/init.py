@@ -36,7 +36,6 @@ from shoal.fleet.arguments import (
 )
 from shoal.fleet.evaluation.trackers import ExperimentTrackers, check_trackers
 from shoal.fleet.fleet import Fleet, close_fleets_of
-from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.overrides.advice import AdviceRecorder, resolve_advice
 from shoal.fleet.overrides.run_overrides import (
     EndAtStep,
@@ -213,15 +212,16 @@ def init(
     world = world if world is not None else _world(device, model)
     adopt_released_methods(world)
     is_finished = isinstance(world, FinishedWorld)
-    link = group_link(world)
+    link: Any = getattr(world, "link", None)
+    group: int | None = link.group if getattr(link, "groups", 1) > 1 else None
     features = {
         Feature.ADVISED: isinstance(policy, Advised),
         Feature.DETERMINISTIC: deterministic,
         Feature.SYNC_BATCH_NORM: batch_norm == "sync",
     }
     also = [feature for feature, is_used in features.items() if is_used]
-    options.check(sync, world, has_groups=link is not None, also=also)
-    checkpoints = _checkpoints(directory, link, checkpoint_seconds, resume)
+    options.check(sync, world, has_groups=group is not None, also=also)
+    checkpoints = _checkpoints(directory, group, checkpoint_seconds, resume)
     check_batch_norm(batch_norm, world)
     move_to_device(model, optimizer, device)
     if deterministic:
@@ -278,8 +278,7 @@ def init(
         "sync": f"{sync!r} {options!r}",
         "trained_parameters": [name for name, p in model.named_parameters() if p.requires_grad],
     }
-    is_first_group = link is None or link.group == 0
-    trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=is_first_group)
+    trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=group in (None, 0))
     world.attach(replica)
     fleet = Fleet(strategy, policy=policy, trackers=trackers, carry_variables=carry_variables)
     if is_launched:
@@ -288,15 +287,12 @@ def init(
 
 
 def _checkpoints(
-    directory: str | os.PathLike[str] | None,
-    link: GroupLink | None,
-    every: float,
-    resume: bool | None,
+    directory: str | os.PathLike[str] | None, group: int | None, every: float, resume: bool | None
 ) -> Checkpointer | None:
     if directory is None:
         return None
     place = Path(directory) / "checkpoints"
-    place = place if link is None else place / f"group-{link.group}"
+    place = place if group is None else place / f"group-{group}"
     place = place / f"fleet-{sequence.number}" if sequence.number else place
     checkpoints = Checkpointer(place, every_seconds=every)
     _check_resume(checkpoints, Path(directory), resume)

@@ -6,7 +6,7 @@ import enum
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import torch
 
@@ -19,7 +19,6 @@ from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.records.describe import describe, learning_rate
 from shoal.fleet.records.recorder import RunRecorder, resize_on_resume
 from shoal.fleet.replica import Replica
-from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.checkpoint import Checkpointer
@@ -28,6 +27,9 @@ from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.scaling.schedules import Schedule
+
+if TYPE_CHECKING:
+    from shoal.fleet.rounds.driver import SyncDriver
 
 Collective = Literal["train", "evaluate", "output", "catch_up", "end", "open"]
 """What a collective is for. ``output`` exchanges an output model, and ``open`` joins any other kind."""

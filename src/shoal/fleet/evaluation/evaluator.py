@@ -13,7 +13,7 @@ import io
 import logging
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -22,12 +22,14 @@ from shoal.distributed.transfer.serialization import decode, encode
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 from shoal.fleet.checks.consistency import gather_messages
 from shoal.fleet.evaluation.metrics import MetricMerger, is_torchmetric
-from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.sources.readers import EvaluationReader
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.state.weights import eval_mode
 from shoal.fleet.step.device import to_device
 from shoal.fleet.strategies.base import SyncStrategy
+
+if TYPE_CHECKING:
+    from shoal.fleet.rounds.output_model import Which
 
 _log = logging.getLogger(__name__)
 
