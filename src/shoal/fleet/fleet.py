@@ -40,7 +40,6 @@ from shoal.fleet.state import bucket_files
 from shoal.fleet.state.plain_values import make_stateful
 from shoal.fleet.state.weights import write_weights
 from shoal.fleet.step.batch_policy import BatchPolicy
-from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
 
@@ -284,14 +283,8 @@ class Fleet:
         Raises:
             UsageError: called twice in one epoch, or after :meth:`epochs` has ended.
         """
-        source = self.source(
-            dataset,
-            local_batch=local_batch,
-            micro_batch=micro_batch,
-            num_workers=num_workers,
-            collate=collate,
-            **options,
-        )
+        options |= {"num_workers": num_workers, "collate": collate}
+        source = self.source(dataset, local_batch=local_batch, micro_batch=micro_batch, **options)
         source.require_whole_steps()
         return EpochBatches(
             self._batches(source, BatchCounter(), _find_call()),
@@ -374,9 +367,7 @@ class Fleet:
         return max(self.workers, getattr(self._world, "min_workers", 1))
 
     def _count_earlier_batches(self, source: BatchSource, workers: int) -> int:
-        if isinstance(
-            self._session.executor, LocalStepExecutor
-        ):  # Only sync points count its steps.
+        if self._session.steps_alone:  # Only sync points count its steps.
             return self._index_in_epoch + 1
         steps = self._progress.step - self._progress.epoch_start_step
         return steps * -(-source.batching.count_micro_batches(workers) // workers)
@@ -872,8 +863,8 @@ class Fleet:
                 self._rounds.flat.release()
             session.recorder.close()
             self._trackers.close(failed=not is_clean and not session.world.left)
-        if is_clean and self._loop.write_error:
-            raise ShoalError(f"{self._loop.write_error}. Free some space, and resume to write it.")
+        if is_clean and (write_error := self._loop.results.write_error):
+            raise ShoalError(f"{write_error}. Free some space, and resume to write it.")
 
     def _close_at_exit(self) -> None:
         try:

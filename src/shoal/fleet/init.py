@@ -22,27 +22,10 @@ from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.released import adopt_released_methods
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
-from shoal.fleet.arguments import (
-    as_list,
-    check_count,
-    check_model,
-    check_optimizers,
-    check_scaling,
-    check_schedule,
-    check_schedulers,
-    check_seed,
-    check_sync,
-    reject_unknown,
-)
+from shoal.fleet import arguments
 from shoal.fleet.evaluation.trackers import ExperimentTrackers, check_trackers
 from shoal.fleet.fleet import Fleet, close_fleets_of
-from shoal.fleet.overrides.advice import AdviceRecorder, resolve_advice
-from shoal.fleet.overrides.run_overrides import (
-    EndAtStep,
-    ScaledSchedule,
-    StopAtStep,
-    impose_schedule,
-)
+from shoal.fleet.overrides import run_overrides
 from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck, StretchedClock
 from shoal.fleet.records.recorder import RunRecorder
 from shoal.fleet.sequence import FinishedWorld, sequence
@@ -163,27 +146,30 @@ def init(
         16
     """
     install_excepthook()
-    reject_unknown("shoal.init", unknown)
-    check_model(model)
-    given = as_list(optimizer)
-    optimizers = check_optimizers(given, model, precision)
+    arguments.reject_unknown("shoal.init", unknown)
+    arguments.check_model(model)
+    given = arguments.as_list(optimizer)
+    optimizers = arguments.check_optimizers(given, model, precision)
     optimizer = combine(optimizers)
-    scaling = check_scaling(scaling if scaling is not None else Unscaled())
-    checked_schedule = check_schedule(schedule, scaling, sync, optimizers)
-    schedulers = check_schedulers(scheduler, optimizers)
+    scaling = arguments.check_scaling(scaling if scaling is not None else Unscaled())
+    checked_schedule = arguments.check_schedule(schedule, scaling, sync, optimizers)
+    schedulers = arguments.check_schedulers(scheduler, optimizers)
     if scheduler_steps is not None:
-        scheduler_steps = check_count("scheduler_steps", scheduler_steps)
+        scheduler_steps = arguments.check_count("scheduler_steps", scheduler_steps)
         if not schedulers:
             raise UsageError("Got scheduler_steps= without a scheduler. Also pass scheduler=.")
-    sync = check_sync(sync)
+    sync = arguments.check_sync(sync)
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     overrides = RunOverrides.from_environment()
     if overrides.schedule is not None:  # The recorded rates include the effects of both.
-        scaling, checked_schedule = Unscaled(), check_schedule(None, scaling, sync, optimizers)
+        scaling, checked_schedule = (
+            Unscaled(),
+            arguments.check_schedule(None, scaling, sync, optimizers),
+        )
     if overrides.lr_factor is not None or overrides.schedule is not None:
         # This refuses an optimizer without an lr, and keeps the factor out of ``param_groups``.
-        scaled = ScaledSchedule(checked_schedule, overrides.lr_factor or 1.0)
-        checked_schedule = check_schedule(scaled, scaling, sync, optimizers)
+        scaled = run_overrides.ScaledSchedule(checked_schedule, overrides.lr_factor or 1.0)
+        checked_schedule = arguments.check_schedule(scaled, scaling, sync, optimizers)
         schedulers = schedulers or []
     if overrides.global_batch is not None:
         batch_policy = Constant(overrides.global_batch)
@@ -197,9 +183,9 @@ def init(
         )
     directory = run_dir or os.environ.get("SHOAL_RUN_DIR")
     if isinstance(scaling, Measured):
-        scaling = resolve_advice(scaling, model, optimizers[0], directory)
+        scaling = run_overrides.resolve_advice(scaling, model, optimizers[0], directory)
     policy = _policy(batch_policy, scaling)
-    seed = None if seed is None else check_seed(seed)
+    seed = None if seed is None else arguments.check_seed(seed)
     check_precision(precision, model)
     tracker_names = check_trackers(log_with)
     checkpoint_seconds = _checkpoint_interval(checkpoint_seconds)
@@ -250,26 +236,27 @@ def init(
             settings={**settings, "device": str(device), "schedule": repr(schedule)},
         ),
     ).build()
-    replica, executor = strategy.session.replica, strategy.session.executor
+    session = strategy.session
+    replica, executor = session.replica, session.executor
     reference_batch = 0 if scaling == Unscaled() else scaling.reference_batch
     handles = list(dict.fromkeys([*optimizers, *given]))
     executor.rates.configure(handles, schedulers, reference_batch, model)
     if scheduler_steps is not None and schedulers:
-        executor.rates.clock = StretchedClock(schedulers, scheduler_steps, strategy.session)
+        executor.rates.clock = StretchedClock(schedulers, scheduler_steps, session)
     elif overrides.max_steps is None and not overrides.is_trial:
-        strategy.session.on_step.append(ScheduleLengthCheck(strategy.session))
+        session.on_step.append(ScheduleLengthCheck(session))
     if overrides.schedule is not None:
-        impose_schedule(strategy.session, overrides)
+        run_overrides.impose_schedule(session, overrides)
     executor.prepare_model(batch_norm=batch_norm, precision=precision)
-    executor.measures_noise = bool(noise_scale and directory) and strategy.session.rounds is None
-    if strategy.session.rounds is not None:
-        executor.on_unfrozen = strategy.session.rounds.add_parameters
+    executor.measures_noise = bool(noise_scale and directory) and session.rounds is None
+    if session.rounds is not None:
+        executor.on_unfrozen = session.rounds.add_parameters
     if isinstance(scaling, Measured):
-        strategy.session.on_step.append(AdviceRecorder(strategy.session, scaling.advice, policy))
+        session.on_step.append(run_overrides.AdviceRecorder(session, scaling.advice, policy))
     if overrides.stop_step is not None:
-        strategy.session.on_step.append(StopAtStep(strategy.session, overrides.stop_step))
+        session.on_step.append(run_overrides.StopAtStep(session, overrides.stop_step))
     if overrides.end_step is not None:
-        strategy.session.on_step.append(EndAtStep(strategy.session, overrides.end_step))
+        session.on_step.append(run_overrides.EndAtStep(session, overrides.end_step))
     replica.keeps_lr = keep_lr
     replica.given_seed = seed
     replica.settings = {
@@ -278,7 +265,7 @@ def init(
         "sync": f"{sync!r} {options!r}",
         "trained_parameters": [name for name, p in model.named_parameters() if p.requires_grad],
     }
-    trackers = ExperimentTrackers(tracker_names, strategy.session, may_purge=group in (None, 0))
+    trackers = ExperimentTrackers(tracker_names, session, may_purge=group in (None, 0))
     world.attach(replica)
     fleet = Fleet(strategy, policy=policy, trackers=trackers, carry_variables=carry_variables)
     if is_launched:
@@ -295,7 +282,13 @@ def _checkpoints(
     place = place if group is None else place / f"group-{group}"
     place = place / f"fleet-{sequence.number}" if sequence.number else place
     checkpoints = Checkpointer(place, every_seconds=every)
-    _check_resume(checkpoints, Path(directory), resume)
+    if resume is None:
+        resume = os.environ.get("SHOAL_RESUME") == "1"
+    if "SHOAL_CONTROL" not in os.environ and not resume and checkpoints.newest_step() >= 0:
+        raise UsageError(
+            f"run_dir {Path(directory)} holds checkpoints of an earlier run. Pass resume=True to continue "
+            "it, or choose another directory."
+        )
     return checkpoints
 
 
@@ -382,15 +375,3 @@ def _join_fleet(device: torch.device, model: nn.Module) -> World:
         device=str(device),
         min_workers=link.min_workers,
     )
-
-
-def _check_resume(checkpoints: Checkpointer, directory: Path, resume: bool | None) -> None:
-    if "SHOAL_CONTROL" in os.environ:
-        return
-    if resume is None:
-        resume = os.environ.get("SHOAL_RESUME") == "1"
-    if not resume and checkpoints.newest_step() >= 0:
-        raise UsageError(
-            f"run_dir {directory} holds checkpoints of an earlier run. Pass resume=True to continue it, "
-            "or choose another directory."
-        )

@@ -1,4 +1,19 @@
-"""The one training loop: epochs, steps, and the ways in which they end."""
+"""The one training loop: epochs, steps, and the ways in which they end.
+
+**Undoing repeated code.** A joiner, a resumed run and a retried step run code whose effect is already in
+the state, such as the top of an epoch's body. Two mechanisms take that effect back:
+
+- :meth:`TrainingLoop.copy_for_undo` copies the model, the optimizer's moments and the registered objects,
+  and :meth:`TrainingLoop.undo_repeat` restores them. The copy is as large as the state, so it is taken only
+  just before code that is known to repeat, and stays in this process. A committed step outdates it.
+- ``LearningRates.hold`` and ``rewind`` cover the groups' settings and the schedulers, which that copy leaves
+  out. They are small, so every aborted step holds them, and so does the end of every epoch's batches. That
+  record travels with the state: only with it can a joiner or a resumed run return to the rates from *before*
+  its peers ran the rest of the loop body. The next epoch outdates it.
+
+One copy cannot serve both. It would either copy the model in every epoch and into every checkpoint, or step
+a scheduler twice after a join. Where both apply, the state is restored first, and the rates afterwards.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +38,113 @@ from shoal.fleet.training_step import StepState, TrainingStep
 _log = logging.getLogger(__name__)
 
 
+class FinalResults:
+    """The finish event, the final checkpoint and the final model of a loop.
+
+    Attributes:
+        is_pending: set by a ``break``, until the script shows that no exception caused it.
+        write_error: why the disk did not take the final model, unless the launcher was told.
+    """
+
+    def __init__(self, strategy: SyncStrategy) -> None:
+        self._strategy = strategy
+        self._session = strategy.session
+        self.is_pending = False
+        self.write_error = ""
+        self._state_at_leave: dict[str, Any] | None = None
+        self._is_checkpointed = False
+        self._objects_at_stop: dict[str, Any] = {}
+
+    def checkpoint_stopped_epoch(self) -> None:
+        """Write the final checkpoint before the rest of the body, which a resume runs again.
+
+        A sync rule's final checkpoint has to follow its final exchange. It gets the registered
+        objects as they are now.
+        """
+        session = self._session
+        if session.checkpoints is None or not session.is_writer:
+            return
+        if session.rounds is None:
+            session.write_checkpoint(wait=True)
+            self._is_checkpointed = session.checkpoints.newest_step() == session.progress.step
+        else:
+            self._objects_at_stop = copy_to_host(session.replica.user_state())
+
+    def hold(self) -> None:
+        """Keep the final state for ``close``: the script may change the model before then."""
+        session = self._session
+        self.is_pending = True
+        if session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL and session.is_writer:
+            try:
+                self.claim()
+            except ResumableStop as stop:
+                # Python would ignore the error, since a `break` only discards the generator.
+                _log.error("%s", stop)
+                os._exit(stop.exit_code)
+            self._state_at_leave = session.checkpoints and session.replica.snapshot()
+        session.report("user")
+
+    def claim(self) -> None:
+        """Make sure that no other supervisor's primary writes the results and runs the final code too."""
+        session = self._session
+        if claim := getattr(getattr(session.world, "link", None), "claim_results", None):
+            try:
+                with session.recorder.busy():
+                    claim(session.progress.step)
+            except ResumableStop:
+                session.checkpoint_before_stop()
+                raise
+
+    def write(self) -> None:
+        """Write the finish event, the final checkpoint and the final model."""
+        session = self._session
+        progress = session.progress
+        state = self._state_at_leave
+        self.drop()
+        is_primary = self._strategy.is_primary
+        recorder = session.recorder
+        if session.is_writer:
+            if session.is_run_over:
+                recorder.event(
+                    {"kind": "finish", "step": progress.step, "samples": progress.cursor}
+                )
+            if self._objects_at_stop:
+                state = state or session.replica.snapshot(share_frozen=True)
+                extra: Any = state["extra"]
+                extra.update(self._objects_at_stop)
+            if not self._is_checkpointed:
+                session.write_checkpoint(wait=True, state=state)
+        self._is_checkpointed = False
+        self._objects_at_stop = {}
+        is_launched = "SHOAL_CONTROL" in os.environ
+        outcome: dict[str, object] = {"kind": "loop_end"}
+        if is_primary and session.is_run_over and recorder.run_dir is not None:
+            path = recorder.run_dir / "model.safetensors"
+            try:
+                write_final_weights(self._strategy.output_model(None, exchange=False), path)
+                outcome["model_error"] = ""
+                self.write_error = ""
+            except Exception as error:  # the script may still save the model somewhere else
+                text = f"Could not write the final model {path}: {error}"
+                outcome["model_error"] = text
+                _log.warning("%s", text)
+                if isinstance(error, OSError) and not is_launched:
+                    self.write_error = text
+        if is_launched:
+            session.world.event(outcome)
+        session.report("user")
+
+    def drop(self) -> None:
+        """Forget what :meth:`hold` has kept."""
+        self.is_pending = False
+        self._state_at_leave = None
+
+    def skip_final_model(self) -> None:
+        """Tell the launcher that no final model is due: only ``epochs``, ``steps`` and ``stop`` write one."""
+        if "SHOAL_CONTROL" in os.environ:
+            self._session.world.event({"kind": "loop_end", "model_error": ""})
+
+
 class TrainingLoop:
     """Drive one worker through epochs and steps. The strategy does all communication.
 
@@ -30,7 +152,6 @@ class TrainingLoop:
         step: the step that the user's loop holds.
         wants_checkpoint: whether to write one before the next step.
         restarts: counts :meth:`restart`. A generator from before one must not act when it is closed.
-        write_error: why the disk did not take the final model, unless the launcher was told.
     """
 
     def __init__(self, strategy: SyncStrategy) -> None:
@@ -40,15 +161,11 @@ class TrainingLoop:
         self._rates = self.session.executor.rates
         self._in_epoch = False
         self._evaluations_per_epoch = 0
-        # Set by a `break`, until the script shows that no exception caused it.
-        self._results_pending = False
-        self._state_at_leave: dict[str, Any] | None = None
+        self.results = FinalResults(strategy)
         self._generators = GlobalGenerators(self.session.progress, self.session.device)
         # The step and the state before code at the top of an epoch that runs a second time.
         self._before_repeat: tuple[int, dict[str, Any]] | None = None
         self._has_body = False
-        self._is_checkpointed = False
-        self._objects_at_stop: dict[str, Any] = {}
         self._is_checked = False
         self.session.on_step.append(self._check_storable)
         self.session.on_state_loaded.append(self._prepare_to_undo_if_behind)
@@ -57,7 +174,6 @@ class TrainingLoop:
         self._has_warned = False
         # Left the epochs alone. Only the end of the script shows whether an exception was the cause.
         self._has_left_peers = False
-        self.write_error = ""
 
     def epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
         """Yield the epochs below ``total`` that are not complete, then finish the run.
@@ -85,7 +201,7 @@ class TrainingLoop:
                 "takes the total of the whole run: pass a larger number to continue.",
                 progress.completed_epochs,
             )
-        session.clear_error()
+        session.pending_error = ""
         self._forget_epoch()
         epoch = progress.completed_epochs
         # A loop with other limits is another part of the script, whose code has not run yet.
@@ -160,8 +276,7 @@ class TrainingLoop:
             self.step.abort()
         self.restarts += 1
         self._forget_epoch()
-        self._results_pending = False
-        self._state_at_leave = None
+        self.results.drop()
         self._before_repeat = None
         session.world.rejoin()
         session.restart()
@@ -202,12 +317,12 @@ class TrainingLoop:
             self._forget_epoch()
             if not session.is_alone or session.epochs.current is not None:
                 session.raise_pending_error()
-            session.clear_error()  # alone, the same samples are drawn again
+            session.pending_error = ""  # alone, the same samples are drawn again
         if self.step is not None:
             if self.step.state is not StepState.ENDED:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
             self.step = None
-            session.exit_step()
+            session.in_step = False
             self.undo_repeat()
             self._rates.place = "between_steps"
             strategy.end_step(checkpoint=True)
@@ -270,27 +385,13 @@ class TrainingLoop:
         self._generators.end_batches()
         self._prepare_to_undo_if_behind()
         session.end_batches()
-        if progress.stopped is StopPoint.IN_EPOCH and progress.epoch == session.epochs.current:
-            self._checkpoint_stopped_epoch()
+        is_stopped = progress.stopped is StopPoint.IN_EPOCH
+        if self._has_body and is_stopped and progress.epoch == session.epochs.current:
+            self.results.checkpoint_stopped_epoch()
         session.recorder.phase("user")
         has_own_loop = session.epochs.current is None
         if progress.stopped and has_own_loop and session.lifecycle is Lifecycle.ACTIVE:
             self._finish()
-
-    def _checkpoint_stopped_epoch(self) -> None:
-        """Write the final checkpoint before the rest of the body, which a resume runs again.
-
-        A sync rule's final checkpoint has to follow its final exchange. It gets the registered
-        objects as they are now.
-        """
-        session = self.session
-        if not self._has_body or session.checkpoints is None or not session.is_writer:
-            return
-        if session.rounds is None:
-            session.write_checkpoint(wait=True)
-            self._is_checkpointed = session.checkpoints.newest_step() == session.progress.step
-        else:
-            self._objects_at_stop = copy_to_host(session.replica.user_state())
 
     def _update_rates(self, global_batch: int = 0) -> None:
         progress = self.session.progress
@@ -302,19 +403,15 @@ class TrainingLoop:
     def _forget_epoch(self) -> None:
         self.step = None
         self._in_epoch = False
-        self.session.exit_step()
+        self.session.in_step = False
 
     # Stopping and leaving
 
     def _stop_between_epochs(self, total: float) -> None:
         session = self.session
         progress = session.progress
-        if (
-            session.wants_stop
-            and session.source
-            and not progress.stopped
-            and progress.epoch < total
-        ):
+        has_epochs_left = not progress.stopped and progress.epoch < total
+        if session.wants_stop and session.source and has_epochs_left:
             self.strategy.stop(StopPoint.BETWEEN_EPOCHS)
 
     def _is_member(self, total: float) -> bool:
@@ -327,32 +424,7 @@ class TrainingLoop:
 
     def _leave(self, point: LeavePoint = LeavePoint.BETWEEN_STEPS) -> None:
         self.strategy.leave(point)
-        self._hold_results()
-
-    def _hold_results(self) -> None:
-        """Keep the final state for :meth:`close`: the script may change the model before then."""
-        session = self.session
-        self._results_pending = True
-        if session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL and session.is_writer:
-            try:
-                self._claim_results()
-            except ResumableStop as stop:
-                # Python would ignore the error, since a `break` only discards the generator.
-                _log.error("%s", stop)
-                os._exit(stop.exit_code)
-            self._state_at_leave = session.checkpoints and session.replica.snapshot()
-        session.report("user")
-
-    def _claim_results(self) -> None:
-        """Make sure that no other supervisor's primary writes the results and runs the final code too."""
-        session = self.session
-        if claim := getattr(getattr(session.world, "link", None), "claim_results", None):
-            try:
-                with session.recorder.busy():
-                    claim(session.progress.step)
-            except ResumableStop:
-                session.checkpoint_before_stop()
-                raise
+        self.results.hold()
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
@@ -418,9 +490,9 @@ class TrainingLoop:
                 self._leave()
                 self._has_left_peers = session.world.survivors > 0
             else:
-                session.mark_finished()
+                session.lifecycle = Lifecycle.FINISHED
                 self.strategy.finalize()
-                self._hold_results()
+                self.results.hold()
 
     def _warn_about_break(self) -> None:
         if not self._has_warned:
@@ -435,52 +507,11 @@ class TrainingLoop:
         session = self.session
         session.end_loop()
         if not session.has_left:
-            session.mark_finished()
+            session.lifecycle = Lifecycle.FINISHED
             self.strategy.finalize()
-        if session.is_writer and not self._results_pending:
-            self._claim_results()
-        self._write_results()
-
-    def _write_results(self) -> None:
-        """Write the finish event, the final checkpoint and the final model."""
-        session = self.session
-        strategy = self.strategy
-        progress = session.progress
-        state = self._state_at_leave
-        self._state_at_leave = None
-        self._results_pending = False
-        is_primary = strategy.is_primary
-        recorder = session.recorder
-        if session.is_writer:
-            if session.is_run_over:
-                recorder.event(
-                    {"kind": "finish", "step": progress.step, "samples": progress.cursor}
-                )
-            if self._objects_at_stop:
-                state = state or session.replica.snapshot(share_frozen=True)
-                extra: Any = state["extra"]
-                extra.update(self._objects_at_stop)
-            if not self._is_checkpointed:
-                session.write_checkpoint(wait=True, state=state)
-        self._is_checkpointed = False
-        self._objects_at_stop = {}
-        is_launched = "SHOAL_CONTROL" in os.environ
-        outcome: dict[str, object] = {"kind": "loop_end"}
-        if is_primary and session.is_run_over and recorder.run_dir is not None:
-            path = recorder.run_dir / "model.safetensors"
-            try:
-                write_final_weights(strategy.output_model(None, exchange=False), path)
-                outcome["model_error"] = ""
-                self.write_error = ""
-            except Exception as error:  # the script may still save the model somewhere else
-                text = f"Could not write the final model {path}: {error}"
-                outcome["model_error"] = text
-                _log.warning("%s", text)
-                if isinstance(error, OSError) and not is_launched:
-                    self.write_error = text
-        if is_launched:
-            session.world.event(outcome)
-        session.report("user")
+        if session.is_writer and not self.results.is_pending:
+            self.results.claim()
+        self.results.write()
 
     def close(self, *, failed: bool) -> None:
         """Keep the results of a run that ended by ``break``, unless the script ``failed``."""
@@ -488,7 +519,7 @@ class TrainingLoop:
         if not (failed or session.in_collective or session.pending_error):
             with self._logging_errors():
                 self.break_epoch()
-                if session.epochs.current is not None and not self._results_pending:
+                if session.epochs.current is not None and not self.results.is_pending:
                     self._break_epochs(session.max_epochs or math.inf)
                 elif session.lifecycle is Lifecycle.LEAVE_AT_NEXT_EPOCH:
                     self._leave()
@@ -496,16 +527,11 @@ class TrainingLoop:
                     self._stop_between_epochs(math.inf)
                     self._finish()
                 elif session.lifecycle is Lifecycle.ACTIVE and session.last_step is not None:
-                    self._end_own_loop()
-                if self._results_pending:
-                    self._write_results()
+                    self.results.skip_final_model()
+                if self.results.is_pending:
+                    self.results.write()
             if self._has_left_peers:
                 self._warn_about_break()
         session.stop_communicating()  # generators that are discarded later must not communicate
         self.step = None
-        self._state_at_leave = None
-
-    def _end_own_loop(self) -> None:
-        """Tell the launcher that no final model is due: only ``epochs``, ``steps`` and ``stop`` write one."""
-        if "SHOAL_CONTROL" in os.environ:
-            self.session.world.event({"kind": "loop_end", "model_error": ""})
+        self.results.drop()

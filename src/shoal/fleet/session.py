@@ -6,6 +6,7 @@ import enum
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 import torch
@@ -107,10 +108,6 @@ class EpochTracker:
         self.current = None
         self._exhausted = True
 
-    def leave_body(self) -> None:
-        """Leave the loop body without completing its epoch."""
-        self.current = None
-
     def draw_from(self, epoch: int) -> None:
         """Let the loop over the batches run until the cursor has left ``epoch``."""
         self.drawing = epoch
@@ -142,8 +139,8 @@ class WorkerSession:
     """The state that the training loop, the sync strategy and evaluation share.
 
     Every collective starts with :meth:`begin`, which names its kind. A worker that is healed there
-    learns its peers' kind (``replica.expected_kind``) and follows them. Other classes read this
-    state, and change it only through the methods.
+    learns its peers' kind (``replica.expected_kind``) and follows them. The loop sets the
+    plain flags itself. Whatever involves the world or several attributes is a method.
 
     State is captured only at a *step boundary*, where the script asks for a step or ends its loop. In an
     evaluation or a collective, the model may hold other weights, such as an EMA. Those calls admit no
@@ -234,8 +231,8 @@ class WorkerSession:
     def restart(self) -> None:
         """Forget an interrupted loop. Only a worker without peers can."""
         self.end_loop()
-        self.clear_error()
-        self.exit_collective()
+        self.pending_error = ""
+        self.in_collective = False
         self.start_loop()
 
     def request_stop(self) -> None:
@@ -244,7 +241,7 @@ class WorkerSession:
 
     def end_loop(self) -> None:
         """Leave the last loop body, which fulfills a request to stop."""
-        self.epochs.leave_body()
+        self.epochs.current = None
         self.stop_requested = False
 
     def defer_leave(self, *, mid_step: bool) -> None:
@@ -275,9 +272,6 @@ class WorkerSession:
 
     def mark_left(self) -> None:
         self.lifecycle = Lifecycle.LEFT
-
-    def mark_finished(self) -> None:
-        self.lifecycle = Lifecycle.FINISHED
 
     @property
     def is_alone(self) -> bool:
@@ -448,9 +442,8 @@ class WorkerSession:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
         self.in_collective = True
         if self.checkpoints is not None:
-            self.checkpoints.write_once(
-                lambda: self.replica.snapshot(share_frozen=True), self.progress.step
-            )
+            snapshot = partial(self.replica.snapshot, share_frozen=True)
+            self.checkpoints.write_once(snapshot, self.progress.step)
 
     def notify_state_loaded(self) -> None:
         for callback in self.on_state_loaded:
@@ -491,9 +484,6 @@ class WorkerSession:
             self.stop_communicating()
             self.disconnect()
 
-    def clear_error(self) -> None:
-        self.pending_error = ""
-
     def raise_pending_error(self) -> NoReturn:
         raise UsageError(
             f"Cannot continue training: {self.pending_error} and your loop caught it. Continuing would "
@@ -517,11 +507,8 @@ class WorkerSession:
 
     def defer_stop(self, stop: ResumableStop) -> bool:
         """Keep an error for the next step boundary if its checkpoint has to wait. Return whether."""
-        if (
-            self.lifecycle is Lifecycle.ACTIVE
-            and self.checkpoints
-            and self._may_have_swapped_weights
-        ):
+        can_wait = self.lifecycle is Lifecycle.ACTIVE and self.checkpoints is not None
+        if can_wait and self._may_have_swapped_weights:
             self._deferred_stop = stop
             self.in_collective = False
         return self._deferred_stop is stop
@@ -604,13 +591,6 @@ class WorkerSession:
         self.in_step = True
         self._notify_ranks_used()
 
-    def exit_step(self) -> None:
-        self.in_step = False
-
-    def count_evaluation(self) -> None:
-        """Count an evaluation, unless it is inside a step."""
-        self.evaluations += not self.in_step
-
     def record_step(self, step: CommittedStep, *, samples: int | None = None) -> None:
         """Write a committed step's metrics, and the run's configuration when it is new."""
         assert self.source is not None
@@ -647,11 +627,8 @@ class WorkerSession:
     def write_checkpoint(self, *, wait: bool, state: dict[str, Any] | None = None) -> None:
         """Write ``state``, by default the replica's current one."""
         if self.checkpoints is not None:
-            self.checkpoints.write(
-                lambda: state or self.replica.snapshot(share_frozen=True),
-                self.progress.step,
-                wait=wait,
-            )
+            snapshot = partial(self.replica.snapshot, share_frozen=True)
+            self.checkpoints.write(lambda: state or snapshot(), self.progress.step, wait=wait)
 
 
 def _sum_parameters(model: torch.nn.Module) -> list[int]:

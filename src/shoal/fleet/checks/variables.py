@@ -30,13 +30,13 @@ from shoal._support.torch_internals import (
     own_buffers,
     own_modules,
     own_parameters,
+    tree_leaves,
     version_of,
 )
 from shoal._support.trees import checksum, list_tensors
 from shoal.data.loaders import LoaderSettings
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
-from shoal.fleet.checks.loop_variables import LoopVariables, is_plain
 from shoal.fleet.script.stack import MODULE_INTERNALS, Scope, list_attributes
 from shoal.fleet.script.variable_use import (
     Use,
@@ -106,6 +106,85 @@ class _Variable:
         )
 
 
+class LoopVariables:
+    """Carries, or reports, the variables through which one batch of an epoch affects the later ones.
+
+    Such a variable is set again for every epoch, like the count of batches since the last update. It matters
+    only to a worker that starts inside an epoch. That worker receives the run's state before it has run the
+    code that sets the variable, so the value waits until the batches begin.
+
+    Attributes:
+        unequal: the keys of those that differ between workers, which are not carried.
+    """
+
+    def __init__(self, session: WorkerSession, *, carries: bool) -> None:
+        self._session = session
+        self._stack = session.executor.rates.script
+        self._carries = carries
+        self._scopes: dict[str, Scope] = {}  # by key, which is the name without dots
+        self._epoch: int | None = None
+        self._waiting: Mapping[str, Any] | None = None
+        self.unequal: set[str] = set()
+
+    def begin_batches(self, variables: Iterable[tuple[Scope, str]]) -> None:
+        """Note the variables, and give them the run's values if it is inside this epoch."""
+        progress = self._session.progress
+        current = self._session.epochs.current
+        is_first = self._epoch is None
+        self._epoch = progress.epoch if current is None else current
+        self._scopes = {name.replace(".", "/"): scope for scope, name in variables}
+        waiting = self._waiting
+        self._waiting = None
+        loaded = waiting["values"] if waiting and waiting["epoch"] == self._epoch else {}
+        self.assign(loaded)
+        lost = [key.replace("/", ".") for key in self._scopes if key not in loaded]
+        if lost and is_first and (progress.offset or progress.epoch > self._epoch):
+            _log.warning(
+                "This worker continues inside epoch %d without what the earlier batches added to %s. %s",
+                self._epoch,
+                ", ".join(lost),
+                "Only values that are equal on all workers are carried, so reduce them in every batch."
+                if self._carries
+                else "To carry that, pass carry_variables=True to shoal.init or the adapter.",
+            )
+
+    def read(self) -> Iterator[tuple[str, Any, Any]]:
+        """Yield each carried variable's key, the object that holds it or None, and its value."""
+        for key, scope in self._scopes.items() if self._carries else ():
+            holder, _, name = key.rpartition("/")
+            values = self._stack.read(scope)
+            owner = values.get(holder)
+            values = list_attributes(owner) if holder else values
+            if name in values and key not in self.unequal:
+                yield key, owner, values[name]
+
+    def assign(self, values: Mapping[str, Any]) -> None:
+        for key, owner, own in self.read():
+            if key in values:
+                # Without originals, nothing is written into a tensor that may belong to a batch.
+                value = ValueState().load(own, values[key], self._session.device)
+                if owner is None:
+                    self._stack.assign(self._scopes[key], key, value)
+                else:
+                    setattr(owner, key.rpartition("/")[2], value)
+
+    def state_dict(self) -> dict[str, Any]:
+        values = {key: {"value": value} for key, _, value in self.read() if is_plain(value)}
+        own = {"epoch": self._epoch, "values": values}
+        return {**(self._waiting or own), "unequal": sorted(self.unequal)}
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        self.unequal = set(state_dict["unequal"])
+        self._waiting = None if state_dict["epoch"] == self._epoch else state_dict
+        if self._waiting is None:
+            self.assign(state_dict["values"])
+
+
+def is_plain(value: Any) -> bool:
+    """Whether it is a number, a tensor or None, or a built-in container of those."""
+    return all(isinstance(v, int | float | Tensor | np.generic | None) for v in tree_leaves(value))
+
+
 class ScriptVariables:
     """Watches the script's variables. With ``carries``, it is also a registered object.
 
@@ -117,7 +196,8 @@ class ScriptVariables:
         self._session = session
         self._stack = session.executor.rates.script
         self._carries = carries
-        self._variables: dict[str, _Variable] | None = None
+        self._has_started = False
+        self._variables: dict[str, _Variable] = {}
         self._in_loop = LoopVariables(session, carries=carries)
         self.carries_counter = False
         self._data: list[Any] = []
@@ -134,7 +214,7 @@ class ScriptVariables:
         Args:
             is_epoch_loop: whether the script is at its outermost training loop.
         """
-        is_first = self._variables is None
+        is_first = not self._has_started
         self._stack.thread = threading.get_ident()
         kept = {v.key: v for v, _, _ in self._list_changed()}
         carried = self._find_carried()
@@ -148,6 +228,7 @@ class ScriptVariables:
                 found += self._note(module, (name,), value, None, carried, prefix=f"{prefix}.")
         # Of two variables with one name, the inner one is kept.
         self._variables = {variable.key: variable for variable in reversed(found)} | kept
+        self._has_started = True
         if is_first and self._carries:
             self._session.executor.registered_buffers.modules += self._list_other_modules()
             self._session.replica.register(REGISTERED_NAME, self)
@@ -156,7 +237,7 @@ class ScriptVariables:
     def _list_other_modules(self) -> list[nn.Module]:
         """Return the modules in variables, such as a loss or a teacher, that share nothing with the model."""
         scopes: dict[Scope, dict[str, Any]] = {}
-        values = (self._read(v.home, v.path, scopes)[1] for v in (self._variables or {}).values())
+        values = (self._read(v.home, v.path, scopes)[1] for v in self._variables.values())
         modules = {id(value): value for value in values if issubclass(type(value), nn.Module)}
         carried = self._find_carried()
         return [m for m in modules.values() if carried.isdisjoint(map(id, m.modules()))]
@@ -320,7 +401,7 @@ class ScriptVariables:
     def list_state(self, also: Container[str] = ()) -> dict[str, Any]:
         """Return the values of the variables that have changed and hold state, and of those in ``also``."""
         scopes: dict[Scope, dict[str, Any]] = {}
-        named = (v for v in (self._variables or {}).values() if v.name in also)
+        named = (v for v in self._variables.values() if v.name in also)
         values = {
             v.name: value
             for v in named
@@ -333,13 +414,9 @@ class ScriptVariables:
 
     def begin_step(self, data: LoaderSettings, *, begins_batches: bool) -> None:
         """Look at the variables if that is due. shoal itself keeps the place in the ``data``."""
-        self._data = [
-            data.dataset,
-            data.sampler,
-            data.generator,
-            getattr(data.sampler, "sampler", None),
-        ]
-        if self._variables is None:
+        inner_sampler = getattr(data.sampler, "sampler", None)
+        self._data = [data.dataset, data.sampler, data.generator, inner_sampler]
+        if not self._has_started:
             self.start(is_epoch_loop=False)
         if begins_batches:
             self._in_loop.begin_batches(self._list_loop_variables())
@@ -352,7 +429,7 @@ class ScriptVariables:
         """Yield those that nothing else carries or reports."""
         found = [(s, name) for s in self._stack.list_scopes() for name in list_loop_variables(s)]
         carried = self._find_carried() if found else set()
-        noted = {(v.home, v.name): v for v in (self._variables or {}).values()}
+        noted = {(v.home, v.name): v for v in self._variables.values()}
         for scope, name in found:
             owner, value = self._read(scope, name.split("."), {})
             self.carries_counter |= self._carries and type(value) is int
@@ -445,7 +522,7 @@ class ScriptVariables:
         if entry.startswith("loop.values."):
             self._in_loop.unequal.add(entry.split(".")[2])
         key = entry.split(".")[1] if entry.startswith("values.") else ""
-        variable = (self._variables or {}).get(key)
+        variable = self._variables.get(key)
         if variable is not None and key not in self._unequal:
             self._unequal.add(key)
             if self._session.is_writer and variable.use is not Use.DISPLAY:
@@ -458,8 +535,7 @@ class ScriptVariables:
 
     def state_dict(self) -> dict[str, Any]:
         scopes = self._stack.list_scopes()
-        variables = self._variables or {}
-        homes = {key: variables[key].home for key in self._last_state.keys() & variables.keys()}
+        homes = {key: v.home for key, v in self._variables.items() if key in self._last_state}
         returned = (
             k for k, h in homes.items() if isinstance(h, Scope) and h.function and h not in scopes
         )
@@ -489,7 +565,7 @@ class ScriptVariables:
                 is_nan = first == "nan" and variable.kind is not str
                 values.setdefault(variable.key, {"value": float("nan") if is_nan else first})
         for key, saved in values.items():
-            variable = (self._variables or {}).get(key)
+            variable = self._variables.get(key)
             if variable is None or variable.state is None:
                 _log.warning("The run's state has the variable %r, which this script lacks.", key)
                 continue
@@ -516,16 +592,15 @@ class ScriptVariables:
         in_loop = {k: {"value": _copy(v)} for k, _, v in self._in_loop.read() if _is_small(v)}
         copies = [
             (v, _copy(value))
-            for v in (self._variables or {}).values()
+            for v in self._variables.values()
             if v.use in (Use.STATE, Use.DISPLAY) or (v.use is None and v.kind in (int, float))
             if _is_small(value := self._read(v.home, v.path, scopes)[1])
         ]
 
         def restore() -> None:
             if self._session.progress.step == step:  # A healed worker has its peers' values.
-                list(
-                    self._list_changed()
-                )  # It classifies those that have changed for the first time.
+                # This classifies those that have changed for the first time.
+                list(self._list_changed())
                 for variable, value in copies:
                     if variable.use in (Use.STATE, Use.DISPLAY):
                         self._load(variable, {"value": value})

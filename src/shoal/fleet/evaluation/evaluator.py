@@ -235,7 +235,7 @@ def run_rounds(
         else:
             session.fail(call, error)
         raise
-    session.count_evaluation()
+    session.evaluations += not session.in_step
     session.recorder.phase("user")
     return state.finished if state.calls == calls + 1 and state.finished else None
 

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.memory import available_memory_bytes
-from shoal._support.tensors import byte_view
+from shoal._support.trees import read_bytes
 from shoal.distributed.transfer.serialization import copy_tensor_to_host
 
 _log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class StagingBuffers:
     returns to the operating system when its tensor is freed.
     """
 
-    def __init__(self, tensors: Iterable[object] = ()) -> None:
+    def __init__(self, tensors: Iterable[Tensor] = ()) -> None:
         sizes = _list_sizes(tensors)
         self._free: defaultdict[int, list[mmap.mmap]] = defaultdict(list)
         self._copies: dict[Hashable, Tensor] = {}
@@ -148,7 +148,7 @@ class StagingFile:
         if stop > len(self._memory):
             raise OSError("The state has grown.")
         # On a full disk, write() raises an error where the mapping would raise SIGBUS.
-        rest = byte_view(tensor.cpu().resolve_neg()).numpy().data
+        rest = read_bytes(tensor.cpu().resolve_neg())
         while rest:
             rest = rest[os.pwrite(self._descriptor, rest, stop - len(rest)) :]
         self._used_bytes = _round_to_pages(stop)
@@ -158,7 +158,7 @@ class StagingFile:
         return flat.view(tensor.shape)
 
 
-def open_staging_file(tensors: Iterable[object], directory: Path | None) -> StagingFile | None:
+def open_staging_file(tensors: Iterable[Tensor], directory: Path | None) -> StagingFile | None:
     """Return a file in ``directory`` for a copy of ``tensors``, if memory is short and it can be made."""
     length_bytes = sum(map(_round_to_pages, _list_sizes(tensors).values()))
     if directory is None or length_bytes < LARGE_STATE_BYTES:
@@ -179,8 +179,8 @@ def release_staged_pages() -> None:
             memory.madvise(mmap.MADV_DONTNEED)
 
 
-def _list_sizes(tensors: Iterable[object]) -> dict[Hashable, int]:
-    return {_identify(t): t.nbytes for t in tensors if isinstance(t, Tensor) and _is_large(t)}
+def _list_sizes(tensors: Iterable[Tensor]) -> dict[Hashable, int]:
+    return {_identify(t): t.nbytes for t in tensors if _is_large(t)}
 
 
 def _round_to_pages(length_bytes: int) -> int:

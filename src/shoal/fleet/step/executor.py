@@ -514,11 +514,8 @@ class StepExecutor:
     @property
     def _is_like_ddp(self) -> bool:
         """Whether each worker has one batch, that of its DDP rank, so that rank 0's statistics count."""
-        is_single = (
-            max(self._attempt.plan.all_shares, default=0)
-            == len(self._attempt.plan.micro_batches)
-            == 1
-        )
+        plan = self._attempt.plan
+        is_single = max(plan.all_shares, default=0) == len(plan.micro_batches) == 1
         return self.has_ddp_batches and is_single and not self._deterministic
 
     @property
