@@ -66,15 +66,15 @@ class Journal:
             if self._fd < 0:
                 raise ValueError(f"{self.path}: the journal is closed")
             try:
-                written = os.write(self._fd, line)
+                if (written := os.write(self._fd, line)) != len(line):
+                    raise OSError(
+                        f"{self.path}: only {written} of {len(line)} bytes were written. Is the disk full?"
+                    )
             except OSError:
-                self._roll_back()
+                # If this fails too, readers skip the incomplete last line and reopening removes it.
+                with contextlib.suppress(OSError):
+                    os.ftruncate(self._fd, self._end)
                 raise
-            if written != len(line):
-                self._roll_back()
-                raise OSError(
-                    f"{self.path}: only {written} of {len(line)} bytes were written. Is the disk full?"
-                )
             self._end += written
 
     def close(self) -> None:
@@ -89,11 +89,6 @@ class Journal:
 
     def __exit__(self, *_exc: object) -> None:
         self.close()
-
-    def _roll_back(self) -> None:
-        # If this fails too, readers skip the incomplete last line and reopening removes it.
-        with contextlib.suppress(OSError):
-            os.ftruncate(self._fd, self._end)
 
 
 class JournalTail:

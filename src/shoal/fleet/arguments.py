@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
@@ -133,12 +134,11 @@ def check_schedule(
     schedule: Any, rule: Rule[Any], sync: object, optimizers: list[torch.optim.Optimizer]
 ) -> Schedule:
     """Return the run's schedule, after checking that it and the rules fit the optimizers."""
-    # By name, so that a run imports no other rule than its own.
-    is_slowmo = "SlowMo" in {kind.__name__ for kind in type(sync).__mro__}
     for optimizer in optimizers:
         check_optimizer(rule, optimizer)
-        has_lr = all(group.get("lr") is not None for group in optimizer.param_groups)
-        if not has_lr and (schedule is not None or not isinstance(rule, Unscaled) or is_slowmo):
+        if all(group.get("lr") is not None for group in optimizer.param_groups):
+            continue
+        if schedule is not None or not isinstance(rule, Unscaled) or _is_slowmo(sync):
             raise UsageError(
                 f"{type(optimizer).__name__} has no lr, which schedule=, scaling= and SlowMo need. Omit "
                 "them, or give the optimizer an lr."
@@ -153,6 +153,12 @@ def check_schedule(
             f"to a factor, got {schedule!r}. Pass a torch scheduler as scheduler=."
         )
     return schedules.FunctionSchedule(schedule)
+
+
+def _is_slowmo(sync: object) -> bool:
+    """Answer without importing the rule, which a run that uses it has already done."""
+    module = sys.modules.get("shoal.sync.slowmo")
+    return module is not None and isinstance(sync, module.SlowMo)
 
 
 def check_schedulers(given: object, optimizers: list[torch.optim.Optimizer]) -> list[Any] | None:

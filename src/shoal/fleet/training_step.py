@@ -39,10 +39,9 @@ class TrainingStep:
     """
 
     def __init__(
-        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators | None = None
+        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators
     ) -> None:
-        session = strategy.session
-        self._generators = generators or GlobalGenerators(session.progress, session.device)
+        self._generators = generators
         self._strategy = strategy
         self._session = strategy.session
         self._plan = plan

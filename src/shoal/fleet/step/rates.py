@@ -16,28 +16,24 @@ import copy
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal
-from weakref import WeakValueDictionary
 
 from torch import Tensor
 from torch.optim import Optimizer
 
-from shoal._support.torch_internals import SCHEDULER_MARK, STEPPED_MARK
+from shoal._support.torch_internals import STEPPED_MARK
 from shoal.errors import UsageError
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.step.combined import list_wrapped
 from shoal.fleet.step.packing import is_plain
 from shoal.fleet.step.schedulers import (
     SchedulerClock,
+    SchedulerFinder,
     SchedulerState,
-    select_schedulers,
     unwrap_scheduler,
 )
 from shoal.scaling.recorded import Settings
 
 logger = logging.getLogger(__name__)
-
-# How many attributes or items away from one of the script's variables a search enters a library's object.
-_SEARCH_DEPTH = 4
 
 # The entries of parameter groups and scheduler states that are proportional to the base rate.
 _RATE_KEYS = {
@@ -68,14 +64,8 @@ class LearningRates:
         self.place: Literal["outside", "between_steps", "in_step"] = "outside"
         self._base: list[float] = []
         self._shown: list[Any] = []
-        self._handles: Sequence[Optimizer] = ()
-        self._named: dict[str, Any] = {}
-        self._found: WeakValueDictionary[str, Any] = WeakValueDictionary()
         self.script = ScriptStack()
-        self._model: object = None
-        self._has_searched = False
-        self._has_seen_scheduler = False
-        self._ambiguous: set[str] = set()
+        self._finder = SchedulerFinder(self.script, self._hand_over)
         self.clock: SchedulerClock | None = None
         self.imposed: Callable[[], Settings] | None = None
         self._own_rates: list[float] = []  # which the script goes on to see
@@ -93,20 +83,20 @@ class LearningRates:
         model: object = None,
     ) -> None:
         """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
-        self._handles = list_wrapped(handles)
-        self._model = model
+        self._finder.handles = list_wrapped(handles)
+        self._finder.model = model
         if schedulers is not None:
             self._hand_over()
         if schedulers:
             self.clock = SchedulerClock(schedulers, reference_batch)
-            self._named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
+            self._finder.named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
 
     def track(self, name: str, scheduler: Any) -> None:
         """Take note of a registered scheduler, unless it belongs to another optimizer."""
         scheduler = unwrap_scheduler(scheduler)
-        if getattr(scheduler, "optimizer", None) in self._handles:
-            self._named[name] = scheduler
-            self._has_searched = False
+        if getattr(scheduler, "optimizer", None) in self._finder.handles:
+            self._finder.named[name] = scheduler
+            self._finder.has_searched = False
             self._hand_over()
 
     @property
@@ -129,7 +119,7 @@ class LearningRates:
 
     def scale(self, factor: float, multiplier: float) -> list[float]:
         """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
-        if not self._has_searched and factor * multiplier != 1 and not self.is_user_owned:
+        if not self._finder.has_searched and factor * multiplier != 1 and not self.is_user_owned:
             self.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
         rates = self._own_rates = self.unscaled()
         if self.imposed is not None:
@@ -177,7 +167,7 @@ class LearningRates:
         if self.is_user_owned:
             return
         self.is_user_owned = True
-        self._has_searched = False
+        self._finder.has_searched = False
         for i, base in enumerate(self.base):
             group, shown = self._optimizer.param_groups[i], self._shown[i]
             if shown == base:
@@ -202,61 +192,23 @@ class LearningRates:
     # Schedulers
 
     def search(self, *, is_thorough: bool = False) -> None:
-        """Look for unregistered schedulers in the script's variables.
-
-        The first search and a thorough one also look inside the variables' objects and the model.
-        The first follows containers, modules and the script's own objects to any depth.
-        """
-        depth = _SEARCH_DEPTH if is_thorough or not self._has_searched else 0
-        roots = [*self.script.list_values(), self._model]
-        objects = self.script.reach(roots, depth, follows_own=not self._has_searched)
-        # One that is out of sight stays, unless another has taken its place.
-        visible = {*map(id, objects)}
-        candidates: dict[str, list[Any]] = {}
-        for scheduler in select_schedulers([*objects, *self.list_schedulers()], self._handles):
-            self._hand_over()
-            if scheduler not in self._named.values():
-                index = self._handles.index(scheduler.optimizer)
-                name = f"{type(scheduler).__name__} of optimizer {index}"
-                if id(scheduler) in visible or name not in candidates:
-                    candidates.setdefault(name, []).append(scheduler)
-        self._found.clear()
-        for name, (scheduler, *others) in candidates.items():
-            if others and name not in self._ambiguous:
-                self._ambiguous.add(name)
-                logger.warning(
-                    "There is more than one %s, so joiners and resumes cannot restore their state. "
-                    "Call fleet.register(name, scheduler) for each.",
-                    name,
-                )
-            elif not others and (depth or name not in self._ambiguous):
-                self._found[name] = scheduler
-        self._has_searched = True
-        self._has_seen_scheduler |= bool(candidates or self._named)
-        # torch's schedulers leave this mark on their optimizer.
-        is_marked = any(hasattr(handle.step, SCHEDULER_MARK) for handle in self._handles)
-        if depth and is_marked and not self._has_seen_scheduler:
-            self._has_seen_scheduler = True
-            logger.warning(
-                "The optimizer has had a scheduler that is in none of the script's variables, so joiners "
-                "and resumes cannot restore its state. If it is still in use, add "
-                '`fleet.register("scheduler", scheduler)` before the loop.'
-            )
+        """Look for unregistered schedulers in the script's variables."""
+        self._finder.search(is_thorough=is_thorough)
 
     def list_schedulers(self) -> list[Any]:
         """Return the schedulers that are registered or have been found."""
-        return [*self._named.values(), *self._found.values()]
+        return self._finder.list_all()
 
     def list_objects(self) -> list[Any]:
         """Return the optimizers and schedulers whose state is carried."""
         self._detect_writes()
         if self.is_user_owned:
             self.search()
-        return [*self._handles, *self.list_schedulers()]
+        return [*self._finder.handles, *self.list_schedulers()]
 
     def mark_stepped(self) -> None:
         """Avoid torch's warning about the order of calls, after an update that it did not see."""
-        for handle in self._handles:
+        for handle in self._finder.handles:
             vars(handle)[STEPPED_MARK] = True
 
     # Rewinding
@@ -330,7 +282,7 @@ class LearningRates:
         self._detect_writes()
         if self.is_user_owned:
             self.search()
-        schedulers = dict(sorted({**self._found, **self._named}.items()))
+        schedulers = dict(sorted(self._finder.by_name().items()))
         indices = {id(group): i for i, group in enumerate(self._optimizer.param_groups)}
         return {
             "is_user_owned": self.is_user_owned,
@@ -366,10 +318,10 @@ class LearningRates:
             return []
         self.is_user_owned = True
         self.mark_stepped()
-        if state["schedulers"].keys() - {*self._named, *self._found}:
-            self._has_searched = False
+        if state["schedulers"].keys() - self._finder.by_name().keys():
+            self._finder.has_searched = False
             self.search()
-        schedulers = {**self._found, **self._named}
+        schedulers = self._finder.by_name()
         for name in schedulers.keys() & state["schedulers"].keys():
             SchedulerState(schedulers[name]).load_state_dict(state["schedulers"][name])
         if self.clock is not None and state["clock"]:

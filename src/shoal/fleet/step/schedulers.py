@@ -4,16 +4,25 @@ from __future__ import annotations
 
 import copy
 import functools
-from collections.abc import Iterable, Mapping, Sequence
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 from torch import Tensor
+from torch.optim import Optimizer
 
 from shoal._support.tensors import states_equal
-from shoal._support.torch_internals import inner_schedulers_of
+from shoal._support.torch_internals import SCHEDULER_MARK, inner_schedulers_of
 from shoal.errors import UsageError
+from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.step.plan import StepPlan
+
+logger = logging.getLogger(__name__)
+
+# How many attributes or items away from one of the script's variables a search enters a library's object.
+_SEARCH_DEPTH = 4
 
 
 def is_scheduler(obj: object) -> bool:
@@ -35,7 +44,7 @@ def unwrap_scheduler(scheduler: Any) -> Any:
     return scheduler.scheduler if type(scheduler).__name__ == "AcceleratedScheduler" else scheduler
 
 
-def select_schedulers(objects: Iterable[Any], optimizers: Sequence[object]) -> list[Any]:
+def _select_outermost(objects: Iterable[Any], optimizers: Sequence[object]) -> list[Any]:
     """Return those of ``objects`` that are outermost schedulers of ``optimizers``."""
     found = {
         id(each): each
@@ -44,6 +53,75 @@ def select_schedulers(objects: Iterable[Any], optimizers: Sequence[object]) -> l
     }
     nested = {id(inner) for outer in found.values() for inner in inner_schedulers_of(outer)}
     return [scheduler for key, scheduler in found.items() if key not in nested]
+
+
+class SchedulerFinder:
+    """Knows an optimizer's schedulers. It calls ``on_found`` for each one that a search meets.
+
+    Attributes:
+        handles: The optimizers and wrappers that the script holds.
+        named: The schedulers that the script has registered, or passed to ``shoal.init``.
+        has_searched: Clear it to make the next search a first one.
+    """
+
+    def __init__(self, script: ScriptStack, on_found: Callable[[], None]) -> None:
+        self._script = script
+        self._on_found = on_found
+        self.handles: Sequence[Optimizer] = ()
+        self.model: object = None
+        self.named: dict[str, Any] = {}
+        self.has_searched = False
+        self._found: WeakValueDictionary[str, Any] = WeakValueDictionary()
+        self._has_seen_scheduler = False
+        self._ambiguous: set[str] = set()
+
+    def list_all(self) -> list[Any]:
+        return [*self.named.values(), *self._found.values()]
+
+    def by_name(self) -> dict[str, Any]:
+        return {**self._found, **self.named}
+
+    def search(self, *, is_thorough: bool) -> None:
+        """Look for unregistered schedulers in the script's variables.
+
+        The first search and a thorough one also look inside the variables' objects and the model.
+        The first follows containers, modules and the script's own objects to any depth.
+        """
+        depth = _SEARCH_DEPTH if is_thorough or not self.has_searched else 0
+        roots = [*self._script.list_values(), self.model]
+        objects = self._script.reach(roots, depth, follows_own=not self.has_searched)
+        # One that is out of sight stays, unless another has taken its place.
+        visible = {*map(id, objects)}
+        candidates: dict[str, list[Any]] = {}
+        for scheduler in _select_outermost([*objects, *self.list_all()], self.handles):
+            self._on_found()
+            if scheduler not in self.named.values():
+                index = self.handles.index(scheduler.optimizer)
+                name = f"{type(scheduler).__name__} of optimizer {index}"
+                if id(scheduler) in visible or name not in candidates:
+                    candidates.setdefault(name, []).append(scheduler)
+        self._found.clear()
+        for name, (scheduler, *others) in candidates.items():
+            if others and name not in self._ambiguous:
+                self._ambiguous.add(name)
+                logger.warning(
+                    "There is more than one %s, so joiners and resumes cannot restore their state. "
+                    "Call fleet.register(name, scheduler) for each.",
+                    name,
+                )
+            elif not others and (depth or name not in self._ambiguous):
+                self._found[name] = scheduler
+        self.has_searched = True
+        self._has_seen_scheduler |= bool(candidates or self.named)
+        # torch's schedulers leave this mark on their optimizer.
+        is_marked = any(hasattr(handle.step, SCHEDULER_MARK) for handle in self.handles)
+        if depth and is_marked and not self._has_seen_scheduler:
+            self._has_seen_scheduler = True
+            logger.warning(
+                "The optimizer has had a scheduler that is in none of the script's variables, so joiners "
+                "and resumes cannot restore its state. If it is still in use, add "
+                '`fleet.register("scheduler", scheduler)` before the loop.'
+            )
 
 
 class SchedulerClock:
