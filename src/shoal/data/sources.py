@@ -189,7 +189,8 @@ class _Columns:
 
     def __init__(self, columns: _Column | tuple[_Column, ...] | Mapping[object, _Column]) -> None:
         self._columns = dict(columns.items()) if isinstance(columns, Mapping) else columns
-        self._members = [column for _, column in list_children(self._columns) or [(0, columns)]]
+        named: Any = list_children(self._columns) or [(0, columns)]
+        self._members: list[_Column] = [column for _, column in named]
         lengths = [len(column) for column in self._members]
         if len(set(lengths)) > 1:
             raise UsageError(
