@@ -39,9 +39,10 @@ class TrainingStep:
     """
 
     def __init__(
-        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators
+        self, strategy: SyncStrategy, plan: StepPlan, generators: GlobalGenerators | None = None
     ) -> None:
-        self._generators = generators
+        session = strategy.session
+        self._generators = generators or GlobalGenerators(session.progress, session.device)
         self._strategy = strategy
         self._session = strategy.session
         self._plan = plan
