@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
@@ -15,7 +16,7 @@ from shoal.errors import UsageError
 from shoal.fleet.step.combined import unwrap_optimizer
 from shoal.fleet.step.schedulers import unwrap_scheduler
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
-from shoal.sync import AllReduce, SlowMo, SyncRule
+from shoal.sync import AllReduce, SyncRule
 
 
 def reject_unknown(function: str, unknown: Mapping[str, Any]) -> None:
@@ -135,10 +136,9 @@ def check_schedule(
     """Return the run's schedule, after checking that it and the rules fit the optimizers."""
     for optimizer in optimizers:
         check_optimizer(rule, optimizer)
-        has_lr = all(group.get("lr") is not None for group in optimizer.param_groups)
-        if not has_lr and (
-            schedule is not None or not isinstance(rule, Unscaled) or isinstance(sync, SlowMo)
-        ):
+        if all(group.get("lr") is not None for group in optimizer.param_groups):
+            continue
+        if schedule is not None or not isinstance(rule, Unscaled) or _is_slowmo(sync):
             raise UsageError(
                 f"{type(optimizer).__name__} has no lr, which schedule=, scaling= and SlowMo need. Omit "
                 "them, or give the optimizer an lr."
@@ -153,6 +153,12 @@ def check_schedule(
             f"to a factor, got {schedule!r}. Pass a torch scheduler as scheduler=."
         )
     return schedules.FunctionSchedule(schedule)
+
+
+def _is_slowmo(sync: object) -> bool:
+    """Answer without importing the rule, which a run that uses it has already done."""
+    module = sys.modules.get("shoal.sync.slowmo")
+    return module is not None and isinstance(sync, module.SlowMo)
 
 
 def check_schedulers(given: object, optimizers: list[torch.optim.Optimizer]) -> list[Any] | None:
