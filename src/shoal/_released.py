@@ -27,6 +27,7 @@ MOVED = {
     "shoal.reproduce.tuning": "shoal.study.rate_search",
     "shoal.simulation": "shoal.study.simulation",
     "shoal.storage": "shoal.study.storage",
+    "shoal.sync.contract": "shoal.sync.base",
     "shoal.testing.meeting": "shoal.testing.thread_coordinator",
     "shoal.testing.sync_visits": "shoal.testing.sync_server",
     "shoal.transfer": "shoal.distributed.transfer",

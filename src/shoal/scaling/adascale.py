@@ -7,7 +7,8 @@ from math import isfinite
 
 from shoal.errors import UsageError
 from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
-from shoal.scaling.checks import state_from_dict, state_to_dict, whole_number
+from shoal.scaling.checks import CheckedFields, integer
+from shoal.scaling.stateless import RuleDefaults
 
 SMALLEST_NOISE = 1e-6
 """Lower bound of the averaged gradient variance at the reference batch."""
@@ -59,7 +60,7 @@ def estimate(noise: GradientNoise) -> tuple[float, float] | None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class AdaScale:
+class AdaScale(CheckedFields, RuleDefaults[AdaScaleState]):
     """Multiply the base learning rate by the gain r estimated from gradient noise.
 
     The gain lies between no scaling (all signal, r = 1) and linear scaling (all noise, r = S). Use
@@ -89,21 +90,16 @@ class AdaScale:
     is measured. A short last batch advances tau as a full one.
     """
 
-    reference_batch: int
+    reference_batch: int = integer()
 
     name = "adascale"
     optimizers = SGD_FAMILY
     tested_ratio = 128.0
+    state_type = AdaScaleState
     needs_noise = True
-
-    def __post_init__(self) -> None:
-        whole_number("AdaScale", "reference_batch", self.reference_batch, at_least=1)
 
     def init(self, at: At) -> AdaScaleState:
         return AdaScaleState(noise=0.0, signal=0.0, measured=0, reference_steps=0.0)
-
-    def advance(self, state: AdaScaleState, at: At) -> AdaScaleState:
-        return state
 
     def multiplier(self, state: AdaScaleState, at: At) -> float:
         """Return the gain r, between 1 and S."""
@@ -124,9 +120,6 @@ class AdaScale:
     def progress(self, state: AdaScaleState, at: At) -> float:
         """Return tau * reference_batch, in samples."""
         return state.reference_steps * self.reference_batch
-
-    def momentum_factor(self, state: AdaScaleState, at: At) -> float:
-        return 1.0
 
     def commit(self, state: AdaScaleState, at: At, noise: GradientNoise | None) -> AdaScaleState:
         """Add the gain of the step to the progress and the step's noise to the averages.
@@ -151,9 +144,3 @@ class AdaScale:
             signal=state.signal + weight * (estimated[1] - state.signal),
             measured=state.measured + 1,
         )
-
-    def to_dict(self, state: AdaScaleState) -> dict[str, float | int | None]:
-        return state_to_dict(state)
-
-    def from_dict(self, values: dict[str, float | int | None]) -> AdaScaleState:
-        return state_from_dict(AdaScaleState, values, rule=self.name)

@@ -1,17 +1,18 @@
-"""Hyperparameter validation and serialization of rule states."""
+"""Check the settings of sync rules, scaling rules and schedules.
+
+A rule declares each setting's range on its field, as in ``pull: float = fraction(0.1)``, and inherits
+from :class:`CheckedFields`.
+"""
 
 from __future__ import annotations
 
-from dataclasses import asdict, fields
-from math import ceil, isfinite
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Callable
+from dataclasses import MISSING, field
+from functools import partial
+from math import inf, isfinite
+from typing import Any
 
 from shoal.errors import UsageError
-
-if TYPE_CHECKING:
-    from _typeshed import DataclassInstance
-
-    DataclassT = TypeVar("DataclassT", bound=DataclassInstance)
 
 
 def whole_number(owner: str, field: str, value: object, *, at_least: int) -> None:
@@ -48,38 +49,74 @@ def flag(owner: str, field: str, value: object) -> None:
         raise UsageError(f"{owner} expects {field} to be True or False, got {value!r}.")
 
 
-def ceil_of_ratio(value: float) -> int:
-    """Round up, ignoring floating-point error: 24.000000000000004 gives 24."""
-    return ceil(value * (1.0 - 1e-12))
+def check_choice(owner: str, field: str, value: object, *, choices: tuple[str, ...]) -> None:
+    """Raise UsageError unless ``value`` is one of ``choices``."""
+    if value not in choices:
+        known = ", ".join(repr(choice) for choice in choices)
+        raise UsageError(f"{owner}: {field} must be one of {known}, got {value!r}.")
 
 
-def state_to_dict(state: DataclassInstance) -> dict[str, float | int | None]:
-    """Serialize a rule state."""
-    return asdict(state)
-
-
-def state_from_dict(
-    kind: type[DataclassT], values: dict[str, float | int | None], *, rule: str
-) -> DataclassT:
-    """Restore a state dataclass whose fields are annotated ``int`` or ``float``.
-
-    Raises:
-        UsageError: a value is None, or the keys differ because another rule saved the state.
-    """
-    expected = {field.name: field.type for field in fields(kind)}
-    if set(values) != set(expected):
+def check_multiple(
+    owner: str, field: str, value: int, *, of: int, of_field: str = "sync_every"
+) -> None:
+    """Raise UsageError unless ``value`` is a multiple of ``of``."""
+    if value % of:
+        nearest = max(of, round(value / of) * of)
         raise UsageError(
-            f"The saved scaling state has the keys {sorted(values)}, but rule {rule!r} expects "
-            f"{sorted(expected)}, so another rule wrote this state. Resume with the scaling= "
-            "rule that started the run."
+            f"{field} must be a multiple of {of_field}={of}, got {value}. Try "
+            f"{owner}({field}={nearest})."
         )
-    numbers: dict[str, float | int] = {}
-    for name, declared in expected.items():
-        value = values[name]
-        if value is None:
-            raise UsageError(
-                f"The saved state of scaling rule {rule!r} has no value for {name!r}. Resume "
-                "from an earlier checkpoint."
-            )
-        numbers[name] = int(value) if declared == "int" else float(value)
-    return kind(**numbers)
+
+
+def _declare(default: Any, check: Callable[..., None], **limits: Any) -> Any:
+    return field(default=default, metadata={"check": partial(check, **limits)})
+
+
+def integer(default: Any = MISSING, *, at_least: int = 1) -> Any:
+    """Declare an integer field."""
+    return _declare(default, whole_number, at_least=at_least)
+
+
+def number(
+    default: Any = MISSING, *, low: float = 0, high: float = inf, open_low: bool = False
+) -> Any:
+    """Declare a finite number in [low, high], or in (low, high] with ``open_low``."""
+    return _declare(default, number_in, low=low, high=high, open_low=open_low)
+
+
+fraction = partial(number, high=1)
+"""Declare a number in [0, 1]."""
+below_one = partial(number, high=1 - 1e-9)
+"""Declare a number in [0, 1), such as a momentum."""
+positive = partial(number, open_low=True)
+"""Declare a number above 0."""
+
+
+def boolean(default: bool) -> Any:
+    """Declare a field that is True or False."""
+    return _declare(default, flag)
+
+
+def choice(*choices: str) -> Any:
+    """Declare a field that is one of ``choices``, by default the first."""
+    return _declare(choices[0], check_choice, choices=choices)
+
+
+class CheckedFields:
+    """Base of a dataclass whose declared fields are checked on creation.
+
+    A field whose default is None may be None. A subclass that declares a field again, to give it
+    another default, keeps the check.
+    """
+
+    def __post_init__(self) -> None:
+        declared = {
+            name: entry
+            for kind in reversed(type(self).__mro__)
+            for name, entry in vars(kind).get("__dataclass_fields__", {}).items()
+            if "check" in entry.metadata
+        }
+        for name, entry in declared.items():
+            value = getattr(self, name)
+            if value is not None or entry.default is not None:
+                entry.metadata["check"](type(self).__name__, name, value)

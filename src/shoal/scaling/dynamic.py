@@ -7,8 +7,9 @@ from math import ceil, log
 from typing import Literal
 
 from shoal.errors import UsageError
-from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
-from shoal.scaling.checks import ceil_of_ratio, state_from_dict, state_to_dict, whole_number
+from shoal.scaling.base import SGD_FAMILY, At
+from shoal.scaling.checks import CheckedFields, integer, whole_number
+from shoal.scaling.stateless import RuleDefaults
 
 NOISE_EXCESS = 0.1
 """The ``"auto"`` ramp ends when momentum variance is within this fraction of its steady state."""
@@ -61,7 +62,7 @@ class DynamicState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Dynamic:
+class Dynamic(CheckedFields, RuleDefaults[DynamicState]):
     """Linear scaling, with a linear ramp after the global batch grows.
 
     Use it when workers join and leave during training with SGD, with or without momentum. At a
@@ -106,18 +107,18 @@ class Dynamic:
         [1.0, 1.09375, 2.5, 4.0]
     """
 
-    reference_batch: int
+    reference_batch: int = integer()
     ramp_steps: int | Literal["8r", "auto"] = "8r"
     down: Literal["at_once", "ramp"] = "at_once"
 
     name = "dynamic"
     optimizers = SGD_FAMILY
     tested_ratio = 16.0
-    needs_noise = False
+    state_type = DynamicState
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         owner = type(self).__name__
-        whole_number(owner, "reference_batch", self.reference_batch, at_least=1)
         if isinstance(self.ramp_steps, str):
             if self.ramp_steps not in ("8r", "auto"):
                 raise UsageError(
@@ -132,7 +133,8 @@ class Dynamic:
     def ramp_length(self, ratio: float, momentum: float) -> int:
         """Return the ramp length T in steps, for ``ratio`` = new target / current multiplier."""
         if self.ramp_steps == "8r":
-            return ceil_of_ratio(8.0 * ratio)
+            # Ignore floating-point error, so that 24.000000000000004 gives 24.
+            return ceil(8.0 * ratio * (1.0 - 1e-12))
         if self.ramp_steps == "auto":
             return noise_matched_steps(ratio, momentum)
         return self.ramp_steps
@@ -184,18 +186,3 @@ class Dynamic:
         """Return t0 + T during a ramp, otherwise None."""
         end = state.start_step + state.length
         return end if at.step < end else None
-
-    def progress(self, state: DynamicState, at: At) -> float:
-        return float(at.samples)
-
-    def momentum_factor(self, state: DynamicState, at: At) -> float:
-        return 1.0
-
-    def commit(self, state: DynamicState, at: At, noise: GradientNoise | None) -> DynamicState:
-        return state
-
-    def to_dict(self, state: DynamicState) -> dict[str, float | int | None]:
-        return state_to_dict(state)
-
-    def from_dict(self, values: dict[str, float | int | None]) -> DynamicState:
-        return state_from_dict(DynamicState, values, rule=self.name)

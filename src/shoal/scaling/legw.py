@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from math import ceil, sqrt
 
 from shoal.scaling.base import ADAM_FAMILY, SGD_FAMILY, At
-from shoal.scaling.checks import number_in, whole_number
+from shoal.scaling.checks import CheckedFields, integer, number
 from shoal.scaling.stateless import Nothing, Stateless
 
 
 @dataclass(frozen=True, kw_only=True)
-class Legw(Stateless):
+class Legw(CheckedFields, Stateless):
     """Multiply the base learning rate by sqrt(k), after a linear warm-up of W k epochs.
 
     Use it instead of :class:`shoal.scaling.SquareRoot` where a large batch fails in its first
@@ -35,16 +35,12 @@ class Legw(Stateless):
         published rule wherever the batch does not change.
     """
 
-    reference_batch: int
-    warmup_epochs: float
+    reference_batch: int = integer()
+    warmup_epochs: float = number(high=1e6)
 
     name = "legw"
     optimizers = SGD_FAMILY | ADAM_FAMILY
     tested_ratio = 64.0
-
-    def __post_init__(self) -> None:
-        whole_number("Legw", "reference_batch", self.reference_batch, at_least=1)
-        number_in("Legw", "warmup_epochs", self.warmup_epochs, low=0.0, high=1e6)
 
     def warmup_steps(self, at: At) -> int:
         """Return the warm-up length T in steps, which does not depend on the global batch."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
-from shoal.scaling.checks import flag, state_from_dict, state_to_dict, whole_number
+from shoal.scaling.checks import CheckedFields, boolean, integer
+from shoal.scaling.stateless import RuleDefaults
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -16,7 +17,7 @@ class LinearState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Linear:
+class Linear(CheckedFields, RuleDefaults[LinearState]):
     """Multiply the base learning rate by global_batch / reference_batch, without a ramp.
 
     This is the usual rule for a fixed batch. If the batch grows during training, it also amplifies
@@ -43,23 +44,16 @@ class Linear:
         the schedule makes stay in buffer form.
     """
 
-    reference_batch: int
-    momentum_correction: bool = True
+    reference_batch: int = integer()
+    momentum_correction: bool = boolean(True)
 
     name = "linear"
     optimizers = SGD_FAMILY
     tested_ratio = 16.0
-    needs_noise = False
-
-    def __post_init__(self) -> None:
-        whole_number("Linear", "reference_batch", self.reference_batch, at_least=1)
-        flag("Linear", "momentum_correction", self.momentum_correction)
+    state_type = LinearState
 
     def init(self, at: At) -> LinearState:
         return LinearState(applied=at.global_batch / self.reference_batch)
-
-    def advance(self, state: LinearState, at: At) -> LinearState:
-        return state
 
     def multiplier(self, state: LinearState, at: At) -> float:
         return at.global_batch / self.reference_batch
@@ -70,9 +64,6 @@ class Linear:
     def ramp_end(self, state: LinearState, at: At) -> int | None:
         return None
 
-    def progress(self, state: LinearState, at: At) -> float:
-        return float(at.samples)
-
     def momentum_factor(self, state: LinearState, at: At) -> float:
         """Return m_old / m_new without momentum correction, otherwise 1."""
         return 1.0 if self.momentum_correction else state.applied / self.multiplier(state, at)
@@ -80,9 +71,3 @@ class Linear:
     def commit(self, state: LinearState, at: At, noise: GradientNoise | None) -> LinearState:
         """Store the multiplier that was applied."""
         return LinearState(applied=self.multiplier(state, at))
-
-    def to_dict(self, state: LinearState) -> dict[str, float | int | None]:
-        return state_to_dict(state)
-
-    def from_dict(self, values: dict[str, float | int | None]) -> LinearState:
-        return state_from_dict(LinearState, values, rule=self.name)

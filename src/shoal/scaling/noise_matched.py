@@ -5,9 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import sqrt
 
-from shoal.scaling.base import SGD_FAMILY, At, GradientNoise
-from shoal.scaling.checks import number_in, state_from_dict, state_to_dict, whole_number
+from shoal.scaling.base import SGD_FAMILY, At
+from shoal.scaling.checks import CheckedFields, integer, positive
 from shoal.scaling.dynamic import noise_matched_steps
+from shoal.scaling.stateless import RuleDefaults
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +32,7 @@ class NoiseMatchedState:
 
 
 @dataclass(frozen=True, kw_only=True)
-class NoiseMatched:
+class NoiseMatched(CheckedFields, RuleDefaults[NoiseMatchedState]):
     """Linear scaling, limited so that no step is noisier than the new steady state.
 
     An alternative to the straight ramp of :class:`shoal.scaling.Dynamic`: shorter, but its first
@@ -56,17 +57,13 @@ class NoiseMatched:
     Deviates: ends after finitely many steps, so that the multiplier becomes bit for bit k.
     """
 
-    reference_batch: int
-    tolerance: float = 0.001
+    reference_batch: int = integer()
+    tolerance: float = positive(0.001, high=1)
 
     name = "noise_matched"
     optimizers = SGD_FAMILY
     tested_ratio = 16.0
-    needs_noise = False
-
-    def __post_init__(self) -> None:
-        whole_number("NoiseMatched", "reference_batch", self.reference_batch, at_least=1)
-        number_in("NoiseMatched", "tolerance", self.tolerance, low=0.0, high=1.0, open_low=True)
+    state_type = NoiseMatchedState
 
     def _noise(self, state: NoiseMatchedState, at: At) -> float:
         """Return V at this step; exactly 1 / k after the ramp."""
@@ -114,20 +111,3 @@ class NoiseMatched:
         end = state.start_step + state.length
         is_held_back = state.noise * state.global_batch > self.reference_batch
         return end if is_held_back and at.step < end else None
-
-    def progress(self, state: NoiseMatchedState, at: At) -> float:
-        return float(at.samples)
-
-    def momentum_factor(self, state: NoiseMatchedState, at: At) -> float:
-        return 1.0
-
-    def commit(
-        self, state: NoiseMatchedState, at: At, noise: GradientNoise | None
-    ) -> NoiseMatchedState:
-        return state
-
-    def to_dict(self, state: NoiseMatchedState) -> dict[str, float | int | None]:
-        return state_to_dict(state)
-
-    def from_dict(self, values: dict[str, float | int | None]) -> NoiseMatchedState:
-        return state_from_dict(NoiseMatchedState, values, rule=self.name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import fields
-from typing import Any, Protocol
+from typing import Any, get_args
 
 from shoal.errors import UsageError
 from shoal.scaling.adascale import AdaScale
@@ -18,10 +18,7 @@ from shoal.scaling.unscaled import Unscaled
 
 ShippedRule = Unscaled | Linear | SquareRoot | Dynamic | NoiseMatched | AdaScale | Legw | Measured
 
-RULES: dict[str, type[ShippedRule]] = {
-    rule.name: rule
-    for rule in (Unscaled, Linear, SquareRoot, Dynamic, NoiseMatched, AdaScale, Legw, Measured)
-}
+RULES: dict[str, type[ShippedRule]] = {rule.name: rule for rule in get_args(ShippedRule)}
 """The built-in rules by name."""
 
 
@@ -55,23 +52,7 @@ def by_name(name: str, **settings: int | float | str | bool) -> Rule[Any]:
         ) from error
 
 
-class RuleMetadata(Protocol):
-    """The attributes of a :class:`shoal.scaling.Rule` that the compatibility checks read."""
-
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def reference_batch(self) -> int: ...
-
-    @property
-    def optimizers(self) -> frozenset[str]: ...
-
-    @property
-    def tested_ratio(self) -> float: ...
-
-
-def check_optimizer(rule: RuleMetadata, optimizer: object) -> None:
+def check_optimizer(rule: Rule[Any], optimizer: object) -> None:
     """Check that a rule supports an optimizer, judged by its first parameter group.
 
     Raises:
@@ -97,7 +78,7 @@ def check_optimizer(rule: RuleMetadata, optimizer: object) -> None:
     )
 
 
-def check_range(rule: RuleMetadata, global_batch: int) -> str | None:
+def check_range(rule: Rule[Any], global_batch: int) -> str | None:
     """Return a warning message if ``global_batch`` is outside the rule's tested range, else None."""
     ratio = global_batch / rule.reference_batch
     if 1.0 / rule.tested_ratio <= ratio <= rule.tested_ratio:

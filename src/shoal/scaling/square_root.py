@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from math import sqrt
 
 from shoal.scaling.base import ADAM_FAMILY, SGD_FAMILY, At
-from shoal.scaling.checks import whole_number
+from shoal.scaling.checks import CheckedFields, integer
 from shoal.scaling.stateless import Nothing, Stateless
 
 
 @dataclass(frozen=True, kw_only=True)
-class SquareRoot(Stateless):
+class SquareRoot(CheckedFields, Stateless):
     """Multiply the base learning rate by sqrt(global_batch / reference_batch), at once.
 
     The usual rule for Adam and AdamW, whose step is already divided by the gradient's root mean
@@ -29,14 +29,11 @@ class SquareRoot(Stateless):
     Deviates: weight decay is untouched; some tools multiply it by the same root.
     """
 
-    reference_batch: int
+    reference_batch: int = integer()
 
     name = "square_root"
     optimizers = SGD_FAMILY | ADAM_FAMILY
     tested_ratio = 16.0
-
-    def __post_init__(self) -> None:
-        whole_number("SquareRoot", "reference_batch", self.reference_batch, at_least=1)
 
     def multiplier(self, state: Nothing, at: At) -> float:
         return sqrt(at.global_batch / self.reference_batch)

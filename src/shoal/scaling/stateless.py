@@ -1,11 +1,63 @@
-"""Base class for rules whose multiplier depends only on the training position."""
+"""Base classes with the methods that most scaling rules share."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, fields
+from typing import Any, ClassVar, Generic, cast
 
-from shoal.scaling.base import At, GradientNoise
-from shoal.scaling.checks import state_from_dict, state_to_dict
+from shoal.errors import UsageError
+from shoal.scaling.base import At, GradientNoise, StateT
+
+
+class RuleDefaults(Generic[StateT]):
+    """A rule that keeps its state, follows the sample count and leaves the momentum alone.
+
+    ``state_type`` is a dataclass whose fields are annotated ``int`` or ``float``.
+    """
+
+    name: str
+    state_type: ClassVar[Any]
+    needs_noise = False
+
+    def advance(self, state: StateT, at: At) -> StateT:
+        return state
+
+    def progress(self, state: StateT, at: At) -> float:
+        return float(at.samples)
+
+    def momentum_factor(self, state: StateT, at: At) -> float:
+        return 1.0
+
+    def commit(self, state: StateT, at: At, noise: GradientNoise | None) -> StateT:
+        return state
+
+    def to_dict(self, state: StateT) -> dict[str, float | int | None]:
+        """Serialize the state."""
+        return asdict(cast(Any, state))
+
+    def from_dict(self, values: dict[str, float | int | None]) -> StateT:
+        """Restore a state.
+
+        Raises:
+            UsageError: a value is None, or the keys differ because another rule saved the state.
+        """
+        expected = {field.name: field.type for field in fields(self.state_type)}
+        if set(values) != set(expected):
+            raise UsageError(
+                f"The saved scaling state has the keys {sorted(values)}, but rule {self.name!r} expects "
+                f"{sorted(expected)}, so another rule wrote this state. Resume with the scaling= "
+                "rule that started the run."
+            )
+        numbers: dict[str, float | int] = {}
+        for name, declared in expected.items():
+            value = values[name]
+            if value is None:
+                raise UsageError(
+                    f"The saved state of scaling rule {self.name!r} has no value for {name!r}. Resume "
+                    "from an earlier checkpoint."
+                )
+            numbers[name] = int(value) if declared == "int" else float(value)
+        return self.state_type(**numbers)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -13,29 +65,13 @@ class Nothing:
     """The empty state of a stateless rule."""
 
 
-class Stateless:
-    """Implements :class:`Rule` except for ``multiplier``, ``target``, ``ramp_end`` and metadata."""
+class Stateless(RuleDefaults[Nothing]):
+    """Base of rules whose multiplier depends only on the training position.
 
-    name: str
-    needs_noise = False
+    It implements :class:`Rule` except for ``multiplier``, ``target``, ``ramp_end`` and metadata.
+    """
+
+    state_type = Nothing
 
     def init(self, at: At) -> Nothing:
         return Nothing()
-
-    def advance(self, state: Nothing, at: At) -> Nothing:
-        return state
-
-    def progress(self, state: Nothing, at: At) -> float:
-        return float(at.samples)
-
-    def momentum_factor(self, state: Nothing, at: At) -> float:
-        return 1.0
-
-    def commit(self, state: Nothing, at: At, noise: GradientNoise | None) -> Nothing:
-        return state
-
-    def to_dict(self, state: Nothing) -> dict[str, float | int | None]:
-        return state_to_dict(state)
-
-    def from_dict(self, values: dict[str, float | int | None]) -> Nothing:
-        return state_from_dict(Nothing, values, rule=self.name)

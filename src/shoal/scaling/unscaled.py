@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from math import inf
 
 from shoal.scaling.base import ANY_OPTIMIZER, At
-from shoal.scaling.checks import whole_number
+from shoal.scaling.checks import CheckedFields, integer
 from shoal.scaling.stateless import Nothing, Stateless
 
 
 @dataclass(frozen=True, kw_only=True)
-class Unscaled(Stateless):
+class Unscaled(CheckedFields, Stateless):
     """Keep the learning rate independent of the global batch.
 
     Use it when the batch is fixed (``batch_policy="constant"``), as a baseline, or with an
@@ -28,14 +28,11 @@ class Unscaled(Stateless):
         ratio is unbounded and every optimizer is allowed.
     """
 
-    reference_batch: int = 1
+    reference_batch: int = integer(1)
 
     name = "unscaled"
     optimizers = ANY_OPTIMIZER
     tested_ratio = inf
-
-    def __post_init__(self) -> None:
-        whole_number("Unscaled", "reference_batch", self.reference_batch, at_least=1)
 
     def multiplier(self, state: Nothing, at: At) -> float:
         return 1.0

@@ -8,8 +8,9 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.base import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.scaling.checks import below_one, boolean, integer, positive
+from shoal.sync.base import Exchange, Outcome, Signals
+from shoal.sync.periodic import PeriodicRule, restart_from
 from shoal.sync.states import Counters
 from shoal.sync.wire import average_weights
 
@@ -24,7 +25,7 @@ class BMUFState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class BMUF(SyncRule[BMUFState]):
+class BMUF(PeriodicRule[BMUFState]):
     """Average every ``sync_every`` steps and apply momentum to the block's update.
 
     This resembles SlowMo but does not depend on the learning rate. One bad worker corrupts the average.
@@ -54,31 +55,16 @@ class BMUF(SyncRule[BMUFState]):
         [[-2.0], [-2.0]]
     """
 
-    sync_every: int = 50
-    block_momentum: float = 0.875
-    block_lr: float = 1.0
-    nesterov: bool = False
+    sync_every: int = integer(50)
+    block_momentum: float = below_one(0.875)
+    block_lr: float = positive(1.0)
+    nesterov: bool = boolean(False)
 
     name = "bmuf"
     alone = "SGD with momentum over its own blocks"
     is_plain_alone = False
     state_type = BMUFState
-
-    def __post_init__(self) -> None:
-        whole_number("BMUF", "sync_every", self.sync_every, at_least=1)
-        number_in("BMUF", "block_momentum", self.block_momentum, low=0, high=1 - 1e-9)
-        number_in("BMUF", "block_lr", self.block_lr, low=0, high=float("inf"), open_low=True)
-        flag("BMUF", "nesterov", self.nesterov)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """Every worker holds the center."""
-        return "state"
+    center_place = "state"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
@@ -99,10 +85,5 @@ class BMUF(SyncRule[BMUFState]):
         change = state.change * self.block_momentum + moved * self.block_lr
         weights = state.weights + change
         start = weights + change * self.block_momentum if self.nesterov else weights
-        rows = tuple(range(x.shape[0]))
-        return Outcome(
-            x=start.repeat(len(rows), 1),
-            state=replace(state, since=0, weights=weights, start=start, change=change),
-            pulls=(Pull(toward="mean", fraction=1.0, rows=rows),),
-            is_round=True,
-        )
+        state = replace(state, since=0, weights=weights, start=start, change=change)
+        return restart_from(start, x, state)

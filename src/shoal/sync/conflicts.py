@@ -1,13 +1,16 @@
 """The sync rules, triggers, groups and kinds of data that cannot be used together.
 
-This table produces the errors of real runs and of the simulator, and ``docs/combinations.md``.
+The table in ``conflicts.toml`` produces the errors of real runs and of the simulator, and
+``docs/combinations.md``.
 """
 
 from __future__ import annotations
 
 import enum
+import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from shoal.errors import UsageError
@@ -54,112 +57,13 @@ class Conflict:
     is_inherent: bool = True
 
 
+def _read_conflict(feature: str, others: list[str], **text: Any) -> Conflict:
+    return Conflict(Feature[feature], tuple(Feature[name] for name in others), **text)
+
+
+_TABLE = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+CONFLICTS = tuple(_read_conflict(**row) for row in _TABLE["conflict"])
 _F = Feature
-CONFLICTS = (
-    Conflict(
-        _F.ALL_REDUCE,
-        (_F.GROUPS,),
-        "--groups needs a sync rule to act between the groups",
-        "Pass shoal.init(sync=shoal.sync.Leader(...)), or drop --groups.",
-    ),
-    Conflict(
-        _F.FIXED_SHARDS,
-        (_F.ALL_REDUCE,),
-        "the workers share each step's samples",
-        "Use a rule such as Leader(), or omit shards.",
-    ),
-    Conflict(
-        _F.FIXED_SHARDS,
-        (_F.TOTAL_COUNT, _F.BACKGROUND),
-        "fast workers would finish their shards long before slow ones",
-        "Use trigger='fixed'.",
-    ),
-    Conflict(
-        _F.OWN_ORDER,
-        (_F.FIXED_SHARDS,),
-        "fixed shards order the samples themselves",
-        "Use shards='shared'.",
-    ),
-    Conflict(
-        _F.COLLECTIVE_RULE,
-        (_F.BACKGROUND,),
-        "a worker runs a background round alone",
-        "Use trigger='fixed', or one of Leader, EAMSGD, Downpour and asynchronous EASGD. A custom rule can "
-        "declare RuleCapabilities(supports_async=True).",
-    ),
-    Conflict(
-        _F.MEAN_STATISTICS,
-        (_F.BACKGROUND,),
-        "a mean needs all workers at once",
-        "Use 'own' or 'leader'.",
-    ),
-    Conflict(
-        _F.LOCKSTEP_RULE,
-        (_F.TOTAL_COUNT,),
-        "the rule needs all workers to make the same number of steps",
-        "Use trigger='fixed'.",
-    ),
-    Conflict(
-        _F.DETERMINISTIC,
-        (_F.LOCAL_STEPS, _F.GROUPS),
-        "it makes the sum of all gradients exact, and a sync rule has no such sum",
-        "Use sync=AllReduce().",
-    ),
-    Conflict(
-        _F.SYNC_BATCH_NORM,
-        (_F.LOCAL_STEPS,),
-        "it needs workers that step together",
-        "Use 'worker' or 'ghost:N'.",
-    ),
-    Conflict(
-        _F.ADVISED,
-        (_F.LOCAL_STEPS, _F.GROUPS),
-        "a study measures all-reduce training",
-        "Omit the sync rule, or choose another batch policy.",
-    ),
-    Conflict(
-        _F.EVERY_STEP_RULE,
-        (_F.GROUPS,),
-        "groups communicate only in rounds",
-        "Use SparseLoCo, Leader, LocalSGD, SlowMo, EASGD, or DiLoCo without fragments and delay.",
-        is_inherent=False,
-    ),
-    Conflict(
-        _F.SERVER_RULE,
-        (_F.GROUPS,),
-        "the server cannot move between groups",
-        "Use trigger='fixed', or Leader.",
-        is_inherent=False,
-    ),
-    Conflict(
-        _F.EARLY_OUTPUT,
-        (_F.GROUPS,),
-        "groups exchange output models only at the end",
-        "Omit `which` to evaluate this group's model.",
-        is_inherent=False,
-    ),
-    Conflict(
-        _F.UNFREEZING,
-        (_F.PARTITIONED_RULE, _F.BACKGROUND),
-        "the exchanged parameters are fixed at shoal.init",
-        "Freeze it just after shoal.init instead of before.",
-        is_inherent=False,
-    ),
-    Conflict(
-        _F.TORCHRUN,
-        (_F.TOTAL_COUNT, _F.BACKGROUND),
-        "these triggers need the launcher's coordination store",
-        "Start the workers with `shoal run`, or use trigger='fixed'.",
-        is_inherent=False,
-    ),
-    Conflict(
-        _F.VIRTUAL_WORLD,
-        (_F.LOCAL_STEPS,),
-        "a sync rule needs a replica for each worker",
-        "Use `shoal simulate`, or sync=AllReduce().",
-        is_inherent=False,
-    ),
-)
 _TRIGGERS = {"fixed": (), "total-count": (_F.TOTAL_COUNT,), "background": (_F.BACKGROUND,)}
 
 

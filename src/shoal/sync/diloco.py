@@ -9,9 +9,9 @@ import torch
 from torch import Size, Tensor
 
 from shoal.errors import UsageError
-from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.base import CenterPlace, Exchange, Outcome, Pull, Signals, SyncRule
-from shoal.sync.checks import check_multiple
+from shoal.scaling.checks import below_one, boolean, check_multiple, fraction, integer, positive
+from shoal.sync.base import Exchange, Outcome, Pull, Signals
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.pulling import interpolate
 from shoal.sync.states import Counters
 from shoal.sync.wire import average_weights
@@ -35,7 +35,7 @@ class DiLoCoState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class DiLoCo(SyncRule[DiLoCoState]):
+class DiLoCo(PeriodicRule[DiLoCoState]):
     """Every ``sync_every`` inner steps, apply Nesterov SGD to the workers' mean update.
 
     Use it with AdamW as the inner optimizer when exchanges are slow. With ``fragments``, one part of the
@@ -76,30 +76,25 @@ class DiLoCo(SyncRule[DiLoCoState]):
         [[-1.0], [-1.0]]
     """
 
-    sync_every: int = 500
-    outer_lr: float = 0.7
-    outer_momentum: float = 0.9
-    nesterov: bool = True
-    fragments: int = 1
-    delay: int = 0
-    mixing: float = 0.0
+    sync_every: int = integer(500)
+    outer_lr: float = positive(0.7)
+    outer_momentum: float = below_one(0.9)
+    nesterov: bool = boolean(True)
+    fragments: int = integer(1)
+    delay: int = integer(0, at_least=0)
+    mixing: float = fraction(0.0)
 
     name = "diloco"
     alone = "the inner optimizer, with an outer Nesterov step over its own periods"
     is_plain_alone = False
     state_type = DiLoCoState
+    center_place = "state"
 
     def __post_init__(self) -> None:
-        whole_number("DiLoCo", "sync_every", self.sync_every, at_least=1)
-        whole_number("DiLoCo", "fragments", self.fragments, at_least=1)
+        super().__post_init__()
         check_multiple(
             "DiLoCo", "sync_every", self.sync_every, of=self.fragments, of_field="fragments"
         )
-        number_in("DiLoCo", "outer_lr", self.outer_lr, low=0, high=float("inf"), open_low=True)
-        number_in("DiLoCo", "outer_momentum", self.outer_momentum, low=0, high=1 - 1e-9)
-        flag("DiLoCo", "nesterov", self.nesterov)
-        number_in("DiLoCo", "mixing", self.mixing, low=0, high=1)
-        whole_number("DiLoCo", "delay", self.delay, at_least=0)
         if self.delay >= self.period:
             raise UsageError(
                 f"delay must be below sync_every / fragments = {self.period}, got {self.delay}. Use "
@@ -110,11 +105,6 @@ class DiLoCo(SyncRule[DiLoCoState]):
     def period(self) -> int:
         """Steps from one fragment to the next."""
         return self.sync_every // self.fragments
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """Every worker holds the center."""
-        return "state"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None

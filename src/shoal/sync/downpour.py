@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import whole_number
-from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals, SyncRule
+from shoal.scaling.checks import integer
+from shoal.sync.base import Exchange, Outcome, Signals
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.states import PER_ROW, Counters
 from shoal.sync.wire import average_weights
 
@@ -22,7 +23,7 @@ class DownpourState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Downpour(SyncRule[DownpourState]):
+class Downpour(PeriodicRule[DownpourState]):
     """Push the accumulated update and pull the server's weights every ``sync_every`` steps.
 
     This is mainly a baseline. Updates add up, so the learning rate must fall as workers are added.
@@ -50,24 +51,12 @@ class Downpour(SyncRule[DownpourState]):
         [[-1.0], [-2.0]]
     """
 
-    sync_every: int = 1
+    sync_every: int = integer(1)
 
     name = "downpour"
     alone = "plain SGD: the server has what the only worker has"
     state_type = DownpourState
-
-    def __post_init__(self) -> None:
-        whole_number("Downpour", "sync_every", self.sync_every, at_least=1)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """The parameter server holds the center."""
-        return "server"
+    center_place = "server"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.base import CenterPlace, Exchange, Outcome, RuleCapabilities, Signals, SyncRule
+from shoal.scaling.checks import below_one, fraction, integer
+from shoal.sync.base import Exchange, Outcome, RuleCapabilities, Signals
 from shoal.sync.easgd import pull_elastic_async
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.states import PER_ROW, Counters
 from shoal.sync.wire import average_weights
 
@@ -24,7 +25,7 @@ class EAMSGDState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class EAMSGD(SyncRule[EAMSGDState]):
+class EAMSGD(PeriodicRule[EAMSGDState]):
     """Asynchronous elastic averaging with Nesterov momentum inside the rule.
 
     The optimizer must be plain SGD *without* momentum, or momentum is applied twice. Triggers behave as
@@ -49,32 +50,16 @@ class EAMSGD(SyncRule[EAMSGDState]):
     Deviates: A round happens in the last step of its period, as in :class:`~shoal.sync.easgd.EASGD`.
     """
 
-    sync_every: int = 64
-    beta: float = 0.9
-    alpha: float | None = None
-    momentum: float = 0.99
+    sync_every: int = integer(64)
+    beta: float = fraction(0.9)
+    alpha: float | None = fraction(None)
+    momentum: float = below_one(0.99)
 
     name = "eamsgd"
     alone = "Nesterov SGD tied to its own lagging average"
     is_plain_alone = False
     state_type = EAMSGDState
-
-    def __post_init__(self) -> None:
-        whole_number("EAMSGD", "sync_every", self.sync_every, at_least=1)
-        number_in("EAMSGD", "beta", self.beta, low=0, high=1)
-        if self.alpha is not None:
-            number_in("EAMSGD", "alpha", self.alpha, low=0, high=1)
-        number_in("EAMSGD", "momentum", self.momentum, low=0, high=1 - 1e-9)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """The parameter server holds the center."""
-        return "server"
+    center_place = "server"
 
     @property
     def capabilities(self) -> RuleCapabilities:

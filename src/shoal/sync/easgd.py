@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals, SyncRule
+from shoal.scaling.checks import boolean, fraction, integer
+from shoal.sync.base import CenterPlace, Exchange, Outcome, Signals
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.states import PER_ROW, Counters
 from shoal.sync.wire import average_weights
 
@@ -23,7 +24,7 @@ class EASGDState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class EASGD(SyncRule[EASGDState]):
+class EASGD(PeriodicRule[EASGDState]):
     """Pull workers and a center variable toward each other every ``sync_every`` optimizer steps.
 
     Workers can explore more than under full averaging. The center lags behind them, and one bad worker
@@ -61,27 +62,15 @@ class EASGD(SyncRule[EASGDState]):
         ([[0.0], [6.0]], [[4.0]])
     """
 
-    sync_every: int = 64
-    beta: float = 0.9
-    alpha: float | None = None
-    synchronous: bool = False
+    sync_every: int = integer(64)
+    beta: float = fraction(0.9)
+    alpha: float | None = fraction(None)
+    synchronous: bool = boolean(False)
 
     name = "easgd"
     alone = "SGD tied to its own lagging average: worker and center pull at each other"
     is_plain_alone = False
     state_type = EASGDState
-
-    def __post_init__(self) -> None:
-        whole_number("EASGD", "sync_every", self.sync_every, at_least=1)
-        number_in("EASGD", "beta", self.beta, low=0, high=1)
-        if self.alpha is not None:
-            number_in("EASGD", "alpha", self.alpha, low=0, high=1)
-        flag("EASGD", "synchronous", self.synchronous)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
 
     @property
     def center_at(self) -> CenterPlace:

@@ -11,7 +11,7 @@ import torch
 from torch import Size, Tensor
 
 from shoal.errors import UsageError
-from shoal.scaling.checks import flag, number_in, whole_number
+from shoal.scaling.checks import boolean, check_multiple, choice, fraction, integer
 from shoal.sync.base import (
     Event,
     Exchange,
@@ -21,14 +21,8 @@ from shoal.sync.base import (
     ScoreName,
     Signals,
     StatisticsPolicy,
-    SyncRule,
 )
-from shoal.sync.checks import (
-    check_choice,
-    check_momentum_policy,
-    check_multiple,
-    check_statistics_policy,
-)
+from shoal.sync.periodic import MOMENTUM_POLICIES, SCORES, PeriodicRule
 from shoal.sync.pulling import follow_accepted, interpolate
 from shoal.sync.scoring import (
     LeaderHistory,
@@ -70,7 +64,7 @@ class LeaderState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Leader(SyncRule[LeaderState]):
+class Leader(PeriodicRule[LeaderState]):
     """Pull every worker toward the one with the lowest loss, every ``sync_every`` optimizer steps.
 
     Use it on slow links, with faulty or unequal workers, or on rugged loss surfaces. Nothing is averaged,
@@ -128,47 +122,31 @@ class Leader(SyncRule[LeaderState]):
         [[0.0], [4.0]]
     """
 
-    sync_every: int = 64
-    global_sync_every: int | None = None
-    pull: float = 0.1
-    global_pull: float = 0.1
-    groups: int = 1
-    score: ScoreName = "auto"
-    window: int = 10
-    verify: bool = False
-    anchor: float = 0.0
-    momentum_policy: MomentumPolicy = "keep"
-    statistics_policy: StatisticsPolicy = "own"
+    sync_every: int = integer(64)
+    global_sync_every: int | None = integer(None)
+    pull: float = fraction(0.1)
+    global_pull: float = fraction(0.1)
+    groups: int = integer(1)
+    score: ScoreName = choice(*SCORES)
+    window: int = integer(10)
+    verify: bool = boolean(False)
+    anchor: float = fraction(0.0)
+    momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
+    statistics_policy: StatisticsPolicy = choice("own", "leader", "mean", "recompute")
 
     name = "leader"
     alone = "plain SGD: the only worker leads, and a leader is not pulled"
     state_type = LeaderState
 
     def __post_init__(self) -> None:
-        whole_number("Leader", "sync_every", self.sync_every, at_least=1)
-        if self.global_sync_every is not None:
-            whole_number("Leader", "global_sync_every", self.global_sync_every, at_least=1)
-            check_multiple(
-                "Leader", "global_sync_every", self.global_sync_every, of=self.sync_every
-            )
-        for name in ("pull", "global_pull", "anchor"):
-            number_in("Leader", name, getattr(self, name), low=0, high=1)
-        whole_number("Leader", "groups", self.groups, at_least=1)
-        whole_number("Leader", "window", self.window, at_least=1)
-        check_choice("Leader", "score", self.score, ("auto", "own", "probe", "held_out"))
-        flag("Leader", "verify", self.verify)
+        super().__post_init__()
+        if (every := self.global_sync_every) is not None:
+            check_multiple("Leader", "global_sync_every", every, of=self.sync_every)
         if self.anchor > 0 and self.pull == 0:
             raise UsageError(
                 f"anchor={self.anchor:g} needs pull > 0, because no leader is received otherwise. Set "
                 "anchor=0.0 or a positive pull."
             )
-        check_momentum_policy("Leader", self.momentum_policy)
-        check_statistics_policy("Leader", self.statistics_policy)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
 
     @property
     def capabilities(self) -> RuleCapabilities:
@@ -253,17 +231,9 @@ class Leader(SyncRule[LeaderState]):
             events += move.events(state.steps, exchange, is_applied=move in moves)
         state = self._clear_losses(state, sorted({row for move in moves for row in move.replaced}))
         if self.anchor > 0:
-            state = replace(
-                state,
-                local_anchor=moves[0].received,
-                leads_group=moves[0].is_leader,
-            )
-            if is_global:
-                state = replace(
-                    state,
-                    global_anchor=moves[1].received,
-                    leads_fleet=moves[1].is_leader,
-                )
+            state = replace(state, local_anchor=moves[0].received, leads_group=moves[0].is_leader)
+        if self.anchor > 0 and is_global:
+            state = replace(state, global_anchor=moves[1].received, leads_fleet=moves[1].is_leader)
         return Outcome(
             x=moves[-1].x,
             state=state,

@@ -10,19 +10,9 @@ from statistics import median_high
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.base import (
-    CenterPlace,
-    Event,
-    Exchange,
-    Outcome,
-    Pull,
-    RuleCapabilities,
-    ScoreName,
-    Signals,
-    SyncRule,
-)
-from shoal.sync.checks import check_choice
+from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, number, positive
+from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, ScoreName, Signals
+from shoal.sync.periodic import SCORES, PeriodicRule
 from shoal.sync.pulling import interpolate
 from shoal.sync.scoring import UNKNOWN, choose_leader, record_losses, score_rows
 from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
@@ -48,7 +38,7 @@ class LeaderGatedState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LeaderGated(SyncRule[LeaderGatedState]):
+class LeaderGated(PeriodicRule[LeaderGatedState]):
     """Apply DiLoCo's outer step to the mean of the workers that score within ``margin`` of the best.
 
     Use it on slow links when a worker may be faulty. While all workers are within the margin, it equals
@@ -95,47 +85,25 @@ class LeaderGated(SyncRule[LeaderGatedState]):
         [[2.0], [2.0], [46.0]]
     """
 
-    sync_every: int = 64
-    margin: float = 0.5
-    pull: float = 0.1
-    outer_lr: float = 0.7
-    outer_momentum: float = 0.9
-    score: ScoreName = "auto"
-    window: int = 10
-    verify: bool = False
-    density: float | None = None
+    sync_every: int = integer(64)
+    margin: float = number(0.5)
+    pull: float = fraction(0.1)
+    outer_lr: float = positive(0.7)
+    outer_momentum: float = below_one(0.9)
+    score: ScoreName = choice(*SCORES)
+    window: int = integer(10)
+    verify: bool = boolean(False)
+    density: float | None = positive(None, high=1)
 
     name = "leader_gated"
     alone = "the inner optimizer, with an outer Nesterov step over its own periods"
     is_plain_alone = False
     state_type = LeaderGatedState
-
-    def __post_init__(self) -> None:
-        owner = "LeaderGated"
-        whole_number(owner, "sync_every", self.sync_every, at_least=1)
-        number_in(owner, "margin", self.margin, low=0, high=inf)
-        number_in(owner, "pull", self.pull, low=0, high=1)
-        number_in(owner, "outer_lr", self.outer_lr, low=0, high=inf, open_low=True)
-        number_in(owner, "outer_momentum", self.outer_momentum, low=0, high=1 - 1e-9)
-        check_choice(owner, "score", self.score, ("auto", "own", "probe", "held_out"))
-        whole_number(owner, "window", self.window, at_least=1)
-        flag(owner, "verify", self.verify)
-        if self.density is not None:
-            number_in(owner, "density", self.density, low=0, high=1, open_low=True)
+    center_place = "state"
 
     def settings(self) -> dict[str, object]:
         """Return the hyperparameters. Stored runs without compression have no ``density``."""
         return {name: value for name, value in super().settings().items() if value is not None}
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """Every worker holds the center."""
-        return "state"
 
     @property
     def capabilities(self) -> RuleCapabilities:

@@ -7,17 +7,14 @@ from dataclasses import dataclass, replace
 
 from torch import Size, Tensor
 
-from shoal.scaling.checks import whole_number
-from shoal.sync.base import (
-    Exchange,
-    MomentumPolicy,
-    Outcome,
-    Pull,
-    Signals,
-    StatisticsPolicy,
-    SyncRule,
+from shoal.scaling.checks import choice, integer
+from shoal.sync.base import Exchange, MomentumPolicy, Outcome, Signals, StatisticsPolicy
+from shoal.sync.periodic import (
+    MEAN_STATISTICS_POLICIES,
+    MOMENTUM_POLICIES,
+    PeriodicRule,
+    restart_from,
 )
-from shoal.sync.checks import check_mean_statistics_policy, check_momentum_policy
 from shoal.sync.states import Counters
 from shoal.sync.wire import average_weights, is_rounding
 
@@ -30,7 +27,7 @@ class LocalSGDState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class LocalSGD(SyncRule[LocalSGDState]):
+class LocalSGD(PeriodicRule[LocalSGDState]):
     """Replace all weights by their mean every ``sync_every`` optimizer steps.
 
     Use it for equal, reliable workers on slow links. One bad worker corrupts the mean.
@@ -57,25 +54,14 @@ class LocalSGD(SyncRule[LocalSGDState]):
         [[2.0], [2.0]]
     """
 
-    sync_every: int = 64
-    warmup_steps: int = 0
-    momentum_policy: MomentumPolicy = "keep"
-    statistics_policy: StatisticsPolicy = "own"
+    sync_every: int = integer(64)
+    warmup_steps: int = integer(0, at_least=0)
+    momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
+    statistics_policy: StatisticsPolicy = choice(*MEAN_STATISTICS_POLICIES)
 
     name = "local_sgd"
     alone = "plain SGD: the mean over one worker is itself"
     state_type = LocalSGDState
-
-    def __post_init__(self) -> None:
-        whole_number("LocalSGD", "sync_every", self.sync_every, at_least=1)
-        whole_number("LocalSGD", "warmup_steps", self.warmup_steps, at_least=0)
-        check_momentum_policy("LocalSGD", self.momentum_policy)
-        check_mean_statistics_policy("LocalSGD", self.statistics_policy)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
@@ -104,11 +90,5 @@ class LocalSGD(SyncRule[LocalSGDState]):
         state = replace(state, since=0)
         if exchange.workers == 1:
             return Outcome(x=x, state=replace(state, mean=None))
-        rows = tuple(range(x.shape[0]))
         mean = average_weights(x, exchange, state.mean)
-        return Outcome(
-            x=mean.repeat(len(rows), 1),
-            state=replace(state, mean=mean if is_rounding(exchange) else None),
-            pulls=(Pull(toward="mean", fraction=1.0, rows=rows),),
-            is_round=True,
-        )
+        return restart_from(mean, x, replace(state, mean=mean if is_rounding(exchange) else None))

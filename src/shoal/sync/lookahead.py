@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 
 from torch import Size, Tensor
 
-from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.base import Exchange, MomentumPolicy, Outcome, Pull, Signals, SyncRule
-from shoal.sync.checks import check_momentum_policy
+from shoal.scaling.checks import choice, fraction, integer
+from shoal.sync.base import Exchange, MomentumPolicy, Outcome, Pull, Signals
+from shoal.sync.periodic import MOMENTUM_POLICIES, PeriodicRule
 from shoal.sync.pulling import interpolate
 from shoal.sync.states import PER_ROW, Counters
 
@@ -22,7 +22,7 @@ class LookaheadState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Lookahead(SyncRule[LookaheadState]):
+class Lookahead(PeriodicRule[LookaheadState]):
     """Every ``sync_every`` steps, move slow weights toward the fast ones and restart from them.
 
     Workers do not communicate. Use it as a control for DiLoCo, to isolate the effect of an outer step::
@@ -47,24 +47,14 @@ class Lookahead(SyncRule[LookaheadState]):
         2.0
     """
 
-    sync_every: int = 5
-    step_size: float = 0.5
-    momentum_policy: MomentumPolicy = "keep"
+    sync_every: int = integer(5)
+    step_size: float = fraction(0.5)
+    momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
 
     name = "lookahead"
     alone = "Lookahead, which is a rule for one worker"
     is_plain_alone = False
     state_type = LookaheadState
-
-    def __post_init__(self) -> None:
-        whole_number("Lookahead", "sync_every", self.sync_every, at_least=1)
-        number_in("Lookahead", "step_size", self.step_size, low=0, high=1)
-        check_momentum_policy("Lookahead", self.momentum_policy)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None

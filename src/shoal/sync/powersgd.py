@@ -10,7 +10,7 @@ import torch
 from torch import Size, Tensor
 
 from shoal.errors import UsageError
-from shoal.scaling.checks import flag, number_in, whole_number
+from shoal.scaling.checks import CheckedFields, boolean, integer, number
 from shoal.sync.base import Exchange, Signals, SyncRule
 from shoal.sync.states import ON_WEIGHTS_DEVICE, PER_ROW_FROM_ZERO, Counters
 
@@ -31,7 +31,7 @@ class PowerSGDState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PowerSGD(SyncRule[PowerSGDState]):
+class PowerSGD(CheckedFields, SyncRule[PowerSGDState]):
     """All-reduce low-rank approximations of the gradients, with error feedback.
 
     Use it to average gradients in every step over a slow link. The mean is approximate, but replicas stay
@@ -58,24 +58,16 @@ class PowerSGD(SyncRule[PowerSGDState]):
     Deviates: All P factors share one message. All Q factors and uncompressed values share another.
     """
 
-    rank: int = 1
-    min_compression: float = 2.0
-    error_feedback: bool = True
-    warm_start: bool = True
-    warmup_steps: int = 10
-    seed: int = 0
+    rank: int = integer(1)
+    min_compression: float = number(2.0, low=1)
+    error_feedback: bool = boolean(True)
+    warm_start: bool = boolean(True)
+    warmup_steps: int = integer(10, at_least=0)
+    seed: int = integer(0, at_least=0)
 
     name = "powersgd"
     alone = "plain SGD: with one worker nothing is sent, so nothing is compressed"
     state_type = PowerSGDState
-
-    def __post_init__(self) -> None:
-        whole_number("PowerSGD", "rank", self.rank, at_least=1)
-        number_in("PowerSGD", "min_compression", self.min_compression, low=1, high=float("inf"))
-        flag("PowerSGD", "error_feedback", self.error_feedback)
-        flag("PowerSGD", "warm_start", self.warm_start)
-        whole_number("PowerSGD", "warmup_steps", self.warmup_steps, at_least=0)
-        whole_number("PowerSGD", "seed", self.seed, at_least=0)
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None

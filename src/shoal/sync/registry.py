@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import fields
-from typing import Any
+from typing import Any, get_args
 
 from shoal.errors import UsageError
 from shoal.sync.allreduce import AllReduce
@@ -41,26 +41,7 @@ ShippedRule = (
     | Independent
 )
 
-RULES: dict[str, type[ShippedRule]] = {
-    rule.name: rule
-    for rule in (
-        AllReduce,
-        Leader,
-        LeaderGated,
-        EASGD,
-        EAMSGD,
-        Downpour,
-        LocalSGD,
-        SlowMo,
-        BMUF,
-        DiLoCo,
-        SparseLoCo,
-        Lookahead,
-        SGP,
-        PowerSGD,
-        Independent,
-    )
-}
+RULES: dict[str, type[ShippedRule]] = {rule.name: rule for rule in get_args(ShippedRule)}
 """The built-in rules by name."""
 
 

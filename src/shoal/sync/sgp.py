@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import whole_number
-from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
+from shoal.scaling.checks import integer
+from shoal.sync.base import Exchange, Outcome, Signals
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.states import ON_WEIGHTS_DEVICE, PER_ROW, PER_ROW_FROM_ZERO, Counters
 from shoal.sync.wire import find_origin, resolve_rounding, sending_changes
 
@@ -28,7 +29,7 @@ class SGPState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SGP(SyncRule[SGPState]):
+class SGP(PeriodicRule[SGPState]):
     """After each step, keep a share of the weights and push equal shares to ``peers`` others.
 
     Use it to avoid collectives: a worker's traffic does not grow with the fleet. Workers agree only in
@@ -58,21 +59,12 @@ class SGP(SyncRule[SGPState]):
         [[2.0], [2.0]]
     """
 
-    sync_every: int = 1
-    peers: int = 1
+    sync_every: int = integer(1)
+    peers: int = integer(1)
 
     name = "sgp"
     alone = "plain SGD: there are no peers"
     state_type = SGPState
-
-    def __post_init__(self) -> None:
-        whole_number("SGP", "sync_every", self.sync_every, at_least=1)
-        whole_number("SGP", "peers", self.peers, at_least=1)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
 
     def init(self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None) -> SGPState:
         """Start every push-sum weight at 1."""

@@ -8,18 +8,14 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import number_in, whole_number
-from shoal.sync.base import (
-    CenterPlace,
-    Exchange,
-    MomentumPolicy,
-    Outcome,
-    Pull,
-    Signals,
-    StatisticsPolicy,
-    SyncRule,
+from shoal.scaling.checks import below_one, choice, integer, positive
+from shoal.sync.base import Exchange, MomentumPolicy, Outcome, Signals, StatisticsPolicy
+from shoal.sync.periodic import (
+    MEAN_STATISTICS_POLICIES,
+    MOMENTUM_POLICIES,
+    PeriodicRule,
+    restart_from,
 )
-from shoal.sync.checks import check_mean_statistics_policy, check_momentum_policy
 from shoal.sync.states import Counters
 from shoal.sync.wire import average_weights
 
@@ -33,7 +29,7 @@ class SlowMoState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SlowMo(SyncRule[SlowMoState]):
+class SlowMo(PeriodicRule[SlowMoState]):
     """Average every ``sync_every`` steps, and treat the mean update as a gradient with momentum.
 
     Use it when local SGD loses accuracy at long periods. One bad worker corrupts the average. With
@@ -69,33 +65,17 @@ class SlowMo(SyncRule[SlowMoState]):
         -4.25
     """
 
-    sync_every: int = 48
-    slow_momentum: float = 0.5
-    slow_lr: float = 1.0
-    momentum_policy: MomentumPolicy = "keep"
-    statistics_policy: StatisticsPolicy = "own"
+    sync_every: int = integer(48)
+    slow_momentum: float = below_one(0.5)
+    slow_lr: float = positive(1.0)
+    momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
+    statistics_policy: StatisticsPolicy = choice(*MEAN_STATISTICS_POLICIES)
 
     name = "slowmo"
     alone = "SGD with a slow momentum over its own periods"
     is_plain_alone = False
     state_type = SlowMoState
-
-    def __post_init__(self) -> None:
-        whole_number("SlowMo", "sync_every", self.sync_every, at_least=1)
-        number_in("SlowMo", "slow_momentum", self.slow_momentum, low=0, high=1 - 1e-9)
-        number_in("SlowMo", "slow_lr", self.slow_lr, low=0, high=float("inf"), open_low=True)
-        check_momentum_policy("SlowMo", self.momentum_policy)
-        check_mean_statistics_policy("SlowMo", self.statistics_policy)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """Every worker holds the center."""
-        return "state"
+    center_place = "state"
 
     def init(
         self, x: Tensor, exchange: Exchange, layout: Sequence[Size] | None = None
@@ -118,10 +98,4 @@ class SlowMo(SyncRule[SlowMoState]):
         new = state.previous - (momentum + moved) * self.slow_lr
         if signals.lr > 0:
             slow = slow * self.slow_momentum + moved / signals.lr
-        rows = tuple(range(x.shape[0]))
-        return Outcome(
-            x=new.repeat(len(rows), 1),
-            state=replace(state, since=0, previous=new, slow=slow),
-            pulls=(Pull(toward="mean", fraction=1.0, rows=rows),),
-            is_round=True,
-        )
+        return restart_from(new, x, replace(state, since=0, previous=new, slow=slow))

@@ -4,22 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from math import inf
 from typing import Literal
 
 import torch
 from torch import Size, Tensor
 
-from shoal.scaling.checks import flag, number_in, whole_number
-from shoal.sync.base import (
-    CenterPlace,
-    Exchange,
-    Outcome,
-    RuleCapabilities,
-    Signals,
-    SyncRule,
-)
-from shoal.sync.checks import check_choice
+from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, positive
+from shoal.sync.base import Exchange, Outcome, RuleCapabilities, Signals
+from shoal.sync.periodic import PeriodicRule
 from shoal.sync.states import PER_ROW, Counters
 from shoal.sync.top_k import TopKCodec, average_messages
 from shoal.sync.wire import average_weights
@@ -44,7 +36,7 @@ class SparseLoCoState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class SparseLoCo(SyncRule[SparseLoCoState]):
+class SparseLoCo(PeriodicRule[SparseLoCoState]):
     """Every ``sync_every`` steps, apply Nesterov SGD to the mean of the workers' compressed updates.
 
     Use it with AdamW on the slowest links. Each worker sends one message to every other, of about
@@ -85,38 +77,19 @@ class SparseLoCo(SyncRule[SparseLoCoState]):
         ([[2.0, 4.0]], [[2.0, 5.0], [1.0, 4.0]])
     """
 
-    sync_every: int = 16
-    density: float = 1 / 32
-    outer_lr: float = 1.0
-    outer_momentum: float = 0.5
-    decay: float = 0.95
-    residual: Literal["replica", "buffer"] = "replica"
-    overlap: bool = False
+    sync_every: int = integer(16)
+    density: float = positive(1 / 32, high=1)
+    outer_lr: float = positive(1.0)
+    outer_momentum: float = below_one(0.5)
+    decay: float = fraction(0.95)
+    residual: Literal["replica", "buffer"] = choice("replica", "buffer")
+    overlap: bool = boolean(False)
 
     name = "sparse_loco"
     alone = "the inner optimizer, with an outer Nesterov step on its own compressed updates"
     is_plain_alone = False
     state_type = SparseLoCoState
-
-    def __post_init__(self) -> None:
-        owner = "SparseLoCo"
-        whole_number(owner, "sync_every", self.sync_every, at_least=1)
-        number_in(owner, "density", self.density, low=0, high=1, open_low=True)
-        number_in(owner, "outer_lr", self.outer_lr, low=0, high=inf, open_low=True)
-        number_in(owner, "outer_momentum", self.outer_momentum, low=0, high=1 - 1e-9)
-        number_in(owner, "decay", self.decay, low=0, high=1)
-        check_choice(owner, "residual", self.residual, ("replica", "buffer"))
-        flag(owner, "overlap", self.overlap)
-
-    @property
-    def period(self) -> int:
-        """``sync_every``."""
-        return self.sync_every
-
-    @property
-    def center_at(self) -> CenterPlace:
-        """Every worker holds the center."""
-        return "state"
+    center_place = "state"
 
     @property
     def capabilities(self) -> RuleCapabilities:
