@@ -12,7 +12,9 @@ import secrets
 import signal
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import timedelta
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -31,8 +33,15 @@ from shoal.distributed.base import (
 )
 from shoal.distributed.control.failover import handle_signal
 from shoal.distributed.election import elect
+from shoal.distributed.gather import all_gather_bytes
 from shoal.distributed.released import alias_released_methods
-from shoal.distributed.transfer.serialization import EncodedState, decode, encode, read_exactly
+from shoal.distributed.transfer.serialization import (
+    ChunkReader,
+    EncodedState,
+    decode,
+    encode,
+    read_exactly,
+)
 from shoal.errors import ShoalError, UsageError
 
 _CHUNK_BYTES = 16 * 2**20
@@ -115,9 +124,9 @@ class StaticWorld(UnsupervisedWorld):
         if self.left or self._closed:
             raise ShoalError("Cannot start a step: this worker has left the fleet.")
         if self._membership is None:
-            token = self._synchronize_state()
             names = tuple(f"rank{rank}" for rank in range(self._size))
-            self._membership = Membership(names=names, ranks=(self._rank,), token=token)
+            members = Membership(names=names, ranks=(self._rank,))
+            self._membership = replace(members, token=self._synchronize_state(members))
         return self._membership
 
     def all_reduce(self, tensor: Tensor) -> Work:
@@ -126,11 +135,7 @@ class StaticWorld(UnsupervisedWorld):
 
     def start_sync_point(self, note: SyncMetadata, *, shrink_only: bool = False) -> SyncPoint:
         membership = self.start_step(shrink_only=shrink_only)
-        message = json.dumps({"note": dict(note), "leaving": self._is_leaving}).encode()
-        try:
-            gathered = [json.loads(data) for data in self._gather(message)]
-        except RuntimeError as error:
-            raise _worker_lost_error(error) from error
+        gathered = self._gather(membership, {"note": dict(note), "leaving": self._is_leaving})
         self._stop_flag = float(any(one["leaving"] for one in gathered))
         notes = {name: one["note"] for name, one in zip(membership.names, gathered, strict=True)}
         leaving = frozenset(membership.names if self._stop_flag else ())
@@ -191,14 +196,14 @@ class StaticWorld(UnsupervisedWorld):
             if self._owns_group and dist.is_initialized():
                 dist.destroy_process_group()
 
-    def _synchronize_state(self) -> str:
+    def _synchronize_state(self, members: Membership) -> str:
         """Give all ranks the elected state and return the membership token."""
         holder = self._holder
         assert holder is not None, "attach() comes before start_step()"
         try:
             at = holder.position()
-            mine = json.dumps([at.commits, at.lineage, at.offer, secrets.token_hex(8)])
-            gathered = [json.loads(data) for data in self._gather(mine.encode())]
+            own = [at.commits, at.lineage, at.offer, secrets.token_hex(8)]
+            gathered = self._gather(members, own)
             positions = {f"{rank:09d}": Position(*row[:3]) for rank, row in enumerate(gathered)}
             election = elect(positions)
             source = int(election.owner)
@@ -212,19 +217,10 @@ class StaticWorld(UnsupervisedWorld):
             raise _worker_lost_error(error) from error
         return gathered[0][3]
 
-    def _gather(self, mine: bytes) -> list[bytes]:
-        length = torch.tensor([len(mine)], device=self._device)
-        lengths = [torch.zeros_like(length) for _ in range(self._size)]
-        dist.all_gather(lengths, length, group=self._group)
-        sizes = [int(item.item()) for item in lengths]
-        padded = torch.zeros(max(sizes), dtype=torch.uint8)
-        padded[: len(mine)] = torch.frombuffer(bytearray(mine), dtype=torch.uint8)
-        padded = padded.to(self._device)
-        pieces = [torch.empty_like(padded) for _ in range(self._size)]
-        dist.all_gather(pieces, padded, group=self._group)
-        return [
-            bytes(piece.cpu()[:size].tolist()) for piece, size in zip(pieces, sizes, strict=True)
-        ]
+    def _gather(self, members: Membership, own: object) -> list[Any]:
+        """All-gather a JSON value."""
+        payloads, _ = all_gather_bytes(self, members, [json.dumps(own).encode()], self._device)
+        return [json.loads(payload) for payload in payloads]
 
     def _broadcast_state(self, holder: StateHolder, source: int, *, lagging: bool) -> None:
         """Broadcast the state of ``source``. Ranks that already have it discard the data."""
@@ -238,14 +234,14 @@ class StaticWorld(UnsupervisedWorld):
         total = int(length.item())
         pieces = self._pieces(payload, total, root)
         if lagging:
-            holder.restore(decode(_ChunkReader(pieces).read_into, total))
+            holder.restore(decode(ChunkReader(pieces).read_into, total))
         else:
             for _ in pieces:
                 pass
 
     def _pieces(self, payload: EncodedState | None, total: int, root: int) -> Iterator[memoryview]:
         """Broadcast in chunks. Every rank must consume all of them."""
-        outgoing = _ChunkReader(iter(())) if payload is None else _ChunkReader(payload.chunks())
+        outgoing = ChunkReader(() if payload is None else payload.chunks())
         buffer = torch.empty(min(total, _CHUNK_BYTES), dtype=torch.uint8)
         view = memoryview(buffer.numpy())  # pyright: ignore - an array is a buffer
         for sent in range(0, total, _CHUNK_BYTES):
@@ -266,25 +262,6 @@ def _start_work(start: Callable[[], dist.Work | None]) -> Work:
         raise _worker_lost_error(error) from error
     assert work is not None
     return PendingWork(work.wait, _worker_lost_error)
-
-
-class _ChunkReader:
-    """Reads an iterator of chunks as a byte stream."""
-
-    def __init__(self, pieces: Iterator[bytes | memoryview]):
-        self._pieces = pieces
-        self._rest = memoryview(b"")
-
-    def read_into(self, view: memoryview) -> int:
-        while not self._rest:
-            piece = next(self._pieces, None)
-            if piece is None:
-                return 0
-            self._rest = memoryview(piece)
-        size = min(len(view), len(self._rest))
-        view[:size] = self._rest[:size]
-        self._rest = self._rest[size:]
-        return size
 
 
 def _worker_lost_error(error: BaseException | None) -> ShoalError:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
+from shoal.distributed.transfer import client
 from shoal.distributed.transfer.client import BackgroundFetcher, FetchedSnapshot
 from shoal.distributed.transfer.server import WeightServer
 from tests.distributed.transfer.faulty_server import Fault, FaultyServer
@@ -23,7 +24,20 @@ def server() -> Iterator[WeightServer]:
 
 
 @pytest.fixture
-def puller() -> Iterator[BackgroundFetcher]:
+def downloads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The keys whose download has started."""
+    keys, fetch = [], client.fetch
+
+    def record(sources, key, **options):
+        keys.append(key)
+        return fetch(sources, key, **options)
+
+    monkeypatch.setattr(client, "fetch", record)
+    return keys
+
+
+@pytest.fixture
+def puller(downloads: list[str]) -> Iterator[BackgroundFetcher]:
     puller = BackgroundFetcher(TOKEN, idle_seconds=2.0)
     yield puller
     assert puller.close()
@@ -45,7 +59,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 def taken(puller: BackgroundFetcher) -> FetchedSnapshot:
     wait_until(lambda: not puller.busy)
     fetched = puller.take()
-    assert fetched is not None, puller.pulls()
+    assert fetched is not None, puller.last_error
     return fetched
 
 
@@ -55,9 +69,8 @@ def test_snapshot_is_taken_once(server: WeightServer, puller: BackgroundFetcher)
     fetched = taken(puller)
     assert fetched.key == "r1" and bool((fetched.tensors["x"] == 1).all())
     assert puller.take() is None
-    pulls = puller.pulls()
-    assert (pulls.asked, pulls.arrived, pulls.failures) == (1, 1, 0)
-    assert pulls.payload_bytes == 1_600_000 < pulls.socket.received_bytes
+    assert not puller.last_error
+    assert fetched.payload_bytes == 1_600_000 < fetched.socket.received_bytes
 
 
 def test_buffers_are_reused_except_the_callers(
@@ -72,10 +85,9 @@ def test_buffers_are_reused_except_the_callers(
             assert bool((held.tensors["x"] == float(held.key[1:])).all())
         if i % 3 != 1:
             held = puller.take()
-            assert held is not None
+            assert held is not None and held.key == f"r{i}"
             places.add(held.tensors["x"].data_ptr())
     assert 2 <= len(places) <= 3
-    assert puller.pulls().overtaken == 4
 
 
 def test_shape_change_recovers_on_the_next_request(
@@ -93,7 +105,7 @@ def test_shape_change_recovers_on_the_next_request(
 
 
 def test_latest_request_wins_without_blocking(
-    server: WeightServer, puller: BackgroundFetcher
+    server: WeightServer, puller: BackgroundFetcher, downloads: list[str]
 ) -> None:
     keys = [publish(server, i) for i in range(1)]
     with FaultyServer(server.address, [Fault(pause=500_000)]) as slow:
@@ -105,11 +117,10 @@ def test_latest_request_wins_without_blocking(
         slow.resume.set()
         fetched = taken(puller)
     assert fetched.key == "r3"
-    pulls = puller.pulls()
-    assert (pulls.asked, pulls.replaced, pulls.arrived, pulls.overtaken) == (4, 2, 2, 1)
+    assert downloads == ["r0", "r3"] and not puller.last_error
 
 
-def test_failures_are_counted_and_change_nothing(
+def test_failures_are_reported_and_change_nothing(
     server: WeightServer, puller: BackgroundFetcher
 ) -> None:
     puller.request([server.address], publish(server, 1))
@@ -118,14 +129,16 @@ def test_failures_are_counted_and_change_nothing(
         publish(server, i)
     puller.request([server.address], "r1")
     wait_until(lambda: not puller.busy)
-    puller.request(["127.0.0.1:1"], "r4")
+    assert "410" in puller.last_error
+    closed = WeightServer("127.0.0.1", TOKEN, idle_seconds=2.0)
+    closed.close()
+    puller.request([closed.address], "r4")
     wait_until(lambda: not puller.busy)
+    assert "refused" in puller.last_error
     puller.request([], "r4")
     fetched = taken(puller)
     assert fetched.key == "r1" and bool((fetched.tensors["x"] == 1).all())
-    pulls = puller.pulls()
-    assert (pulls.arrived, pulls.failures, pulls.superseded) == (1, 3, 1)
-    assert "sources" in pulls.last_error
+    assert "sources" in puller.last_error
     puller.request([server.address], "r4")
     assert taken(puller).key == "r4"
 
@@ -137,12 +150,3 @@ def test_close_cancels_a_download(server: WeightServer) -> None:
         assert silent.reached.wait(10)
         assert puller.close(10)
     assert puller.take() is None
-
-
-def test_download_has_a_deadline(server: WeightServer) -> None:
-    with FaultyServer(server.address, [Fault(trickle=True)]) as slow:
-        puller = BackgroundFetcher(TOKEN, idle_seconds=60, pull_seconds=0.3)
-        puller.request([slow.address], publish(server, 1))
-        wait_until(lambda: not puller.busy)
-        assert "deadline" in puller.pulls().last_error
-        assert puller.close(10)

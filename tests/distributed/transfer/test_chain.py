@@ -15,11 +15,7 @@ from torch import Tensor
 
 from shoal.distributed.control.connection import Connection
 from shoal.distributed.transfer.chain import relay, upstream
-from shoal.distributed.transfer.client import (
-    FetchedSnapshot,
-    SnapshotSuperseded,
-    fetch,
-)
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch
 from shoal.distributed.transfer.serialization import BLOCK_BYTES, TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import UsageError
@@ -186,7 +182,7 @@ def test_relay_that_fails_to_start_notifies_readers(make_servers) -> None:
     relays.start(2, servers[2], [servers[1].address])
     relays.start(1, servers[1], [servers[0].address])
     relays.join()
-    assert isinstance(relays.outcomes[1], SnapshotSuperseded)
+    assert isinstance(relays.outcomes[1], TransferError) and "410" in str(relays.outcomes[1])
     assert "502" in str(relays.outcomes[2]), "at once, not when the time is up"
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.transfer import serialization
-from shoal.distributed.transfer.client import FetchedSnapshot, SnapshotSuperseded, fetch, latest
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch, latest
 from shoal.distributed.transfer.serialization import BLOCK_BYTES, DTYPES, TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import UsageError
@@ -68,11 +68,11 @@ def test_round_trip_counts_every_byte(server: WeightServer) -> None:
     assert fetched.payload_by_source == {server.address: total}
     assert (fetched.source, fetched.resumes, fetched.repairs) == (server.address, 0, 0)
     assert not fetched.shared
-    assert total < fetched.received_bytes < total + 5000, "headers and manifest"
+    assert total < fetched.socket.received_bytes < total + 5000, "headers and manifest"
     wait_until(lambda: not server._server.connections)
     served = server.served()
-    assert served.payload_bytes == total and served.requests == 1
-    assert served.socket.sent_bytes - served.socket.resent_bytes == fetched.received_bytes
+    assert served.payload_bytes == total
+    assert served.socket.sent_bytes - served.socket.resent_bytes == fetched.socket.received_bytes
     asked = fetched.socket.sent_bytes - fetched.socket.resent_bytes
     assert served.socket.received_bytes == asked + 1, "the kernel counts FIN as a byte"
 
@@ -187,12 +187,12 @@ def test_silent_source_times_out(server: WeightServer) -> None:
     assert same(fetched.tensors, weights)
 
 
-def test_a_source_that_trickles_is_cut_at_the_deadline(server: WeightServer) -> None:
+def test_a_source_that_trickles_can_be_stopped(server: WeightServer) -> None:
     server.publish("k", vector())
     with FaultyServer(server.address, [Fault(trickle=True)] * 5) as faulty:
         began = time.monotonic()
-        with pytest.raises(TransferError, match="deadline"):
-            get(faulty, deadline=began + 0.5)
+        with pytest.raises(TransferError, match="stopped"):
+            get(faulty, stop=lambda: time.monotonic() > began + 0.5)
 
 
 def test_a_fetch_can_be_stopped(server: WeightServer) -> None:
@@ -217,14 +217,14 @@ def test_a_wrong_token_gets_nothing(server: WeightServer) -> None:
 
 def test_keys_are_superseded_withdrawn_and_waited_for(server: WeightServer) -> None:
     snapshots = [server.publish(f"r{i}", vector(1000, i), keep=2) for i in range(3)]
-    assert [snapshot.in_use for snapshot in snapshots] == [False, True, True]
+    assert [server.snapshots.serves(one.key) for one in snapshots] == [False, True, True]
     assert latest(server.address, TOKEN, idle_seconds=2.0) == server.latest == "r2"
-    with pytest.raises(SnapshotSuperseded, match="410"):
+    with pytest.raises(TransferError, match="410"):
         get(server, "r0")
     assert same(get(server, "r1").tensors, vector(1000, 1))
     server.withdraw("r2")
     server.withdraw("never there")
-    with pytest.raises(SnapshotSuperseded, match="410"):
+    with pytest.raises(TransferError, match="410"):
         get(server, "r2")
     with pytest.raises(TransferError, match="404"):
         fetch([server.address], "r9", TOKEN, idle_seconds=0.3)
@@ -236,7 +236,7 @@ def test_keys_are_superseded_withdrawn_and_waited_for(server: WeightServer) -> N
 
 def test_running_transfer_outlives_its_key(server: WeightServer) -> None:
     weights = vector()
-    snapshot = server.publish("k", weights)
+    server.publish("k", weights)
     with FaultyServer(server.address, [Fault(pause=1_000_000)]) as faulty:
         done: list[FetchedSnapshot] = []
         thread = threading.Thread(target=lambda: done.append(get(faulty)))
@@ -246,7 +246,7 @@ def test_running_transfer_outlives_its_key(server: WeightServer) -> None:
         faulty.resume.set()
         thread.join(10)
     assert same(done[0].tensors, weights)
-    wait_until(lambda: not snapshot.in_use)
+    assert server.drain(10)
 
 
 def test_other_weights_under_the_same_key_are_not_mixed_in(server: WeightServer) -> None:
@@ -297,7 +297,7 @@ def test_invalid_arguments_and_closed_server_raise(server: WeightServer) -> None
     with pytest.raises(UsageError, match="sources"):
         fetch([], "k", TOKEN, idle_seconds=1)
     with pytest.raises(UsageError, match="idle_seconds"):
-        get(server, tries=0)
+        fetch([server.address], "k", TOKEN, idle_seconds=0)
     with pytest.raises(UsageError, match="idle_seconds"):
         WeightServer("127.0.0.1", TOKEN, 0)
     server.close()

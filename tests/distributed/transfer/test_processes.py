@@ -156,7 +156,7 @@ def test_shared_memory_outlives_no_process(start_workers) -> None:
         assert answer["shared"] and answer["payload_by_source"] == {}
         fetched = fetch([publisher.address], "k", TOKEN, idle_seconds=10.0)
         assert fetched.shared and torch.equal(fetched.tensors["w"], vector(NUMBERS)["w"])
-        assert fetched.received_bytes < 2000
+        assert fetched.socket.received_bytes < 2000
 
         assert reader.ask("sweep")["removed"] == [], "its owner lives"
         publisher.kill()

@@ -53,7 +53,7 @@ def test_no_payload_crosses_the_network(server: WeightServer, wire: str) -> None
     fetched = fetch([server.address], "k", TOKEN, idle_seconds=2.0)
     assert fetched.shared and fetched.source == server.address
     assert fetched.payload_bytes == (2_800_024 if wire == "fp32" else 1_400_024)
-    assert server.served().payload_bytes == 0 and fetched.received_bytes < 2000
+    assert server.served().payload_bytes == 0 and fetched.socket.received_bytes < 2000
     expected = vector()["w"] if wire == "fp32" else vector()["w"].bfloat16().float()
     assert torch.equal(fetched.tensors["w"], expected)
 

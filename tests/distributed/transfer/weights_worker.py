@@ -41,7 +41,6 @@ def _describe(fetched: FetchedSnapshot) -> dict[str, object]:
         "source": fetched.source,
         "resumes": fetched.resumes,
         "shared": fetched.shared,
-        "seconds": fetched.seconds,
     }
 
 

@@ -109,9 +109,6 @@ class ArrivesAfterTheLook:
         self._looks += 1
         return None if self._looks == 1 else self._puller.take()
 
-    def pulls(self) -> Any:
-        return self._puller.pulls()
-
 
 @pytest.fixture
 def fleet() -> Iterator[Any]:
@@ -209,8 +206,9 @@ def test_next_download_waits_until_the_last_is_applied(fleet: Any) -> None:
     second.rounds.observe(lr=0.1, loss=0.9, samples=1)
     second.follower.run_round()
     until(lambda: not second.puller.busy, "the fetch")
+    second.puller.request = lambda *_: pytest.fail("a second download has started")
     second.follower.run_round()
-    assert (second.puller.pulls().asked, second.follower.missed) == (1, 1)
+    assert second.follower.missed == 1
     second.follower._puller = ArrivesAfterTheLook(second.puller)
     assert second.follower.apply_arrived() == ()
     assert [event.kind for event in second.follower.apply_arrived()] == ["round"]

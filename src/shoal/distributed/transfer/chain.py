@@ -9,17 +9,12 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
 from shoal.distributed.control.connection import Connection
-from shoal.distributed.transfer.client import (
-    WAIT_SHARE,
-    FetchedSnapshot,
-    SnapshotDownload,
-    TransferLimits,
-)
+from shoal.distributed.transfer.client import FetchedSnapshot, SnapshotDownload, wait_header
 from shoal.distributed.transfer.serialization import SnapshotManifest, TensorBytes, checked_key
 from shoal.distributed.transfer.server import WeightServer
 from shoal.distributed.transfer.shm import SharedTensorHandle, map_shared_tensor
@@ -43,20 +38,16 @@ def relay(
     key: str,
     upstream_sources: Sequence[str],
     token: str,
-    out: Mapping[str, Tensor] | None = None,
     *,
     idle_seconds: float,
-    deadline: float | None = None,
-    tries: int = 3,
     keep: int = 2,
-    stop: Callable[[], bool] | None = None,
     on_block: Callable[[], None] = lambda: None,
 ) -> FetchedSnapshot:
     """Fetch a snapshot while serving each verified block from ``server``.
 
     Arguments and errors are those of :func:`~shoal.distributed.transfer.client.fetch`. The last ``keep``
-    relayed snapshots stay served in the sender's wire format, and ``out`` must not change during
-    that time. If the fetch fails, waiting readers fail immediately. ``on_block`` is called whenever
+    relayed snapshots stay served in the sender's wire format, and the result's tensors must not change
+    during that time. If the fetch fails, waiting readers fail immediately. ``on_block`` is called whenever
     a block can be served.
 
     Raises:
@@ -72,15 +63,7 @@ def relay(
         passing[0].arrived(block)
         on_block()
 
-    download = SnapshotDownload(
-        key,
-        token,
-        out,
-        TransferLimits(idle_seconds=idle_seconds, deadline=deadline, stop=stop),
-        tries,
-        on_manifest=on_manifest,
-        arrived=arrived,
-    )
+    download = SnapshotDownload(key, token, idle_seconds, on_manifest=on_manifest, on_block=arrived)
     try:
         return download.run(upstream_sources)
     except BaseException:
@@ -112,8 +95,7 @@ def map_from_publisher(
     socket = SocketBytes()
     try:
         with Connection(source, token, idle_seconds) as connection:
-            headers = {"Shoal-Wait": f"{idle_seconds * WAIT_SHARE:.3f}"}
-            head = connection.request("GET", f"/weights/{key}/lent", headers)
+            head = connection.request("GET", f"/weights/{key}/lent", wait_header(idle_seconds))
             text = connection.body(head, 4096)
             socket = socket_bytes_or_zero(connection.socket)
         if head.status == 404:  # The server has already waited for it.

@@ -27,7 +27,7 @@ import re
 import zlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from itertools import accumulate
 from math import prod
@@ -37,7 +37,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal._support.tensors import byte_view
+from shoal._support.trees import read_bytes
 from shoal.errors import ShoalError, UsageError
 
 Tree = (
@@ -288,15 +288,8 @@ class SnapshotManifest:
         start = block * self.block_bytes
         return start, min(start + self.block_bytes, self.total_bytes)
 
-    def with_location(self, location: SharedLocation) -> SnapshotManifest:
-        return replace(self, location=location)
-
     def to_json(self) -> bytes:
-        shared = (
-            None
-            if self.location is None
-            else {"boot": self.location.boot, "name": self.location.name}
-        )
+        shared = self.location and vars(self.location)
         document = {**self._content(), "digest": self.digest, "shared": shared}
         return json.dumps(document, separators=(",", ":")).encode()
 
@@ -344,7 +337,7 @@ class TensorBytes:
 
     def __init__(self, tensors: Iterable[Tensor]):
         held = [tensor for tensor in tensors if tensor.numel()]
-        self._views = [_view(tensor) for tensor in held]
+        self._views = [read_bytes(tensor) for tensor in held]
         ends = list(accumulate(len(view) for view in self._views))
         self._starts = [0, *ends[:-1]] if ends else []
         self.length_bytes = ends[-1] if ends else 0
@@ -456,10 +449,6 @@ def _dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-def _view(tensor: Tensor) -> memoryview:
-    return memoryview(byte_view(tensor).numpy())  # pyright: ignore
-
-
 def state_to_tensors(state: Tree) -> dict[str, Tensor]:
     """Express a state, including its skeleton, as the named tensors of a snapshot."""
     skeleton, tensors = flatten_state(state)
@@ -472,7 +461,7 @@ def state_from_tensors(tensors: Mapping[str, Tensor]) -> Any:
     """Invert :func:`state_to_tensors`, or raise :class:`TransferError`."""
     named = {name[1:]: tensor for name, tensor in tensors.items() if name != _SKELETON}
     try:
-        return unflatten_state(json.loads(bytes(_view(tensors[_SKELETON]))), named)
+        return unflatten_state(json.loads(bytes(read_bytes(tensors[_SKELETON]))), named)
     except (KeyError, ValueError, RecursionError) as error:
         raise TransferError(f"Received a malformed state: {error!r}") from error
 
@@ -532,6 +521,25 @@ def decode(read_into: ReadInto, length_bytes: int) -> Any:
     ):
         raise TransferError("The received state does not match its checksums.")
     return state_from_tensors(tensors)
+
+
+class ChunkReader:
+    """Reads an iterable of chunks as a byte stream, without joining them."""
+
+    def __init__(self, chunks: Iterable[bytes | memoryview]):
+        self._chunks = iter(chunks)
+        self._rest = memoryview(b"")
+
+    def read_into(self, view: memoryview) -> int:
+        while not self._rest:
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                return 0
+            self._rest = memoryview(chunk)
+        size = min(len(view), len(self._rest))
+        view[:size] = self._rest[:size]
+        self._rest = self._rest[size:]
+        return size
 
 
 def read_exactly(read_into: ReadInto, buffer: memoryview) -> None:

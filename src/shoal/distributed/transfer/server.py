@@ -26,7 +26,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -96,12 +96,10 @@ class ServerStats:
     Attributes:
         payload_bytes: Tensor bytes written to sockets.
         socket: Kernel counters, which include headers and exclude send buffers. Zero outside Linux.
-        requests: Number of requests answered with tensor data.
     """
 
     payload_bytes: int
     socket: SocketBytes
-    requests: int
 
 
 class WeightServer:
@@ -127,7 +125,7 @@ class WeightServer:
         self.snapshots = SnapshotStore()
         self.variable: ParameterServerBackend | None = None
         self._lock = threading.Condition()
-        self._sending = self._payload = self._requests = 0
+        self._sending = self._payload = 0
         routes: dict[str, Route] = {
             "GET /latest": lambda r: r.reply({"key": self.latest}, 200 if self.latest else 404),
             "GET /weights/": self._get_snapshot,
@@ -155,7 +153,7 @@ class WeightServer:
         """Serve tensors without copying. Checksums and conversions run on the first request.
 
         Args:
-            tensors: Contiguous CPU tensors, which must not change while ``snapshot.in_use``.
+            tensors: Contiguous CPU tensors, which must not change while they are served or sent.
             keep: Number of published snapshots to retain, including this one.
             wire: ``"fp32"`` or ``"bf16"``.
             shared: Also offer the bytes in shared memory, if possible.
@@ -222,7 +220,7 @@ class WeightServer:
         """Return the traffic so far."""
         with self._lock:
             total = self._server.socket_bytes()
-            return ServerStats(payload_bytes=self._payload, socket=total, requests=self._requests)
+            return ServerStats(payload_bytes=self._payload, socket=total)
 
     def drain(self, seconds: float) -> bool:
         """Wait for uploads to finish. Return False on timeout."""
@@ -252,8 +250,7 @@ class WeightServer:
                 return json.dumps(snapshot.handle and snapshot.handle.to_json()).encode()
             if resource == "about":
                 return snapshot.prepare().to_json()
-        with snapshot.sending():
-            return self._stream(request, snapshot)
+        return self._stream(request, snapshot)
 
     def _stream(self, request: HttpRequest, snapshot: Snapshot) -> None:
         manifest = snapshot.prepare()
@@ -321,7 +318,6 @@ class WeightServer:
     def _track_upload(self) -> Iterator[None]:
         with self._lock:
             self._sending += 1
-            self._requests += 1
         try:
             yield
         finally:
@@ -393,7 +389,7 @@ def _prepare_snapshot(
     except OSError as error:
         _log.warning("Shared memory is unavailable (%s). Sending weights over the network.", error)
         return manifest, flat, None
-    return manifest.with_location(file.location), flat, file
+    return replace(manifest, location=file.location), flat, file
 
 
 def _close_inherited_sockets() -> None:

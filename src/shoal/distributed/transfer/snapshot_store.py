@@ -49,7 +49,6 @@ class Snapshot:
         self._missing: set[int] = set()
         self._failed = False
         self._served = True
-        self._senders = 0
 
     @staticmethod
     def arriving(manifest: SnapshotManifest, flat: TensorBytes) -> Snapshot:
@@ -65,12 +64,6 @@ class Snapshot:
     @property
     def flat(self) -> TensorBytes:
         return self._ready()[1]
-
-    @property
-    def in_use(self) -> bool:
-        """Whether the tensors are still served or being sent, and so must not change."""
-        with self._changed:
-            return self._served or self._senders > 0
 
     def arrived(self, block: int) -> None:
         """Mark a block as verified."""
@@ -89,17 +82,6 @@ class Snapshot:
         with self._changed:
             self._changed.wait_for(lambda: self._failed or block not in self._missing, seconds)
             return block not in self._missing
-
-    @contextmanager
-    def sending(self) -> Iterator[None]:
-        """Keep the snapshot in use during an upload."""
-        with self._changed:
-            self._senders += 1
-        try:
-            yield
-        finally:
-            with self._changed:
-                self._senders -= 1
 
     def drop(self) -> None:
         """Stop serving it. Transfers in progress finish."""

@@ -8,13 +8,13 @@ keeps its result. A member that alone sees the barrier fail is healed with the s
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
 
+from shoal._support.trees import read_bytes
 from shoal.distributed.base import Membership, SyncPoint, SyncPointWorld
-from shoal.distributed.transfer.serialization import decode, encode
+from shoal.distributed.transfer.serialization import ChunkReader, decode, encode
 from shoal.fleet.groups.messages import OperationResult
 from shoal.fleet.rounds.transport import ChainTransport
 
@@ -76,15 +76,4 @@ def serialize_result(result: OperationResult) -> Tensor:
 
 def deserialize_result(blob: Tensor) -> OperationResult:
     """Invert :func:`serialize_result`."""
-    data = memoryview(blob.numpy())  # pyright: ignore
-    at = 0
-
-    def read_into(view: memoryview) -> int:
-        nonlocal at
-        size = min(len(view), len(data) - at)
-        view[:size] = data[at : at + size]
-        at += size
-        return size
-
-    tree: Any = decode(read_into, len(blob))
-    return OperationResult(**tree)
+    return OperationResult(**decode(ChunkReader([read_bytes(blob)]).read_into, len(blob)))

@@ -200,8 +200,7 @@ class AsyncLeaderFollower:
             return ()
         rank, status = self._downloads.pop(0)
         if fetched is None:
-            error = self._puller.pulls().last_error
-            _log.info("Could not download the snapshot %s: %s", status.key, error)
+            _log.info("Could not download the snapshot %s: %s", status.key, self._puller.last_error)
         if fetched is None or self._round is None:
             self._downloads.clear()
             return ()
