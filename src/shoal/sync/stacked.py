@@ -10,7 +10,7 @@ from torch import Tensor
 
 from shoal.errors import UsageError
 from shoal.sync.groups import even_groups
-from shoal.sync.traffic import SCORE_BYTES, SERVER, TrafficLog, TransferKind, TransferRecord
+from shoal.sync.traffic import SCORE_BYTES, SERVER, TrafficLog
 from shoal.sync.wire import Wire
 
 
@@ -99,7 +99,9 @@ class Stacked:
         self._need_all_rows(x, "mean")
         if self.workers == 1 and (weights is None or bool(weights[0] != 0)):
             return x
-        self._collective("mean", self._size(x) + (0 if weights is None else self._item(x)))
+        self.traffic.record(
+            "mean", self.members, self._size(x) + (0 if weights is None else self._item(x))
+        )
         reference = self.reference
         sent = self._round(x if reference is None else x - reference).double()
         if weights is None:
@@ -115,39 +117,26 @@ class Stacked:
     def largest(self, x: Tensor) -> Tensor:
         """Return the elementwise maximum, counted as a ring all-reduce."""
         self._need_all_rows(x, "largest")
-        self._collective("largest", x[0].numel() * x.element_size())
+        self.traffic.record("largest", self.members, x[0].numel() * x.element_size())
         return x.amax(dim=0, keepdim=True)
 
     def gather(self, messages: Tensor) -> Tensor:
         """Return the messages, counted as an all-gather."""
         self._need_all_rows(messages, "gather")
-        self._collective("gather", self._size(messages))
+        self.traffic.record("gather", self.members, self._size(messages))
         return messages
 
     def scores(self, own: Sequence[float]) -> list[float]:
         """Return the scores, counted as an all-gather."""
         if len(own) != self.workers:
             raise UsageError(f"Expected {self.workers} scores, got {len(own)}.")
-        self._collective("scores", SCORE_BYTES)
+        self.traffic.record("scores", self.members, SCORE_BYTES)
         return [float(score) for score in own]
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
         """Return each row's source row, counted as one chain per source."""
         self._need_all_rows(x, "from_workers")
-        listeners: dict[int, set[int]] = {}
-        for rank, source in enumerate(sources):
-            listeners.setdefault(source, {source}).add(rank)
-        for source, ranks in sorted(listeners.items()):
-            if len(ranks) > 1:
-                names = tuple(self.members[rank] for rank in sorted(ranks))
-                self.traffic.add(
-                    TransferRecord(
-                        kind="broadcast",
-                        workers=names,
-                        size=self._size(x),
-                        source=self.members[source],
-                    )
-                )
+        self.traffic.record_broadcasts(self.members, sources, self._size(x))
         if self.wire == "full" and len(set(sources)) == 1:
             return x[sources[0]].clone().expand_as(x)
         index = torch.tensor(list(sources), dtype=torch.int64, device=x.device)
@@ -160,15 +149,8 @@ class Stacked:
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
         """Move row r to row ``targets[r]``."""
         self._need_all_rows(x, "send")
-        if sorted(targets) != list(self.ranks):
-            raise UsageError(
-                f"Every rank must receive exactly one message, but the targets are {list(targets)}."
-            )
-        sources = [0] * self.workers
-        for rank, target in enumerate(targets):
-            sources[target] = rank
-            names = (self.members[rank], self.members[target])
-            self.traffic.add(TransferRecord(kind="send", workers=names, size=self._size(x)))
+        self.traffic.record_sends(self.members, targets, self._size(x))
+        sources = sorted(self.ranks, key=targets.__getitem__)
         received = self._quantize(x)[sources]
         for source, target in self.lost:
             if targets[source] == target:
@@ -183,15 +165,13 @@ class Stacked:
     def fetch(self, row: int) -> Tensor:
         """Return the server's ``[1, d]`` value."""
         value = self.server
-        ends = (SERVER, self.members[self.ranks[row]])
-        self.traffic.add(TransferRecord(kind="fetch", workers=ends, size=value.nbytes))
+        self.traffic.record("fetch", (SERVER, self.members[self.ranks[row]]), value.nbytes)
         return value
 
     def push(self, row: int, change: Tensor) -> None:
         """Add ``change`` to the server variable."""
         value = self.server
-        ends = (self.members[self.ranks[row]], SERVER)
-        self.traffic.add(TransferRecord(kind="push", workers=ends, size=self._size(change)))
+        self.traffic.record("push", (self.members[self.ranks[row]], SERVER), self._size(change))
         self._server[0] = value + self._round(change)
 
     @property
@@ -231,7 +211,3 @@ class Stacked:
 
     def _size(self, x: Tensor) -> int:
         return x[0].numel() * self._item(x)
-
-    def _collective(self, kind: TransferKind, size: int) -> None:
-        if self.workers > 1:
-            self.traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))

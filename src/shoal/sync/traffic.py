@@ -19,6 +19,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal
 
+from shoal.errors import UsageError
+
 TransferKind = Literal["scores", "gather", "broadcast", "mean", "largest", "fetch", "push", "send"]
 LinkClass = Literal["intra", "inter"]
 
@@ -124,6 +126,40 @@ class TrafficLog:
         for link, size in link_bytes(transfer, self.nodes).items():
             self.payload_bytes[link] += size
             self.sent_bytes[transfer.kind] = self.sent_bytes.get(transfer.kind, 0) + size
+
+    def record(
+        self, kind: TransferKind, workers: Sequence[int], size: int, source: int | None = None
+    ) -> None:
+        """Record a :class:`TransferRecord` of these values, unless it involves only one worker."""
+        if len(workers) > 1:
+            self.add(TransferRecord(kind=kind, workers=tuple(workers), size=size, source=source))
+
+    def record_broadcasts(
+        self, members: Sequence[int], sources: Sequence[int], size: int
+    ) -> dict[int, list[int]]:
+        """Record ``Exchange.from_workers`` as one chain per source.
+
+        Returns:
+            The worker numbers in each chain, by the rank of its source, ascending.
+        """
+        listeners: dict[int, set[int]] = {}
+        for rank, source in enumerate(sources):
+            listeners.setdefault(source, {source}).add(rank)
+        chains: dict[int, list[int]] = {}
+        for source, ranks in sorted(listeners.items()):
+            if len(ranks) > 1:
+                chains[source] = [members[rank] for rank in sorted(ranks)]
+                self.record("broadcast", chains[source], size, source=members[source])
+        return chains
+
+    def record_sends(self, members: Sequence[int], targets: Sequence[int], size: int) -> None:
+        """Record ``Exchange.send``, or raise ``UsageError`` if ``targets`` is no permutation."""
+        if sorted(targets) != list(range(len(members))):
+            raise UsageError(
+                f"Every rank must receive exactly one message, but the targets are {list(targets)}."
+            )
+        for rank, target in enumerate(targets):
+            self.record("send", (members[rank], members[target]), size)
 
     def total_bytes(self) -> int:
         """Return the payload over all links."""

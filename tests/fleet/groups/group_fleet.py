@@ -166,7 +166,9 @@ def train(
         "rounds": rounds,
         "final": _hash(fleet),
         "weights": model.weight.tolist(),
-        "leader": list(loop.served["leader"].model.weight.tolist()) if loop.served else None,
+        "leader": list(loop._selector.served["leader"].model.weight.tolist())
+        if loop._selector.served
+        else None,
         "samples_seen": fleet.samples_seen,
         "step": fleet.step_count,
         "primary": fleet.is_primary,
@@ -212,7 +214,7 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
         return attempt
 
     def watched_apply(result: Any) -> None:
-        before, is_entry = loop.rounds.flat.flat.clone(), not loop._entered
+        before, is_entry = loop.rounds.flat.flat.clone(), not loop._shared.entered
         is_due = loop.rounds.is_due
         apply(result)
         rounds.append(
@@ -233,14 +235,14 @@ def _watch(loop: Any, rounds: list[dict[str, Any]], die: tuple[str, int] | None)
 
     loop._apply = watched_apply
     loop._representative.start = watched_start
-    lose = loop.rounds.skip_round
+    lose = loop.rounds.reset_period
 
     def watched_lose() -> None:
         lose()
         weights = loop.replica.executor.model.weight.tolist()
         rounds.append({"step": loop.progress.step, "lost": True, "after": weights})
 
-    loop.rounds.skip_round = watched_lose
+    loop.rounds.reset_period = watched_lose
 
 
 def _hold(boards: Sequence[str], fleet: shoal.Fleet, hold_at: int | None, seconds: float) -> None:

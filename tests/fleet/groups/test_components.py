@@ -19,22 +19,20 @@ from shoal.distributed.single import SingleWorld
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.groups.broadcast import deserialize_result, poll_operation, serialize_result
-from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
+from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView
 from shoal.fleet.groups.link import InterGroupLink, group_link, group_number
 from shoal.fleet.groups.messages import GroupReport, OperationResult
 from shoal.fleet.groups.plan import InterGroupPlan
-from shoal.fleet.groups.representative import (
-    ConnectionMeter,
-    InterGroupTraffic,
-)
+from shoal.fleet.groups.representative import ConnectionMeter
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,
     FlatWeights,
     SnapshotAuxiliaryView,
     SnapshotWeights,
+    StagedWeights,
 )
+from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
-from shoal.sync.traffic import TransferRecord
 
 
 @given(samples=st.integers(1, 200), groups=st.integers(1, 9), epoch=st.integers(0, 3))
@@ -151,7 +149,7 @@ def test_staged_writes_do_not_reach_the_model() -> None:
 def test_members_adopt_the_representatives_traffic_counts() -> None:
     def member() -> GroupSyncDriver:
         _, flat, _, auxiliary = task()
-        world, sent = SingleWorld(), InterGroupTraffic()
+        world, sent = SingleWorld(), ChainTransport(SingleWorld())
         rule = shoal.sync.Leader(sync_every=4)
         return GroupSyncDriver(
             rule, flat=flat, auxiliary=auxiliary, world=world, transport=sent, wire="full"
@@ -164,7 +162,7 @@ def test_members_adopt_the_representatives_traffic_counts() -> None:
         )
         own.traffic.nodes.update({0: 0, 1: 0, 2: 1})
         before = one.traffic.total_bytes()
-        own.traffic.add(TransferRecord(kind="broadcast", workers=(0, 1, 2), size=100, source=0))
+        own.traffic.record("broadcast", (0, 1, 2), 100, source=0)
         assert one.traffic.total_bytes() == before  # it may be lost with the round
         for each in (one, other):
             each.load_state_dict(
@@ -180,7 +178,7 @@ def test_members_adopt_the_representatives_traffic_counts() -> None:
 
 
 def test_traffic_is_summed_over_connections() -> None:
-    total = InterGroupTraffic()
+    total = ChainTransport(SingleWorld())
     for _ in range(2):
         transport: Any = SimpleNamespace(
             sent_bytes=0, received_bytes=0, shared_bytes=0, socket_sent_bytes=0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from dataclasses import replace
+from dataclasses import asdict, replace
 
 import pytest
 from hypothesis import given
@@ -50,7 +50,7 @@ class Fleet:
         split = self.shards.split(names, self.ledger, self.cut, steps=steps)
         self.leases = dict(zip(names, map(Coverage.of, split.spans), strict=True))
         # Round-trip the state, as healing and checkpoints do.
-        self.shards = ShardAssignment.from_state(json.loads(json.dumps(self.shards.state_dict())))
+        self.shards = ShardAssignment(**json.loads(json.dumps(asdict(self.shards))))
 
     def held(self, name: str) -> int:
         """Return the size of a worker's lease."""

@@ -53,8 +53,6 @@ class GroupSyncDriver(SyncDriver):
         # The copy counts traffic separately. Members adopt its counts with the result.
         staged._count_from(self._counted())
         staged._state = self._state
-        staged._initial_indices = self._initial_indices
-        staged._initial_size = self._initial_size
         staged.coverage = self.coverage
         staged.prepared = self.prepared
         staged.shards = self.shards
@@ -87,12 +85,8 @@ class GroupSyncDriver(SyncDriver):
         """Run a round. For a rule without rounds, the sync only lets new groups join."""
         if self.rule.period is not None:
             return super().round(exchange)
-        self.skip_round()
+        self.reset_period()
         return ()
-
-    def skip_round(self) -> None:
-        """Skip the round that was due and restart the period."""
-        self._state = dataclasses.replace(self._state, since=0)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the complete state, which all members share."""
@@ -124,29 +118,6 @@ class GroupSyncDriver(SyncDriver):
     def _count_from(self, counted: Mapping[str, Any]) -> None:
         self.traffic.payload_bytes = dict(counted["link"])
         self.traffic.sent_bytes = dict(counted["kind"])
-
-
-class StagedWeights(FlatWeights):
-    """Reads the model's weights, but stages writes."""
-
-    allows_in_place = False
-
-    def __init__(self, flat: FlatWeights) -> None:
-        self.parameters = flat.parameters
-        self._indices = flat._indices
-        self.flat = flat.x[0]
-        self.is_written = False
-
-    @property
-    def x(self) -> Tensor:
-        """The staged weights if any, otherwise the model's."""
-        return self.flat.unsqueeze(0)
-
-    def write(self, x: Tensor) -> None:
-        """Stage ``[1, d]`` weights."""
-        if x.data_ptr() != self.flat.data_ptr():
-            self.flat = x[0]
-            self.is_written = True
 
 
 class StagedAuxiliaryView(AuxiliaryStateView):

@@ -7,9 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.errors import DivergedError, ShoalError, UsageError
 from shoal.fleet.rounds.messages import Message
 
 InterGroupOp = Literal["entry", "round", "epoch", "end"]
+ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}
+"""The kinds in ``OperationResult.error``, the most specific first."""
 
 
 @dataclass(frozen=True, kw_only=True)

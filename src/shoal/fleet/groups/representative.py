@@ -37,24 +37,23 @@ from shoal.distributed.base import Position, Tree
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.distributed.single import SingleWorld
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.distributed.transfer.client import BackgroundFetcher
-from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
+from shoal.errors import ExchangeFailed, ResumableStop, ShoalError
 from shoal.fleet.groups.broadcast import serialize_result
-from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
+from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView
 from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
-from shoal.fleet.groups.messages import GroupReport, OperationResult
+from shoal.fleet.groups.messages import ERRORS, GroupReport, OperationResult
 from shoal.fleet.groups.plan import InterGroupPlan, position_of
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import broadcast_leader, load_leader
-from shoal.fleet.rounds.events import resolve_names
+from shoal.fleet.rounds.events import event_row
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
+from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights, StagedWeights
 from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.output_model import build_output_model, list_outputs
-from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
+from shoal.fleet.rounds.transport import BroadcastTransport, HttpTransport
 from shoal.fleet.state.progress import extend_lineage
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.sync.base import Event
@@ -103,7 +102,7 @@ class InterGroupConnection:
         number: int,
         device: str,
         holder: GroupStateHolder,
-        sent: InterGroupTraffic,
+        sent: BroadcastTransport,
     ) -> None:
         self.link = InterGroupLink(link, number)
         timing = ElasticTimeouts(patience_seconds=_TIMEOUT_SECONDS)
@@ -155,6 +154,7 @@ class GroupRepresentative:
     """Runs inter-group operations while this worker is rank 0 of its group.
 
     Args:
+        sent: Totals the bytes of all inter-group connections.
         store: The supervisor's store if rounds run in the background, otherwise None.
     """
 
@@ -164,7 +164,7 @@ class GroupRepresentative:
         rounds: GroupSyncDriver,
         replica: GroupReplica,
         device: str,
-        sent: InterGroupTraffic,
+        sent: BroadcastTransport,
         store: CoordinationClient | None = None,
     ) -> None:
         self.link = link
@@ -228,10 +228,7 @@ class GroupRepresentative:
             connection.close()
 
     def _run(
-        self,
-        attempt: PendingOperation,
-        connection: InterGroupConnection,
-        report: GroupReport,
+        self, attempt: PendingOperation, connection: InterGroupConnection, report: GroupReport
     ) -> None:
         try:
             if report.operation == "round" and self._can_skip_sync(connection):
@@ -242,9 +239,7 @@ class GroupRepresentative:
             if connection.link.closing:
                 return
             # Pass the error on as the result, so that every member raises it.
-            kind = "diverged" if isinstance(error, DivergedError) else "usage"
-            if not isinstance(error, DivergedError | UsageError):
-                kind = "other"
+            kind = next((name for name in ERRORS if isinstance(error, ERRORS[name])), "other")
             text = str(error) if isinstance(error, ShoalError) else traceback.format_exc()
             result = OperationResult(error=(kind, text))
         if not connection.link.closing:
@@ -293,11 +288,7 @@ class GroupRepresentative:
                 events += follower.run_round()
         own.coverage |= store.trained
         connection.meter.look()
-        rows = [
-            {"kind": event.kind, "step": event.step, "own": True}
-            | {key: resolve_names(key, item, follower.names) for key, item in event.values.items()}
-            for event in events
-        ]
+        rows = [event_row(event, follower.names) | {"own": True} for event in events]
         return replace(self._outcome(own, None, before), events=rows)
 
     def _list_awaited(self, report: GroupReport, waited_seconds: float) -> tuple[int, ...]:
@@ -481,37 +472,11 @@ def _event_row(event: Event, connections: Sequence[str]) -> dict[str, Any]:
     return {"kind": event.kind, "step": event.step, **row}
 
 
-class InterGroupTraffic(ChainTransport):
-    """A placeholder transport that totals the bytes of all inter-group connections."""
-
-    def __init__(self) -> None:
-        super().__init__(SingleWorld())
-        self._socket_bytes = 0
-        self._shared_bytes = 0
-
-    @property
-    def shared_bytes(self) -> int:
-        """Payload received through shared memory."""
-        return self._shared_bytes
-
-    @property
-    def socket_sent_bytes(self) -> int:
-        """Bytes sent for weights and sync points, as counted by the kernel."""
-        return self._socket_bytes
-
-    def add(self, *, sent: int, received: int, shared: int, socket: int) -> None:
-        """Add a connection's new bytes."""
-        self.sent_bytes += sent
-        self.received_bytes += received
-        self._shared_bytes += shared
-        self._socket_bytes += socket
-
-
 class ConnectionMeter:
     """Reports one inter-group connection's bytes to the worker's totals."""
 
     def __init__(
-        self, world: ElasticWorld, transport: BroadcastTransport, total: InterGroupTraffic
+        self, world: ElasticWorld, transport: BroadcastTransport, total: BroadcastTransport
     ) -> None:
         self._sockets = SocketMeter(world, None)
         self._transport = transport

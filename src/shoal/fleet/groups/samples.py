@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import KW_ONLY, asdict, dataclass, replace
 from functools import lru_cache
 from typing import Any
 
@@ -30,6 +30,7 @@ from shoal.data.segment import GroupSegment
 from shoal.data.shards import shard_span
 from shoal.data.spans import Span
 from shoal.fleet.groups.messages import GroupReport
+from shoal.fleet.groups.stored import StoredFields, stored
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import TrainingProgress
@@ -83,7 +84,23 @@ class EpochStatus(enum.IntEnum):
     """It has made ``limit_steps`` steps."""
 
 
-class GroupSamples:
+@dataclass(eq=False)
+class _DataTraits(StoredFields):
+    """What a group has learned about its data.
+
+    Attributes:
+        unit: ``EpochParts.unit``. It is fixed for the run, since all groups must cut the same stripes.
+        is_limited: Whether ``limit_steps`` ends its epochs.
+        rereads: Whether earlier epochs can be read again.
+    """
+
+    unit: int = stored("unit", 0)
+    is_limited: bool = stored("is_limited", False)
+    rereads: bool = stored("rereads", False)
+
+
+@dataclass(eq=False, repr=False)
+class GroupSamples(StoredFields):
     """The samples of one group. All of its members hold the same state.
 
     Args:
@@ -96,31 +113,24 @@ class GroupSamples:
         lost: The positions whose updates were lost and that no group had claimed at the last sync.
     """
 
-    def __init__(
-        self,
-        rounds: SyncDriver,
-        progress: TrainingProgress,
-        *,
-        group: int,
-        groups: int,
-        retrains: bool,
-    ) -> None:
-        self._rounds = rounds
-        self._progress = progress
-        self._group = group
-        self._groups = groups
-        self._retrains = retrains
-        self.status = EpochStatus.TRAINING
-        self.surviving = EMPTY
-        self.planned = EMPTY
-        self.trained = EMPTY
-        self.lost = EMPTY
+    rounds: SyncDriver
+    progress: TrainingProgress
+    _: KW_ONLY
+    group: int
+    groups: int
+    retrains: bool
+    status: EpochStatus = stored("status", EpochStatus.TRAINING)
+    surviving: Coverage = stored("surviving", EMPTY)
+    planned: Coverage = stored("planned", EMPTY)
+    trained: Coverage = stored("trained", EMPTY)
+    lost: Coverage = stored("lost", EMPTY)
+    _claims: Coverage = stored("claims", EMPTY)
+    _is_full: bool = stored("is_full", False)
+    """Whether the cursor is at the epoch's end, which ``skipped`` holds back."""
+
+    def __post_init__(self) -> None:
         self._parts: EpochParts | None = None
-        self._unit = 0  # fixed for the run, since all groups must cut the same stripes
-        self._claims = EMPTY
-        self._is_limited = False
-        self._rereads = False  # whether the data's earlier epochs can be read again
-        self._is_full = False  # the cursor is at the epoch's end, which `skipped` holds back
+        self._data = _DataTraits()
 
     @property
     def trainable(self) -> Coverage:
@@ -128,22 +138,22 @@ class GroupSamples:
         parts = self._parts
         if parts is None or parts.length == MAX_SAMPLES or self.status == EpochStatus.AT_LIMIT:
             return EMPTY
-        if not self._retrains or self._rounds.shards != "shared":
+        if not self.retrains or self.rounds.shards != "shared":
             return EMPTY
-        earlier = self.planned.within((0, parts.first)) if self._rereads else EMPTY
+        earlier = self.planned.within((0, parts.first)) if self._data.rereads else EMPTY
         return earlier | Coverage.of([(parts.first, parts.first + parts.length)])
 
     def _untrained(self, ahead: int = 0) -> Coverage:
         """Return the positions to train. Those of a stream include at least ``ahead`` more."""
         if (parts := self._parts) is None:
             return EMPTY
-        covered = self.surviving | self._rounds.coverage
+        covered = self.surviving | self.rounds.coverage
         inside = covered.within((parts.first, parts.first + parts.length)).spans
         reached = inside[-1][1] - parts.first if inside else 0
-        horizon = 2 * reached + 4 * self._groups * (ahead + parts.unit)
+        horizon = 2 * reached + 4 * self.groups * (ahead + parts.unit)
         if parts.length < MAX_SAMPLES:
             horizon = parts.length
-        return (parts.part(self._group, self._groups, horizon) | self._claims) - covered
+        return (parts.part(self.group, self.groups, horizon) | self._claims) - covered
 
     # Steps
 
@@ -152,8 +162,8 @@ class GroupSamples:
         reader = source.reader
         parts = self._parts or self._divide(source)
         self._parts = parts
-        self._is_limited = source.limit_steps is not None
-        self._rereads = reader.rereads and not self._is_limited
+        self._data.is_limited = source.limit_steps is not None
+        self._data.rereads = reader.rereads and not self._data.is_limited
         if not source.steps_left:
             return EMPTY
         untrained = self._untrained(wanted)
@@ -162,8 +172,8 @@ class GroupSamples:
         start = untrained.spans[0][0]
         stop = untrained.slice(0, wanted).spans[-1][1]
         if not parts.cuts:
-            if self._progress.data.get("offset", 0) > start - parts.first:
-                self._progress.data = {}  # replay the stream for samples that it has passed
+            if self.progress.data.get("offset", 0) > start - parts.first:
+                self.progress.data = {}  # replay the stream for samples that it has passed
             reader.release(start - parts.first)
         if (length := reader.available(stop - parts.first)) < stop - parts.first:
             self._parts = replace(parts, length=length - length % source.multiple)
@@ -173,20 +183,20 @@ class GroupSamples:
 
     def _divide(self, source: BatchSource) -> EpochParts:
         reader = source.reader
-        groups = self._groups
-        first = self._progress.epoch * source.epoch_size
-        self._unit = self._unit or source.batching.micro_batch
+        groups = self.groups
+        first = self.progress.epoch * source.epoch_size
+        self._data.unit = self._data.unit or source.batching.micro_batch
         if reader.settings.is_stream:
-            if not self._progress.offset and source.is_exhausted(1):
+            if not self.progress.offset and source.is_exhausted(1):
                 raise source.empty_error()
-            return EpochParts(first=first, length=MAX_SAMPLES, cuts=(), unit=self._unit)
+            return EpochParts(first=first, length=MAX_SAMPLES, cuts=(), unit=self._data.unit)
         length = source.epoch_size
-        unit = self._unit
+        unit = self._data.unit
         if (boundaries := reader.boundaries) is not None:
             count = len(boundaries) - 1
             unit = 0
             cuts = [boundaries[count * group // groups] for group in range(groups + 1)]
-        elif self._rounds.shards == "fixed":
+        elif self.rounds.shards == "fixed":
             cuts = [0, *(shard_span(group, n=length, parts=groups)[1] for group in range(groups))]
         elif length < MAX_SAMPLES:
             cuts = [length * group // groups for group in range(groups + 1)]
@@ -199,14 +209,14 @@ class GroupSamples:
 
     def record_step(self, positions: Coverage, *, cursor: int) -> None:
         """Add a committed step that began at ``cursor``, and keep the group in its epoch."""
-        progress = self._progress
+        progress = self.progress
         assert progress.samples is not None
         progress.cursor = cursor
         room = 0 if self._is_full else progress.samples - progress.offset
         advance = min(positions.size, room)
-        if progress.samples < MAX_SAMPLES and not self._is_limited:
+        if progress.samples < MAX_SAMPLES and not self._data.is_limited:
             advance = room * positions.size // self._untrained().size
-        self._rounds.coverage |= positions
+        self.rounds.coverage |= positions
         self.trained |= positions
         progress.cursor += advance
         if advance == room and not self._is_full:
@@ -219,12 +229,12 @@ class GroupSamples:
         self, reports: Sequence[GroupReport], surviving: Coverage, *, epoch_size: int
     ) -> bool:
         """Take this group's claims after a sync, and return whether it has samples left."""
-        rounds = self._rounds
+        rounds = self.rounds
         self.planned |= surviving
-        self.surviving = surviving if self._retrains else self.surviving | surviving
+        self.surviving = surviving if self.retrains else self.surviving | surviving
         if not rounds.averages:
             rounds.coverage |= surviving
-        if len({one.group for one in reports}) == self._groups:
+        if len({one.group for one in reports}) == self.groups:
             self.trained = EMPTY
         # After a stop, a slower group can still train its part of an epoch that this one has ended.
         known = [one for one in reports if not one.is_new]
@@ -238,9 +248,9 @@ class GroupSamples:
     def _split(self, reports: Sequence[GroupReport], late: Coverage, epoch_size: int) -> Coverage:
         """Return this group's share of what its epoch lacks an owner for, and of the ``late`` positions."""
         parts = self._parts
-        epoch = self._progress.epoch
+        epoch = self.progress.epoch
         takers = sorted({one.group for one in reports if one.trainable and one.epoch == epoch})
-        if parts is None or self._group not in takers:
+        if parts is None or self.group not in takers:
             return EMPTY
         # A new group starts in the epoch of the group that it copies.
         busy = {r.group for r in reports if r.is_new or (r.epoch <= epoch and not r.ended)}
@@ -248,18 +258,18 @@ class GroupSamples:
         if any(one.operation == "epoch" for one in reports):
             missing = set[int]()  # that sync has waited for every group that has a state
         left = [
-            parts.part(group, self._groups) - self.surviving
-            for group in range(self._groups)
+            parts.part(group, self.groups) - self.surviving
+            for group in range(self.groups)
             if group not in busy | missing
         ]
         if missing:  # it may be training its share of the last split, so do not split again
             return self._claims - (self._claims - Coverage.union([*left, late]))
-        claims = _share(left, takers.index(self._group), len(takers), parts.unit)
+        claims = _share(left, takers.index(self.group), len(takers), parts.unit)
         rereaders = sorted(
             {one.group for one in reports if one.trainable.within((0, one.epoch * epoch_size))}
         )
-        if self._group in rereaders:
-            claims |= _share([late], rereaders.index(self._group), len(rereaders), parts.unit)
+        if self.group in rereaders:
+            claims |= _share([late], rereaders.index(self.group), len(rereaders), parts.unit)
         return claims
 
     def drop_claims(self) -> None:
@@ -268,11 +278,11 @@ class GroupSamples:
 
     def end_epoch(self) -> None:
         """Move the cursor to the next epoch."""
-        progress = self._progress
+        progress = self.progress
         parts = self._parts
         assert progress.samples is not None and parts is not None
         end = (progress.epoch + 1) * progress.samples
-        if not self._is_limited:
+        if not self._data.is_limited:
             self.planned |= Coverage.of([(parts.first, parts.first + parts.length)])
             if progress.samples < MAX_SAMPLES and not self._is_full:
                 progress.cursor += end - progress.position
@@ -289,45 +299,26 @@ class GroupSamples:
     # State
 
     def state_dict(self) -> dict[str, Any]:
-        return {
-            "status": int(self.status),
-            "surviving": self.surviving.encode(),
-            "planned": self.planned.encode(),
-            "trained": self.trained.encode(),
-            "lost": self.lost.encode(),
-            "claims": self._claims.encode(),
-            "parts": self._parts and asdict(self._parts),
-            "unit": self._unit,
-            "is_limited": self._is_limited,
-            "rereads": self._rereads,
-            "is_full": self._is_full,
-        }
+        parts = self._parts and asdict(self._parts)
+        return {**super().state_dict(), **self._data.state_dict(), "parts": parts}
 
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
-        self.status = EpochStatus(values["status"])
-        self.surviving = Coverage.decode(values["surviving"])
-        self.planned = Coverage.decode(values["planned"])
-        self.trained = Coverage.decode(values["trained"])
-        self.lost = Coverage.decode(values["lost"])
-        self._claims = Coverage.decode(values["claims"])
+        super().load_state_dict(values)
+        self._data.load_state_dict(values)
         self._parts = values["parts"] and EpochParts(**values["parts"])
-        self._unit = values["unit"]
-        self._is_limited = values["is_limited"]
-        self._rereads = values["rereads"]
-        self._is_full = values["is_full"]
 
     def migrate_cursors(self, cursors: Mapping[int, int], samples: int | None) -> None:
         """Convert the state of 0.2.0 or earlier, which has a cursor into each group's part."""
         self.enter_epoch()
         covered = EMPTY if samples is None else Coverage.of(self._list_spans(cursors, samples))
-        self._rounds.coverage = covered
-        self._rounds.server_state.coverage = covered
+        self.rounds.coverage = covered
+        self.rounds.server_state.coverage = covered
         self.surviving = covered
-        self.planned = covered | Coverage.of([(0, self._progress.epoch * (samples or 0))])
+        self.planned = covered | Coverage.of([(0, self.progress.epoch * (samples or 0))])
 
     def _list_spans(self, cursors: Mapping[int, int], samples: int) -> Iterator[Span]:
         for group, cursor in cursors.items():
-            segment = GroupSegment(group=int(group), groups=self._groups, samples=samples)
+            segment = GroupSegment(group=int(group), groups=self.groups, samples=samples)
             for start in range(0, cursor, segment.size):
                 first = segment.position(start)
                 yield first, first + min(segment.size, cursor - start)

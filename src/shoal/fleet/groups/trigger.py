@@ -9,8 +9,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.trigger import DISTANT_SECONDS, FixedTrigger, SharedStepCounter
+from shoal.fleet.rounds.trigger import DISTANT_SECONDS, FixedTrigger
 
 
 class GroupTrigger:
@@ -24,7 +25,7 @@ class GroupTrigger:
     """
 
     def __init__(
-        self, name: str, rounds: SyncDriver, connect: Callable[[], SharedStepCounter | None]
+        self, name: str, rounds: SyncDriver, connect: Callable[[], CoordinationClient | None]
     ) -> None:
         self.name = name
         self.counts_steps = name == "total-count" and bool(rounds.rule.period)

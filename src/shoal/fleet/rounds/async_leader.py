@@ -11,6 +11,7 @@ merged it before the snapshot's weights arrive.
 from __future__ import annotations
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from math import inf, isfinite, nan
 from typing import Any, Protocol
@@ -27,7 +28,7 @@ from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, nodes_o
 from shoal.fleet.rounds.messages import LeaderStatus, Message
 from shoal.sync.base import Event
 from shoal.sync.scoring import choose_leader
-from shoal.sync.traffic import SCORE_BYTES, TransferRecord
+from shoal.sync.traffic import SCORE_BYTES
 
 _log = logging.getLogger(__name__)
 
@@ -47,7 +48,57 @@ class StatusStore(Protocol):
         ...
 
 
-class AsyncLeaderFollower:
+class AsyncRounds(ABC):
+    """The rounds that one worker runs by itself. The defaults suit workers that hold all weights.
+
+    Attributes:
+        names: Worker names by the rule's worker number.
+    """
+
+    names: dict[int, str]
+
+    @abstractmethod
+    def forget(self) -> None:
+        """Reset after this worker has loaded a peer's state."""
+
+    @abstractmethod
+    def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
+        """Communicate in a sync point. May raise ExchangeFailed."""
+
+    @abstractmethod
+    def run_round(self, names: Sequence[str]) -> tuple[Event, ...]:
+        """Run a round among the members ``names``. May raise ServerLost."""
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether an interrupted round must finish before the next step. A download is dropped instead."""
+        return False
+
+    def report(self) -> Message:
+        """Return a report for the next sync point. Scores go through the supervisor instead."""
+        return Message()
+
+    def apply_arrived(self) -> tuple[Event, ...]:
+        """Apply the weights that were downloaded since the last step."""
+        return ()
+
+    def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
+        """Push the updates since the last round, before a sync point. May raise ServerLost."""
+        return ()
+
+    def hand_over(self) -> bool:
+        """Give a peer the state that only this worker holds, and return whether that worked."""
+        return True
+
+    def shared_coverage(self, exchange: FleetExchange) -> Coverage:
+        """Return the coverage of weights that are no worker's replica. May raise ExchangeFailed."""
+        return EMPTY
+
+    def close(self) -> None:  # noqa: B027
+        """Release threads, if there are any."""
+
+
+class AsyncLeaderFollower(AsyncRounds):
     """Runs one worker's asynchronous rounds under a leader rule.
 
     When a round is due, the worker posts its score. It publishes its weights if it is the best, and
@@ -80,9 +131,6 @@ class AsyncLeaderFollower:
         self.missed = 0
         """Rounds skipped because the previous snapshot had not been applied yet."""
 
-    is_interrupted = False
-    """Interrupted downloads are dropped, not resumed."""
-
     @property
     def has_arrived(self) -> bool:
         """Whether :meth:`apply_arrived` has something to do."""
@@ -93,21 +141,9 @@ class AsyncLeaderFollower:
         self._round = None
         self._status_store.post(LeaderStatus().encode())
 
-    def report(self) -> Message:
-        """Report nothing, because scores go through the supervisor."""
-        return Message()
-
     def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
         """Note the members' groups."""
         self._group_of = dict(zip(exchange.reports, exchange.group_of, strict=True))
-        return ()
-
-    def shared_coverage(self, exchange: FleetExchange) -> Coverage:
-        """Return nothing, because the workers hold all weights."""
-        return EMPTY
-
-    def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """Do nothing before a sync point."""
         return ()
 
     @torch.no_grad()
@@ -168,7 +204,7 @@ class AsyncLeaderFollower:
         me = worker_number(self._name)
         for other in (worker_number(name) for name in statuses if name != self._name):
             # Summed over all workers, this equals the payload of an all-gather.
-            rounds.traffic.add(TransferRecord(kind="send", workers=(me, other), size=SCORE_BYTES))
+            rounds.traffic.record("send", (me, other), SCORE_BYTES)
         return {name: statuses[name] for name in sorted(statuses, key=rank_order)}
 
     def _best_near(self, name: str, statuses: Mapping[str, LeaderStatus]) -> float:
@@ -206,11 +242,7 @@ class AsyncLeaderFollower:
             return ()
         self._count(fetched)
         ends = (self._round.members[rank], worker_number(self._name))
-        self.rounds.traffic.add(
-            TransferRecord(
-                kind="broadcast", workers=ends, size=fetched.payload_bytes, source=ends[0]
-            )
-        )
+        self.rounds.traffic.record("broadcast", ends, fetched.payload_bytes, source=ends[0])
         parts = fetched.tensors
         if len(set(self._round.group_of)) > 1:
             # The fetcher reuses these buffers for the next download, which may be another leader's.
@@ -219,10 +251,6 @@ class AsyncLeaderFollower:
             parts = {**parts, "x": origin[0] + parts["x"].to(origin)}
         self._round.arrived[rank] = parts
         return self._continue_round()
-
-    def hand_over(self) -> bool:
-        """Return True, because no peer depends on this worker's state."""
-        return True
 
     def close(self) -> None:
         """Stop the download thread."""

@@ -31,7 +31,7 @@ from shoal.fleet.rounds.transport import BroadcastTransport, LeaderLost
 from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
-from shoal.sync.policies import AuxiliaryState, apply_policies, merge_statistics
+from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import ON_WEIGHTS_DEVICE, remap_rows
@@ -77,8 +77,6 @@ class SyncDriver:
         self.shards = "shared"
         self.features = list_features(rule)
         """What the run uses, for conflicts that show only during training."""
-        self._initial_indices = set(flat.indices)
-        self._initial_size = flat.flat.numel()
         self._may_reduce = rule.reduces_gradients
         self._warmup_steps = rule.capabilities.warmup_steps
         self.traffic = TrafficLog(nodes={}, is_listed=False)
@@ -223,9 +221,6 @@ class SyncDriver:
         slow = [(name.partition("."), v) for name, v in self.auxiliary.state_dict().items()]
         self.auxiliary.load_state_dict({f"{places[int(n)]}.{key}": v for (n, _, key), v in slow})
 
-    def _unfrozen(self) -> list[int]:
-        return [i for i in self.flat.indices if i not in self._initial_indices]
-
     number = staticmethod(worker_number)
     """Maps a participant's name to its number in ``Exchange.members``."""
 
@@ -244,8 +239,8 @@ class SyncDriver:
             server_version=-1 if self.server_state.value is None else self.server_state.version,
             server_coverage=self.server_state.coverage,
             buffers=tuple(self.auxiliary.buffer_names()) if self.sends_momentum else (),
-            size=self._initial_size,
-            unfrozen=format(sum(1 << i for i in self._unfrozen()), "x"),
+            size=self.flat.initial_size,
+            unfrozen=format(sum(1 << i for i in self.flat.unfrozen), "x"),
         )
 
     def exchange(self, sync_point: SyncPoint, joiners: frozenset[str], key: str) -> FleetExchange:
@@ -265,9 +260,9 @@ class SyncDriver:
         )
         is_new = sync_point.membership.names[exchange.ranks[0]] in joiners
         for name, report in exchange.known.items():
-            if is_new and report.size != self._initial_size:
+            if is_new and report.size != self.flat.initial_size:
                 raise UsageError(
-                    f"The model has {self._initial_size:,} trainable parameters here and {report.size} on "
+                    f"The model has {self.flat.initial_size:,} trainable parameters here and {report.size} on "
                     f"{name}. Start all workers with the same script."
                 )
             if mask := int(report.unfrozen, 16):
@@ -453,7 +448,7 @@ class SyncDriver:
             "state": state,
             "coverage": (self.leader_snapshot or self).coverage.encode(),
             "server": self.server_state.state_dict(),
-            "unfrozen": self._unfrozen(),
+            "unfrozen": self.flat.unfrozen,
             "slow": self.auxiliary.state_dict(),
         }
 
@@ -473,7 +468,7 @@ class SyncDriver:
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Load a state that passes :meth:`check_settings`."""
         self.check_settings(values)
-        indices = sorted({*self._initial_indices, *values.get("unfrozen", ())})
+        indices = sorted({*self.flat.initial_indices, *values.get("unfrozen", ())})
         if indices != self.flat.indices:
             self.flat.select(indices)
         if self.center_join is not None:
@@ -596,12 +591,17 @@ def broadcast_leader(rounds: SyncDriver, exchange: FleetExchange, *, step: int) 
         if not _is_common(found, exchange) or found is None:
             found = _elect_and_broadcast(rounds, exchange, step=step)
         if found.statistics is None:
-            sources = (exchange.members.index(found.worker),) * exchange.workers
-            pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
             own = rounds.auxiliary.read().statistics
-            found = replace(found, statistics=merge_statistics("leader", own, pull, exchange))
+            rank = exchange.members.index(found.worker)
+            found = replace(found, statistics=broadcast_statistics(own, rank, exchange))
     rounds.set_leader(found, exchange)
     return rounds.leader_snapshot or found
+
+
+def broadcast_statistics(own: Tensors, rank: int, exchange: Exchange) -> Tensors:
+    """Return the statistics and buffers of ``rank``, given this worker's."""
+    pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=(rank,) * exchange.workers)
+    return merge_statistics("leader", own, pull, exchange)
 
 
 @torch.no_grad()
@@ -677,12 +677,10 @@ def _downloaded_leader(rounds: SyncDriver, exchange: SnapshotExchange) -> Leader
         return None
     _, statistics = rounds.auxiliary.part_names(momentum=False)
     exchange.expect(statistics)
-    sources = (rank,) * exchange.workers
-    pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
     return LeaderSnapshot(
         worker=exchange.members[rank],
         is_own=False,
         row=exchange.arrived[rank]["x"].to(rounds.flat.flat),
         coverage=rounds.coverage,
-        statistics=merge_statistics("leader", rounds.auxiliary.read().statistics, pull, exchange),
+        statistics=broadcast_statistics(rounds.auxiliary.read().statistics, rank, exchange),
     )

@@ -25,8 +25,7 @@ def log_round(
     for event in events:
         if event.kind in ("round", "lock_in") and not is_primary:
             continue
-        values = {key: resolve_names(key, value, names) for key, value in event.values.items()}
-        row = {"kind": event.kind, "step": event.step, **values}
+        row = event_row(event, names)
         if event.kind == "round":
             row |= {"payload_bytes": sum(payload.values()), "payload_by_link": dict(payload)}
         recorder.event(row)
@@ -39,7 +38,7 @@ def log_degenerate(
     rule = rounds.rule
     event = rule.degenerates(workers, step)
     if event is not None:
-        row = {"kind": event.kind, "step": event.step, **event.values}
+        row = event_row(event, {})
         recorder.notify(row, f"{type(rule).__name__} with one {unit} is {rule.alone}")
 
 
@@ -76,7 +75,13 @@ def log_totals(
     )
 
 
-def resolve_names(key: str, value: object, names: dict[int, str]) -> object:
+def event_row(event: Event, names: dict[int, str]) -> dict[str, object]:
+    """Return an event as a row of the log, given the workers' names by number."""
+    values = {key: _resolve_names(key, value, names) for key, value in event.values.items()}
+    return {"kind": event.kind, "step": event.step, **values}
+
+
+def _resolve_names(key: str, value: object, names: dict[int, str]) -> object:
     """Replace worker numbers in an event field with names."""
     if key in ("leader", "worker") and isinstance(value, int):
         return names.get(value, value)

@@ -22,7 +22,6 @@ from shoal.data.coverage import Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.election import rank_order
 from shoal.distributed.gather import all_gather_bytes
-from shoal.errors import UsageError
 from shoal.fleet.rounds.bf16_mean import bf16_mean
 from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.messages import ReplicaReport
@@ -31,7 +30,7 @@ from shoal.fleet.rounds.score import UNKNOWN
 from shoal.fleet.rounds.transport import BroadcastTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.groups import group_by_node
-from shoal.sync.traffic import SCORE_BYTES, TrafficLog, TransferKind, TransferRecord, order_by_node
+from shoal.sync.traffic import SCORE_BYTES, TrafficLog, order_by_node
 from shoal.sync.wire import Wire
 
 _FAMILY = 1_000_000
@@ -144,7 +143,7 @@ class FleetExchange:
 
     def _average(self, x: Tensor, weights: Tensor | None) -> Tensor:
         item = 2 if self.wire == "bf16" else x.element_size()
-        self._record_collective("mean", (x.shape[1] + (weights is not None)) * item)
+        self._traffic.record("mean", self.members, (x.shape[1] + (weights is not None)) * item)
         # An all-reduce of two rows rounds only once, so it is as accurate as bf16_mean.
         if self._uses_bf16(x) and (self.workers > 2 or weights is not None):
             return self._bf16_mean(x[0], weights).unsqueeze(0)
@@ -159,7 +158,7 @@ class FleetExchange:
         """Gather all rows and return their elementwise maximum."""
         if self.workers == 1:
             return x
-        self._record_collective("largest", x[0].numel() * x.element_size())
+        self._traffic.record("largest", self.members, x[0].numel() * x.element_size())
         kind = torch.float64 if x.is_floating_point() else torch.int64
         table = torch.zeros((self.workers, x.shape[1]), dtype=kind, device=x.device)
         table[self._rank] = x[0].to(kind)
@@ -176,7 +175,7 @@ class FleetExchange:
         return self.gathered
 
     def _gather(self, messages: Tensor) -> Tensor:
-        self._record_collective("gather", messages.nbytes)
+        self._traffic.record("gather", self.members, messages.nbytes)
         early, membership = self.early, self.sync_point.membership
         if early is not None and early.is_open_in(self._world, membership.names):
             rows = early.wait()
@@ -195,7 +194,7 @@ class FleetExchange:
     def scores(self, own: Sequence[float]) -> list[float]:
         """Return the scores from the metadata, or all-gather them if any is missing."""
         (mine,) = own
-        self._record_collective("scores", SCORE_BYTES)
+        self._traffic.record("scores", self.members, SCORE_BYTES)
         if len(self.joiners) == self.workers:  # all have just loaded the same checkpoint
             return [nan if rank in self.lost else UNKNOWN for rank in range(self.workers)]
         found = [float(one.score) for one in self.reports.values() if one.score is not None]
@@ -210,17 +209,9 @@ class FleetExchange:
         """Broadcast along one chain per source, node by node."""
         received = x
         self._broadcasts += 1
-        for source in sorted(set(sources)):
-            ranks = {source, *(rank for rank, asked in enumerate(sources) if asked == source)}
-            if len(ranks) < 2:
-                continue
-            size = self._wired_size(x)
-            first = self.members[source]
-            workers = tuple(self.members[rank] for rank in sorted(ranks))
-            self._traffic.add(
-                TransferRecord(kind="broadcast", workers=workers, size=size, source=first)
-            )
-            order = order_by_node(workers, self._traffic.nodes, first)
+        chains = self._traffic.record_broadcasts(self.members, sources, self._wired_size(x))
+        for source, workers in chains.items():
+            order = order_by_node(workers, self._traffic.nodes, self.members[source])
             line = [self.members.index(worker) for worker in order]
             if self._rank not in line:
                 continue
@@ -236,13 +227,7 @@ class FleetExchange:
 
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
         """Send to one rank and receive from another."""
-        if sorted(targets) != list(range(self.workers)):
-            raise UsageError(
-                f"Every rank must receive exactly one message, but the targets are {list(targets)}."
-            )
-        for rank, target in enumerate(targets):
-            ends = (self.members[rank], self.members[target])
-            self._traffic.add(TransferRecord(kind="send", workers=ends, size=self._wired_size(x)))
+        self._traffic.record_sends(self.members, targets, self._wired_size(x))
         target = targets[self._rank]
         source = list(targets).index(self._rank)
         if target == self._rank:
@@ -266,13 +251,13 @@ class FleetExchange:
             return self._server_state.value.clone()
         value = self._server.fetch()
         for worker in self.members[1:]:
-            self._record_message("fetch", (self.members[0], worker), value.nbytes)
+            self._traffic.record("fetch", (self.members[0], worker), value.nbytes)
         return value
 
     def push(self, row: int, change: Tensor) -> None:
         """Add to the server variable."""
         for worker in self.members[1:]:
-            self._record_message("push", (worker, self.members[0]), self._wired_size(change))
+            self._traffic.record("push", (worker, self.members[0]), self._wired_size(change))
         self._server.push(change)
 
     def common_lr(self, own: float) -> float:
@@ -362,13 +347,6 @@ class FleetExchange:
 
     def _wired_size(self, x: Tensor) -> int:
         return x[0].numel() * (2 if self._uses_bf16(x) else x.element_size())
-
-    def _record_collective(self, kind: TransferKind, size: int) -> None:
-        if self.workers > 1:
-            self._traffic.add(TransferRecord(kind=kind, workers=self.members, size=size))
-
-    def _record_message(self, kind: TransferKind, ends: tuple[int, int], size: int) -> None:
-        self._traffic.add(TransferRecord(kind=kind, workers=ends, size=size))
 
 
 class SnapshotExchange(AsyncExchange):

@@ -42,6 +42,10 @@ class FlatWeights:
     Most parameters become views of the vector. Those that need their own memory layout
     (``channels_last``, cuDNN's RNN weights) are copied in on each read and out on each write.
 
+    Attributes:
+        indices: The selected parameters' positions in the initial ``model.parameters()``, ascending.
+        initial_indices, initial_size: Those that were trainable at first, and their numbers in total.
+
     Raises:
         UsageError: No parameter is trainable, or they differ in device or dtype.
     """
@@ -56,11 +60,13 @@ class FlatWeights:
         self._named = list(unwrap_compiled(model).named_parameters())
         self._aliased: list[tuple[Tensor, Tensor]] = []
         self.select([i for i, (_, p) in enumerate(self._named) if p.requires_grad])
+        self.initial_indices = set(self.indices)
+        self.initial_size = self._flat.numel()
 
     @property
-    def indices(self) -> list[int]:
-        """The selected parameters' positions in the initial ``model.parameters()``, ascending."""
-        return self._indices
+    def unfrozen(self) -> list[int]:
+        """The indices that have been selected since the start."""
+        return [i for i in self.indices if i not in self.initial_indices]
 
     def name_of(self, index: int) -> str:
         return self._named[index][0]
@@ -69,7 +75,7 @@ class FlatWeights:
         """Rebuild the vector from the current values of the parameters ``indices``."""
         self.release()
         model = self._model
-        self._indices = indices
+        self.indices = indices
         self.parameters = [self._named[i][1] for i in indices]
         if not self.parameters:
             raise UsageError("The model has nothing to train: no parameter requires a gradient.")
@@ -98,10 +104,6 @@ class FlatWeights:
                 view.copy_(parameter.detach())
             self._copied_at = version_of(self._flat)
         return self._flat
-
-    @flat.setter
-    def flat(self, value: Tensor) -> None:
-        self._flat = value
 
     @property
     def x(self) -> Tensor:
@@ -207,13 +209,16 @@ class AuxiliaryStateView:
 
     def read(self) -> AuxiliaryState:
         """Return views of the current state, each with a leading worker dimension of 1."""
-        buffers = {} if self._buffers is None else self._buffers.as_bytes()
-        statistics = dict(_named_statistics(self._norm.layers)) | buffers
+        statistics = self._statistics()
         return AuxiliaryState(
             momentum={name: buffer.unsqueeze(0) for name, buffer in self._momentum()},
             statistics={name: value.unsqueeze(0) for name, value in statistics.items()},
             slow_momentum=self._slow,
         )
+
+    def _statistics(self) -> dict[str, Tensor]:
+        buffers = {} if self._buffers is None else self._buffers.as_bytes()
+        return dict(_named_statistics(self._norm.layers)) | buffers
 
     @torch.no_grad()
     def take(self, aux_state: AuxiliaryState) -> None:
@@ -387,32 +392,51 @@ def list_state_keys(model: nn.Module, flat: FlatWeights) -> list[list[str]]:
     return list(keys.values())
 
 
-class SnapshotWeights(FlatWeights):
-    """The weights in the snapshot ``tree`` of a model like ``model``.
+class StagedWeights(FlatWeights):
+    """A vector with the layout of ``flat``, whose writes do not reach the model.
+
+    It starts as ``row``, ``[d]``, or else as a view of the model's weights.
+    """
+
+    allows_in_place = False
+
+    def __init__(self, flat: FlatWeights, row: Tensor | None = None) -> None:
+        self.parameters = flat.parameters
+        self.indices = flat.indices
+        self.initial_indices = flat.initial_indices
+        self.initial_size = flat.initial_size
+        self._flat = flat.x[0] if row is None else row
+        self.is_written = False
+
+    @property
+    def x(self) -> Tensor:
+        """The staged weights, ``[1, d]``."""
+        return self._flat.unsqueeze(0)
+
+    def write(self, x: Tensor) -> None:
+        """Stage ``[1, d]`` weights."""
+        if x.data_ptr() != self._flat.data_ptr():
+            self._flat = x[0]
+            self.is_written = True
+
+
+class SnapshotWeights(StagedWeights):
+    """The weights in the snapshot ``tree`` of a model like ``model``. Writes wait for :meth:`store`.
 
     With ``unknown`` they start as NaN, so that a leader rule replaces them entirely.
     """
 
+    allows_in_place = True
+
     def __init__(
         self, tree: dict[str, Any], model: nn.Module, flat: FlatWeights, *, unknown: bool
     ) -> None:
-        self.parameters = flat.parameters
-        self._indices = flat._indices
         self._tree = tree
         self._names = list_state_keys(model, flat)
         parts = [tree["model"][names[0]].reshape(-1) for names in self._names]
-        self.flat = torch.cat(parts).to(flat.flat.device)
+        super().__init__(flat, torch.cat(parts).to(flat.flat.device))
         if unknown:
-            self.flat.fill_(torch.nan)
-
-    @property
-    def x(self) -> Tensor:
-        """The weights, ``[1, d]``."""
-        return self.flat.unsqueeze(0)
-
-    def write(self, x: Tensor) -> None:
-        """Hold ``x``, ``[1, d]``, until :meth:`store`."""
-        self.flat = x[0]
+            self._flat.fill_(torch.nan)
 
     def store(self) -> None:
         """Write the weights into the snapshot if they are finite."""
@@ -438,7 +462,6 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         self._device = device
         self._slow = {}
         self._optimizer = optimizer
-        self._statistic_entries: list[tuple[str, dict[Any, Any], str]] = []
         self._parameters = flat.parameters
         held = [p for group in optimizer.param_groups for p in group["params"]]
         indices = {id(p): index for index, p in enumerate(held)}
@@ -451,17 +474,19 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
                 if isinstance(value, Tensor) and not key.endswith("step"):
                     state[key] = value.to(device)
         self._find_entries()
+        self._model = tree["model"]
         layers = {id(layer) for layer in layers_with_statistics(unwrap_compiled(model))}
         named = [
             name for name, module in unwrap_compiled(model).named_modules() if id(module) in layers
         ]
-        for number, layer in enumerate(named):
-            for key in STATISTICS:
-                full = f"{layer}.{key}" if layer else key
-                if full in tree["model"]:
-                    tree["model"][full] = tree["model"][full].to(device)
-                    self._statistic_entries.append((f"{number}.{key}", tree["model"], full))
-        self._model = tree["model"]
+        self._statistic_keys = {
+            f"{number}.{key}": full
+            for number, layer in enumerate(named)
+            for key in STATISTICS
+            if (full := f"{layer}.{key}" if layer else key) in self._model
+        }
+        for full in self._statistic_keys.values():
+            self._model[full] = self._model[full].to(device)
         live_state = unwrap_compiled(model).state_dict(keep_vars=True)
         # A buffer that modules share has several names.
         self._buffer_names = {
@@ -473,7 +498,7 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
     @property
     def has_norm(self) -> bool:
         """Whether the snapshot has running statistics."""
-        return bool(self._statistic_entries)
+        return bool(self._statistic_keys)
 
     def expect(self, names: Iterable[str]) -> None:
         """Add the state keys of other workers where the snapshot lacks them."""
@@ -497,16 +522,11 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
     def _momentum(self) -> list[tuple[str, Tensor]]:
         return [(name, held[key]) for name, held, key in self._entries]
 
-    def read(self) -> AuxiliaryState:
-        """Return views of the snapshot's state."""
-        statistics = {name: held[key] for name, held, key in self._statistic_entries}
+    def _statistics(self) -> dict[str, Tensor]:
+        statistics = {name: self._model[key] for name, key in self._statistic_keys.items()}
         for name, names in self._buffer_names.items():
             statistics[name] = as_bytes(self._model[names[0]]).to(self._device)
-        return AuxiliaryState(
-            momentum={name: held[key].unsqueeze(0) for name, held, key in self._entries},
-            statistics={name: value.unsqueeze(0) for name, value in statistics.items()},
-            slow_momentum=self._slow,
-        )
+        return statistics
 
     def take(self, aux_state: AuxiliaryState) -> None:
         """Write the result of a round into the snapshot."""
@@ -515,8 +535,8 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         for group in self._groups:
             for index in group["params"]:
                 _reset_nonfinite_scales(self._all.get(index, {}), group)
-        for name, held, key in self._statistic_entries:
-            held[key] = aux_state.statistics[name][0].clone()
+        for name, key in self._statistic_keys.items():
+            self._model[key] = aux_state.statistics[name][0].clone()
         for name, names in self._buffer_names.items():
             for other in names:
                 put_bytes(self._model[other], aux_state.statistics[name][0])

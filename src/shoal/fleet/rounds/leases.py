@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, islice
 
@@ -153,20 +153,6 @@ class ShardAssignment:
             sizes=sizes,
             steps=max(-(-lease.size // size) for lease, size in zip(leases, sizes, strict=True)),
             micro_batch=batching.micro_batch,
-        )
-
-    def state_dict(self) -> dict[str, object]:
-        """Encode as JSON values."""
-        return {"count": self.count, "held": dict(self.held)}
-
-    @classmethod
-    def from_state(cls, values: Mapping[str, object]) -> ShardAssignment:
-        """Decode the result of :meth:`state_dict`."""
-        held = values["held"]
-        assert isinstance(held, Mapping)
-        return cls(
-            count=int(str(values["count"])),
-            held={str(name): int(str(part)) for name, part in held.items()},
         )
 
 

@@ -11,7 +11,12 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.rounds.driver import SyncDriver, broadcast_leader, load_leader
+from shoal.fleet.rounds.driver import (
+    SyncDriver,
+    broadcast_leader,
+    broadcast_statistics,
+    load_leader,
+)
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
 from shoal.fleet.rounds.sync_point import Quorum
@@ -54,10 +59,9 @@ def check_which(which: object, rule: SyncRule[Any] | None) -> None:
 class LocalModelSelector:
     """Chooses an output model without communicating, and warns if that is a substitute."""
 
-    def __init__(
-        self, served: Mapping[str, OutputModel], rounds: SyncDriver, own: nn.Module
-    ) -> None:
-        self._served = served
+    def __init__(self, rounds: SyncDriver, own: nn.Module) -> None:
+        self.served: dict[str, OutputModel] = {}
+        """The latest output model of each kind that this worker has received."""
         self._rounds = rounds
         self._own = own
         self._warned: set[str] = set()
@@ -65,7 +69,7 @@ class LocalModelSelector:
     def for_save(self, which: Which | None, *, step: int, is_alone: bool) -> nn.Module:
         """Return the model to save. ``is_alone``: no peer can have a newer one."""
         wanted: Which = which or self._rounds.default_output
-        output = self._served.get(wanted)
+        output = self.served.get(wanted)
         if output is not None and output.step == step:
             return output.model
         if wanted == "own" or step == 0 or is_alone:
@@ -167,7 +171,8 @@ def build_output_model(
             own = rounds.auxiliary.read().statistics
             statistics = merge_statistics("mean", own, pull, exchange)
             model = rounds.flat.copy_model(executor.model, row[0])
-            put_statistics(model, {**statistics, **_first_buffers(statistics, exchange)})
+            buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
+            put_statistics(model, {**statistics, **broadcast_statistics(buffers, 0, exchange)})
     if rounds.rule.statistics_policy == "recompute" and rounds.auxiliary.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
         rounds.score.probe.recompute_statistics(model)
@@ -189,15 +194,6 @@ def load_output_model(
     return OutputModel(which=which, step=step, model=copied)
 
 
-def _first_buffers(
-    statistics: Mapping[str, Tensor], exchange: FleetExchange
-) -> Mapping[str, Tensor]:
-    buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
-    sources = (0,) * exchange.workers
-    pull = Pull(toward="workers", fraction=1.0, rows=(0,), sources=sources)
-    return merge_statistics("leader", buffers, pull, exchange)
-
-
 class OutputModelCache:
     """Exchanges output models and caches the latest of each kind."""
 
@@ -212,8 +208,8 @@ class OutputModelCache:
         self._executor = executor
         self._progress = progress
         self._overlay = overlay
-        self.served: dict[str, OutputModel] = {}
-        self.selector = LocalModelSelector(self.served, rounds, executor.model)
+        self.selector = LocalModelSelector(rounds, executor.model)
+        self.served = self.selector.served
         self._last: OutputModel | None = None
         self._final: dict[str, Any] | None = None
         self._is_final_loaded = False

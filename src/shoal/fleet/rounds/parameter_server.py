@@ -175,12 +175,9 @@ class SynchronousServerRound:
         if versions[0] >= versions[best] or self._workers == 1:
             return
         if self._rank == best:
-            assert self._value is not None
-            self._world.send(self._value, 0).wait()
+            self._world.send(self.value, 0).wait()
         elif self._rank == 0:
-            value = self._value
-            assert value is not None, "every worker was given a view when it came"
-            self._value = torch.empty_like(value)
+            self._value = torch.empty_like(self.value)
             self._world.receive(self._value, best).wait()
             self._version = versions[best]
 
@@ -192,13 +189,11 @@ class SynchronousServerRound:
     def fetch(self) -> Tensor:
         """Wait for this rank's turn and pull."""
         if self._rank == 0:
-            assert self._value is not None, "a rule places its variable in init"
-            found = self._value
+            found = self.value
             self._record_local_call(_FETCH)
             return found
-        assert self._value is not None
         self._send_request(_FETCH)
-        reply = torch.empty_like(self._value)
+        reply = torch.empty_like(self.value)
         self._world.receive(reply, 0).wait()
         seen = torch.zeros(1, dtype=torch.int64)
         self._world.receive(seen, 0).wait()
@@ -210,15 +205,13 @@ class SynchronousServerRound:
         """Wait for this rank's turn and push."""
         change = self._wired(change)
         if self._rank == 0:
-            assert self._value is not None
-            self._value = self._value + change
+            self._value = self.value + change
             self._version += 1
             self._record_local_call(_PUSH)
             return
         self._send_request(_PUSH)
         self._world.send(change.contiguous(), 0).wait()
-        assert self._value is not None
-        self._value = self._value + change
+        self._value = self.value + change
         self._version = self._version + 1
 
     def commit(self) -> None:
@@ -239,8 +232,7 @@ class SynchronousServerRound:
             self._serve(rank)
 
     def _serve(self, rank: int) -> None:
-        value = self._value
-        assert value is not None
+        value = self.value
         for _ in range(2):
             asked = torch.zeros(1, dtype=torch.int64)
             self._world.receive(asked, rank).wait()

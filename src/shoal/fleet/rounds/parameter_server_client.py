@@ -15,8 +15,8 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import Protocol
+from dataclasses import dataclass, replace
+from functools import partial
 
 from torch import Tensor
 
@@ -29,7 +29,7 @@ from shoal.distributed.transfer.parameter_server import (
 )
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import ExchangeFailed
-from shoal.fleet.rounds.async_leader import StatusStore
+from shoal.fleet.rounds.async_leader import AsyncRounds, StatusStore
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.messages import Message
@@ -39,17 +39,10 @@ from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
 from shoal.sync.scoring import finite_rows
-from shoal.sync.traffic import TransferRecord
 
 
 class ServerLost(Exception):
     """The primary is unreachable or no longer hosts the parameter server."""
-
-
-class _ServerConnection(Protocol):
-    def fetch(self, like: Tensor) -> ParameterServerState: ...
-
-    def push(self, push: Push, /) -> int: ...
 
 
 class _LocalConnection:
@@ -102,7 +95,23 @@ class ParameterServerExchange(AsyncExchange):
         return self._answers[self._asked - 1]
 
 
-class ParameterServerClient:
+@dataclass
+class _LastRound:
+    """What a client keeps of its last pull and push.
+
+    Attributes:
+        pulled: The server's coverage at the pull.
+        is_open: Whether the push awaits a reply.
+        is_rejected: Whether the server drops the push.
+    """
+
+    pulled: Coverage = EMPTY
+    push: Push | None = None
+    is_open: bool = False
+    is_rejected: bool = False
+
+
+class ParameterServerClient(AsyncRounds):
     """Runs one worker's asynchronous rounds under a parameter server rule.
 
     It keeps two model-sized vectors for failover: the last value pulled and the last update pushed. The
@@ -122,8 +131,9 @@ class ParameterServerClient:
         self._rounds = rounds
         self._transport = transport
         self._name = name
-        self._token = token
-        self._idle = idle_seconds
+        self._open_connection = partial(
+            ParameterServerConnection, token=token, idle_seconds=idle_seconds
+        )
         self._server_state = rounds.server_state
         transport.server.variable = self._server_state
         rounds.server_variable = self.center
@@ -136,15 +146,12 @@ class ParameterServerClient:
         )
         # Worker names repeat after a resume, so they cannot identify clients.
         self._client = uuid.uuid4().hex[:8]
-        self._connection: _ServerConnection = _LocalConnection(self._server_state)
+        self._connection: ParameterServerConnection | _LocalConnection = _LocalConnection(
+            self._server_state
+        )
         self._pending_exchange: ParameterServerExchange | None = None
-        # The last push: its sequence number, its content, whether it awaits a reply, and whether the
-        # server drops it.
-        self._number = 0
-        self._sent: Push | None = None
-        self._is_open = False
-        self._is_rejected = False
-        self._pulled = EMPTY
+        self._number = 0  # of the last push
+        self._last = _LastRound()
         self.fetched_at = 0
         self.pushed_as = 0
         """Server versions at the last pull and after the last push."""
@@ -154,10 +161,7 @@ class ParameterServerClient:
     def forget(self) -> None:
         """Drop pending work after loading another worker's state."""
         self._pending_exchange = None
-        self._sent = None
-        self._is_open = False
-        self._is_rejected = False
-        self._pulled = EMPTY
+        self._last = _LastRound()
         self._failover.forget()
 
     def report(self) -> Message:
@@ -210,11 +214,11 @@ class ParameterServerClient:
             raise ServerLost(str(error)) from error
         self._pending_exchange = None
         rounds = self._rounds
-        if self._is_rejected or any(event.kind == "replaced" for event in events):
-            rounds.dropped |= rounds.coverage - self._pulled
+        if self._last.is_rejected or any(event.kind == "replaced" for event in events):
+            rounds.dropped |= rounds.coverage - self._last.pulled
             rounds.coverage = EMPTY
-        self._is_rejected = False
-        rounds.coverage |= self._pulled
+        self._last.is_rejected = False
+        rounds.coverage |= self._last.pulled
         return events
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
@@ -225,13 +229,6 @@ class ParameterServerClient:
     def is_interrupted(self) -> bool:
         """Whether an interrupted round must finish before the weights change."""
         return self._pending_exchange is not None
-
-    def apply_arrived(self) -> tuple[Event, ...]:
-        """Do nothing, because server rounds finish before they return."""
-        return ()
-
-    def close(self) -> None:
-        """Do nothing, because connections last only one round."""
 
     @contextmanager
     def _connect_to_primary(self) -> Iterator[None]:
@@ -251,31 +248,33 @@ class ParameterServerClient:
         self.fetched_at = view.version
         self._failover.known_version = self.fetched_at
         self._server_state.cache_pull(view)
-        self._pulled = view.coverage
+        self._last.pulled = view.coverage
         return view.value
 
     def _push(self, change: Tensor) -> None:
-        self._number += not self._is_open
-        self._is_open = True
-        self._is_rejected |= not bool(finite_rows(change).all())
-        self._sent = Push(
+        self._number += not self._last.is_open
+        self._last.is_open = True
+        self._last.is_rejected |= not bool(finite_rows(change).all())
+        self._last.push = Push(
             sender=self._client,
             number=self._number,
             change=change,
             coverage=self._rounds.coverage - self._server_state.coverage,
             term=self._server_state.term,
         )
-        self.pushed_as = self._connection.push(self._sent)
+        self.pushed_as = self._connection.push(self._last.push)
         self._failover.known_version = self.pushed_as
-        self._is_open = False
+        self._last.is_open = False
 
     def _push_again(self) -> None:
         """Resend the last push after a failover. Its sequence number prevents double counting."""
-        if self._sent is None:
+        if self._last.push is None:
             return
         try:
             with self._connect_to_primary():
-                version = self._connection.push(replace(self._sent, term=self._server_state.term))
+                version = self._connection.push(
+                    replace(self._last.push, term=self._server_state.term)
+                )
         except (TransferError, PrimaryChanged) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
         self.pushed_as = version
@@ -285,17 +284,13 @@ class ParameterServerClient:
     def _connect(
         self, worker: str, address: str, *, wire: str
     ) -> Iterator[ParameterServerConnection]:
-        connection = ParameterServerConnection(
-            address, self._token, wire=wire, idle_seconds=self._idle
-        )
+        connection = self._open_connection(address, wire=wire)
         try:
             yield connection
         finally:
             connection.close()
             ends = worker_number(self._name), worker_number(worker)
-            traffic = self._rounds.traffic
-            traffic.add(TransferRecord(kind="push", workers=ends, size=connection.pushed_bytes))
-            traffic.add(
-                TransferRecord(kind="fetch", workers=ends[::-1], size=connection.fetched_bytes)
-            )
-            self._transport.count_connection(connection)
+            sent, received = connection.pushed_bytes, connection.fetched_bytes
+            self._rounds.traffic.record("push", ends, sent)
+            self._rounds.traffic.record("fetch", ends[::-1], received)
+            self._transport.add(sent=sent, received=received, socket=connection.socket.sent_bytes)

@@ -13,8 +13,8 @@ Over the process group, any death fails the whole sync point. Over HTTP:
 from __future__ import annotations
 
 import platform
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -23,12 +23,10 @@ from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.control.http import split_address
 from shoal.distributed.transfer.chain import map_from_publisher, relay, upstream
 from shoal.distributed.transfer.client import FetchedSnapshot
-from shoal.distributed.transfer.parameter_server import ParameterServerConnection
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.distributed.transfer.shm import MIN_SHARED_BYTES
 from shoal.distributed.transfer.snapshot_store import MissingSnapshot
-from shoal.distributed.transfer.sockets import SocketBytes
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.messages import ReplicaReport
 
@@ -43,43 +41,46 @@ class LeaderLost(ExchangeFailed):
         self.rank = rank
 
 
-class BroadcastTransport(Protocol):
-    """Broadcasts rows. Each worker has one instance."""
+class BroadcastTransport(ABC):
+    """Broadcasts rows and counts their bytes. Each worker has one instance.
 
-    @property
-    def address(self) -> str:
-        """Where peers fetch this worker's weights: ``HOST:PORT``, or only the host."""
-        ...
+    Attributes:
+        address: Where peers fetch this worker's weights: ``HOST:PORT``, or only the host.
+        received_bytes: Payload received, including through shared memory.
+        shared_bytes: Payload received through shared memory.
+        passed: A read-only copy of the row published at this sync point, if one was made.
+    """
 
-    @property
-    def received_bytes(self) -> int:
-        """Payload received, including through shared memory."""
-        ...
-
-    @property
-    def shared_bytes(self) -> int:
-        """Payload received through shared memory."""
-        ...
+    def __init__(self, address: str) -> None:
+        self.address = address
+        self.received_bytes = 0
+        self.shared_bytes = 0
+        self.passed: Tensor | None = None
+        self._sent_bytes = 0
+        self._socket_bytes = 0
 
     @property
     def sent_bytes(self) -> int:
         """Payload sent so far."""
-        ...
+        return self._sent_bytes
 
     @property
     def socket_sent_bytes(self) -> int:
-        """Bytes sent on the transport's own sockets, as counted by the kernel."""
-        ...
+        """Bytes sent on the transport's own sockets, including headers, as counted by the kernel."""
+        return self._socket_bytes
 
-    @property
-    def passed(self) -> Tensor | None:
-        """A read-only copy of the row published at this sync point, if one was made."""
-        ...
+    def add(self, *, sent: int = 0, received: int = 0, shared: int = 0, socket: int = 0) -> None:
+        """Add to the four counts."""
+        self._sent_bytes += sent
+        self.received_bytes += received
+        self.shared_bytes += shared
+        self._socket_bytes += socket
 
     def begin_sync(self) -> None:
         """Release the buffers of the previous sync point."""
-        ...
+        self.passed = None
 
+    @abstractmethod
     def broadcast(
         self, row: Tensor, line: Sequence[int], sync_point: SyncPoint, key: str
     ) -> Tensor:
@@ -91,43 +92,20 @@ class BroadcastTransport(Protocol):
             LeaderLost: The source failed. The rule may follow another worker.
             ExchangeFailed: The whole sync point failed.
         """
-        ...
 
-    def close(self) -> None:
-        """Release sockets and threads. Safe to call twice."""
-        ...
+    def close(self) -> None:  # noqa: B027
+        """Release sockets and threads, if there are any. Safe to call twice."""
 
 
-class ChainTransport:
-    """A pipelined send/receive chain of (p - 1) N bytes. Any failure aborts the sync point."""
+class ChainTransport(BroadcastTransport):
+    """A pipelined send/receive chain of (p - 1) N bytes. Any failure aborts the sync point.
+
+    The process group handles addressing, and rows are sent without a copy.
+    """
 
     def __init__(self, world: SyncPointWorld) -> None:
+        super().__init__(platform.node())
         self._world = world
-        self.received_bytes = 0
-        self.sent_bytes = 0
-
-    @property
-    def address(self) -> str:
-        """The hostname. The process group handles addressing."""
-        return platform.node()
-
-    @property
-    def shared_bytes(self) -> int:
-        """Always 0."""
-        return 0
-
-    @property
-    def socket_sent_bytes(self) -> int:
-        """This transport opens no connections."""
-        return 0
-
-    @property
-    def passed(self) -> Tensor | None:
-        """Always None, because rows are sent without a copy."""
-        return None
-
-    def begin_sync(self) -> None:
-        """Do nothing, because no buffers are kept."""
 
     def broadcast(
         self, row: Tensor, line: Sequence[int], sync_point: SyncPoint, key: str
@@ -143,23 +121,20 @@ class ChainTransport:
             piece = held[start : start + size]
             if before is not None:
                 self._world.receive(piece, before).wait()
-                self.received_bytes += piece.numel() * piece.element_size()
+                self.add(received=piece.nbytes)
             if after is not None:
                 sending.append(self._world.send(piece, after))
-                self.sent_bytes += piece.numel() * piece.element_size()
+                self.add(sent=piece.nbytes)
         for work in sending:
             work.wait()
         return held
-
-    def close(self) -> None:
-        """Nothing to free."""
 
 
 # A sync point has up to two pulls, each followed by statistics and momentum per dtype.
 _KEPT = 16
 
 
-class HttpTransport:
+class HttpTransport(BroadcastTransport):
     """A pipelined chain of HTTP downloads that survives failures, sending (p - 1) N bytes without any.
 
     Followers on the leader's host read shared memory instead. A follower switches to another source when
@@ -170,41 +145,27 @@ class HttpTransport:
     def __init__(self, host: str, token: str, *, idle_seconds: float) -> None:
         self.server = WeightServer(host, token, idle_seconds)
         """Serves all of this worker's weights, for asynchronous rounds too."""
+        super().__init__(self.server.address)
         self._token = token
         self._idle = idle_seconds
-        self.received_bytes = 0
-        self._pushed_bytes = 0
-        self.shared_bytes = 0
-        self._received = SocketBytes()
-        self._passed: Tensor | None = None
         self._keys: list[str] = []
-
-    @property
-    def address(self) -> str:
-        """``HOST:PORT`` of the server."""
-        return self.server.address
 
     @property
     def sent_bytes(self) -> int:
         """Payload sent so far."""
-        return self.server.served().payload_bytes + self._pushed_bytes
+        return self.server.served().payload_bytes + self._sent_bytes
 
     @property
     def socket_sent_bytes(self) -> int:
         """Bytes sent including headers, as counted by the kernel."""
-        return (self.server.served().socket + self._received).sent_bytes
-
-    @property
-    def passed(self) -> Tensor | None:
-        """The copy that is served."""
-        return self._passed
+        return self.server.served().socket.sent_bytes + self._socket_bytes
 
     def begin_sync(self) -> None:
         """Withdraw the previous sync point's rows, which all current members have received."""
         for key in self._keys:
             self.server.withdraw(key)
         self._keys = []
-        self._passed = None
+        super().begin_sync()
         if self.server.shared_pool is not None:
             self.server.shared_pool.turn()
 
@@ -215,7 +176,7 @@ class HttpTransport:
         if line[0] == sync_point.membership.ranks[0]:
             # Publish a copy, because training resumes while followers are still reading.
             held = self.server.publish_copy(key, "x", row, keep=_KEPT)
-            self._passed = held if self._passed is None else self._passed
+            self.passed = held if self.passed is None else self.passed
             self._keys.append(key)
             return row
         names = sync_point.membership.names
@@ -250,23 +211,15 @@ class HttpTransport:
         found, socket = map_from_publisher(
             self.server, key, "x", source, self._token, idle_seconds=self._idle, keep=_KEPT
         )
-        self._received = self._received + socket
-        if found is not None:
-            self.received_bytes += found.nbytes
-            self.shared_bytes += found.nbytes
+        size = 0 if found is None else found.nbytes
+        self.add(received=size, shared=size, socket=socket.sent_bytes)
         return found
 
     def count(self, fetched: FetchedSnapshot) -> None:
         """Count the bytes of a download."""
-        self.received_bytes += fetched.payload_bytes
-        self.shared_bytes += fetched.payload_bytes if fetched.shared else 0
-        self._received = self._received + fetched.socket
-
-    def count_connection(self, client: ParameterServerConnection) -> None:
-        """Count the bytes of a parameter server connection."""
-        self.received_bytes += client.fetched_bytes
-        self._pushed_bytes += client.pushed_bytes
-        self._received = self._received + client.socket
+        size = fetched.payload_bytes
+        shared = size if fetched.shared else 0
+        self.add(received=size, shared=shared, socket=fetched.socket.sent_bytes)
 
     def close(self) -> None:
         """Give running downloads time to finish, then stop serving."""

@@ -8,8 +8,8 @@ If a peer dies, its steps stop counting, and the others come at the end of their
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Protocol
 
+from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.fleet.rounds.driver import SyncDriver
 
 DISTANT_SECONDS = 1.0
@@ -19,97 +19,46 @@ DISTANT_SECONDS = 1.0
 _AHEAD = 2
 
 
-class SharedStepCounter(Protocol):
-    """Counts all workers' steps through the coordination store, without blocking."""
-
-    def begin_round(self, key: str, target: int, members: Sequence[str] = ()) -> None:
-        """Start counting toward ``target`` steps of all ``members``."""
-        ...
-
-    def count(self, steps: int) -> None:
-        """Report this worker's steps since ``begin_round``."""
-        ...
-
-    @property
-    def is_due(self) -> bool:
-        """Whether the target is known to have been reached."""
-        ...
-
-    @property
-    def most(self) -> int:
-        """The largest count of any worker that is known."""
-        ...
-
-
-class RoundTrigger(Protocol):
-    """Decides when workers stop for a round."""
-
-    name: str
-
-    def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
-        """Return the steps to lease, or ``otherwise`` if the rule has no rounds."""
-        ...
-
-    def begin(self, rounds: SyncDriver, key: str, since: Mapping[str, int]) -> None:
-        """Start the period ``key``, given each staying worker's steps since the last round."""
-        ...
-
-    def call_peers(self, done: int) -> None:
-        """Ask the peers to come to a sync point. This worker has made ``done`` steps of its lease."""
-        ...
-
-    def is_called(self, done: int) -> bool:
-        """Return whether a peer has asked this worker to come, and ``done`` steps are enough."""
-        ...
-
-    def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
-        """Count a step. ``is_over`` marks the last step of the lease."""
-        ...
-
-    def is_reached(self, rounds: SyncDriver) -> bool:
-        """Return whether this worker should enter a sync point now."""
-        ...
-
-    def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
-        """Return whether this sync point runs a round.
-
-        ``since`` holds each worker's steps since the last round, and ``before`` the number of workers in
-        it.
-        """
-        ...
-
-
 class FixedTrigger:
     """Each worker stops after one period of its own steps."""
 
     name = "fixed"
 
-    def __init__(self, connect: Callable[[], SharedStepCounter | None] = lambda: None) -> None:
+    def __init__(self, connect: Callable[[], CoordinationClient | None] = lambda: None) -> None:
         self._connect = connect
         self._key = ""
         self._is_listening = False
 
     def lease_steps(self, rounds: SyncDriver, otherwise: int) -> int:
-        """Lease up to the next round."""
+        """Return the steps to lease: up to the next round, or ``otherwise`` if the rule has none."""
         return rounds.steps_to_round or otherwise
 
     def begin(self, rounds: SyncDriver, key: str, since: Mapping[str, int]) -> None:
-        """Remember the period. A short one sends nothing to the supervisor."""
+        """Start the period ``key``, given each staying worker's steps since the last round.
+
+        A short period sends nothing to the supervisor.
+        """
         self._key = key
         self._is_listening = False
 
     def call_peers(self, done: int) -> None:
-        """Post this worker's step. The peers count nothing, so any count reaches the target of 1."""
+        """Ask the peers to come to a sync point. This worker has made ``done`` steps of its lease.
+
+        The peers count nothing, so any count reaches the target of 1.
+        """
         if (counter := self._listen()) is not None:
             counter.count(done + 1)
 
     def is_called(self, done: int) -> bool:
-        """Come no earlier than the caller's step, in case this worker's script stops there too."""
+        """Return whether a peer has asked this worker to come, and ``done`` steps are enough.
+
+        It comes no earlier than the caller's step, in case its own script stops there too.
+        """
         if (counter := self._listen()) is None:
             return False
         return counter.is_due and done + 1 >= counter.most
 
-    def _listen(self) -> SharedStepCounter | None:
+    def _listen(self) -> CoordinationClient | None:
         counter = self._connect()
         if counter is not None and not self._is_listening:
             counter.begin_round(self._key, 1)
@@ -117,14 +66,18 @@ class FixedTrigger:
         return counter
 
     def stepped(self, rounds: SyncDriver, *, is_over: bool) -> None:
-        """Do nothing, because the rule counts steps."""
+        """Note a step, which the rule counts itself. ``is_over`` marks the last step of the lease."""
 
     def is_reached(self, rounds: SyncDriver) -> bool:
-        """Check this worker's step count."""
+        """Return whether this worker should enter a sync point now."""
         return rounds.is_due
 
     def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
-        """Check the largest step count, since a worker that left its loop early is behind."""
+        """Return whether this sync point runs a round.
+
+        ``since`` holds each worker's steps since the last round, and ``before`` the number of workers in
+        it. The largest count decides, since a worker that left its loop early is behind.
+        """
         period = rounds.rule.period
         return rounds.is_due or (period is not None and max(since, default=0) >= period)
 
@@ -149,7 +102,7 @@ class TotalCountTrigger:
 
     name = "total-count"
 
-    def __init__(self, counter: SharedStepCounter | None) -> None:
+    def __init__(self, counter: CoordinationClient | None) -> None:
         self._counter = counter
         self._from = 0
         self._target = 0  # until the first period of a rule with rounds
@@ -196,3 +149,7 @@ class TotalCountTrigger:
         period = rounds.rule.period
         wanted = 0 if period is None else period * min(before or len(since), len(since))
         return 0 < wanted <= sum(since)
+
+
+RoundTrigger = FixedTrigger | TotalCountTrigger
+"""Decides when workers stop for a round. :class:`FixedTrigger` documents the methods."""

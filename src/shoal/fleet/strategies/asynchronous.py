@@ -19,16 +19,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.spans import LostPolicy
 from shoal.errors import DivergedError, ResumableStop, ShoalError
+from shoal.fleet.rounds.async_leader import AsyncRounds
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.events import resolve_names
+from shoal.fleet.rounds.events import event_row
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.leases import WorkerLease, step_sizes
-from shoal.fleet.rounds.messages import Message, WorkerReport
+from shoal.fleet.rounds.messages import WorkerReport
 from shoal.fleet.rounds.parameter_server_client import ServerLost
 from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.trigger import BackgroundTrigger
@@ -44,55 +45,6 @@ if TYPE_CHECKING:
 _FAILOVER_ATTEMPTS = 5
 # Every worker holds a stream's samples in memory from one sync point to the next.
 _STREAM_PERIODS = 8
-
-
-class AsyncRounds(Protocol):
-    """The rounds that one worker runs by itself.
-
-    Attributes:
-        names: worker names by the rule's worker number.
-    """
-
-    names: dict[int, str]
-
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether an interrupted round must finish before the next step."""
-        ...
-
-    def forget(self) -> None:
-        """Reset after this worker has loaded a peer's state."""
-        ...
-
-    def report(self) -> Message:
-        """Return a report for the next sync point."""
-        ...
-
-    def on_quorum(self, exchange: FleetExchange) -> tuple[Event, ...]:
-        """Communicate in a sync point. May raise ExchangeFailed."""
-        ...
-
-    def run_round(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """Run a round among the members ``names``. May raise ServerLost."""
-        ...
-
-    def apply_arrived(self) -> tuple[Event, ...]:
-        """Apply the weights that were downloaded since the last step."""
-        ...
-
-    def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
-        """Push the updates since the last round. May raise ServerLost."""
-        ...
-
-    def hand_over(self) -> bool:
-        """Give a peer the state that only this worker holds, and return whether that worked."""
-        ...
-
-    def shared_coverage(self, exchange: FleetExchange) -> Coverage:
-        """Return the coverage of weights that are no worker's replica. May raise ExchangeFailed."""
-        ...
-
-    def close(self) -> None: ...
 
 
 class AsyncStrategy(PeriodicStrategy):
@@ -315,11 +267,7 @@ class AsyncStrategy(PeriodicStrategy):
 
     def _record(self, events: tuple[Event, ...]) -> None:
         for event in events:
-            values = {
-                key: resolve_names(key, item, self._own.names) for key, item in event.values.items()
-            }
-            row = {"kind": event.kind, "step": event.step, **values, "own": True}
-            self.session.recorder.event(row)
+            self.session.recorder.event(event_row(event, self._own.names) | {"own": True})
 
     def leave(self, point: LeavePoint) -> None:
         if point is LeavePoint.IN_STEP:

@@ -19,6 +19,7 @@ import heapq
 import inspect
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
 from statistics import median
 from types import CodeType, FunctionType, SimpleNamespace
@@ -83,6 +84,22 @@ def _time(dealt: Shares, row: Row) -> float:
     return max(count * seconds for count, seconds in zip(dealt, row, strict=True))
 
 
+@dataclass
+class _Measurements:
+    """The times since the last choice of shares.
+
+    Attributes:
+        own_seconds: this worker's times per micro-batch since its last turn.
+        row: the times of the row that is being collected, one for each step.
+        rows, window_seconds: the window's complete rows, and the time that they took.
+    """
+
+    own_seconds: list[float] = field(default_factory=list)
+    row: list[float] = field(default_factory=list)
+    rows: list[Row] = field(default_factory=list)
+    window_seconds: float = 0.0
+
+
 class SpeedBalancer:
     """One worker's end of the protocol.
 
@@ -116,10 +133,7 @@ class SpeedBalancer:
         self._shares: Shares = ()
         self._is_trial_due = False
         self.is_trial = False
-        self._own_seconds: list[float] = []
-        self._row: list[float] = []
-        self._rows: list[Row] = []
-        self._window_seconds = 0.0
+        self._times = _Measurements()
         self._report: tuple[str, str] | None = None
 
     def plan_shares(self, token: str) -> Shares:
@@ -135,9 +149,9 @@ class SpeedBalancer:
         self._objection = ""
         if self._events:
             self._events[0].record()
-        if len(self._row) == plan.membership.ranks[0] and self._own_seconds:
-            self._session.executor.signals[self._first_signal] = median(self._own_seconds)
-            self._own_seconds = []
+        if len(self._times.row) == plan.membership.ranks[0] and self._times.own_seconds:
+            self._session.executor.signals[self._first_signal] = median(self._times.own_seconds)
+            self._times.own_seconds = []
 
     def examine_loop(self, index: int, call: tuple[CodeType, int]) -> None:
         """In a trial, call this before yielding micro-batch ``index``.
@@ -163,22 +177,23 @@ class SpeedBalancer:
         signals = self._session.executor.summed_signals
         seconds, consents = signals[self._first_signal : self._first_signal + SIGNALS]
         workers = plan.membership.workers
+        times = self._times
         if self.is_trial:
             self._end_trial(plan, is_accepted=consents == workers)
         if plan.micro_batches:
-            self._own_seconds.append(self._measure_seconds() / len(plan.micro_batches))
-        self._row.append(seconds)
-        if len(self._row) < max(workers, ROW_STEPS):
+            times.own_seconds.append(self._measure_seconds() / len(plan.micro_batches))
+        times.row.append(seconds)
+        if len(times.row) < max(workers, ROW_STEPS):
             return
-        row = self._row[:workers]
+        row = times.row[:workers]
         if min(row) > 0:  # An idle worker has no time, and neither has rank 0 in its first turn.
-            self._rows.append(row)
-            self._window_seconds += len(self._row) * _time(plan.all_shares, row)
-        self._row = []
-        if len(self._rows) >= WINDOW_ROWS and self._window_seconds >= WINDOW_SECONDS:
+            times.rows.append(row)
+            times.window_seconds += len(times.row) * _time(plan.all_shares, row)
+        times.row = []
+        if len(times.rows) >= WINDOW_ROWS and times.window_seconds >= WINDOW_SECONDS:
             self._end_window(plan)
-            self._rows = []
-            self._window_seconds = 0.0
+            times.rows = []
+            times.window_seconds = 0.0
 
     def _measure_seconds(self) -> float:
         """Return the last step's time without waiting. A GPU may finish long after its host."""
@@ -192,13 +207,13 @@ class SpeedBalancer:
         assert source is not None
         names = plan.membership.names
         count = source.batching.count_micro_batches(len(names))
-        chosen = choose_shares(count, self._rows, self._shares)
+        chosen = choose_shares(count, self._times.rows, self._shares)
         self._is_trial_due = bool(chosen) and not self._shares
         self._shares = chosen
-        typical = _take_medians(self._rows)
+        typical = _take_medians(self._times.rows)
         slowdown = max(typical) / min(typical)
         smaller = -(-source.batching.micro_batch // _ADVISED_PARTS)
-        finer = choose_shares(-(-plan.global_batch // smaller), self._rows, ())
+        finer = choose_shares(-(-plan.global_batch // smaller), self._times.rows, ())
         if slowdown < _REPORTED_SLOWDOWN or not (chosen or finer):
             return
         slowest, fastest = (names[typical.index(find(typical))] for find in (max, min))

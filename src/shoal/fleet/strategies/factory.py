@@ -184,14 +184,14 @@ class StrategyFactory:
     def _hierarchical(self, link: GroupLink) -> SyncStrategy:
         from shoal.fleet.groups.driver import GroupSyncDriver
         from shoal.fleet.groups.replica import GroupReplica
-        from shoal.fleet.groups.representative import GroupRepresentative, InterGroupTraffic
+        from shoal.fleet.groups.representative import GroupRepresentative
         from shoal.fleet.groups.samples import GroupSamples
         from shoal.fleet.groups.trigger import GroupTrigger
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 
         flat = FlatWeights(self.model)
         executor = self._executor(AllReduce())
-        sent = InterGroupTraffic()
+        sent = ChainTransport(SingleWorld())  # only totals the bytes of the inter-group connections
         # This driver only holds the rule's state. The representative makes one that communicates.
         rounds = self._driver(GroupSyncDriver, flat, executor, SingleWorld(), sent)
         replica = self._replica(GroupReplica, executor)

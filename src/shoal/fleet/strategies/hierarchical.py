@@ -23,7 +23,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import Any, cast
 
@@ -35,22 +35,18 @@ from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
 from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.distributed.socket_meter import SocketMeter
-from shoal.errors import DivergedError, ExchangeFailed, ShoalError, UsageError
+from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.groups.driver import GroupSyncDriver
 from shoal.fleet.groups.link import GroupLink
-from shoal.fleet.groups.messages import GroupReport, InterGroupOp, OperationResult
+from shoal.fleet.groups.messages import ERRORS, GroupReport, InterGroupOp, OperationResult
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.groups.representative import GroupRepresentative
 from shoal.fleet.groups.samples import EpochStatus, GroupSamples
+from shoal.fleet.groups.stored import StoredFields, stored
 from shoal.fleet.groups.trigger import GroupTrigger
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
-from shoal.fleet.rounds.output_model import (
-    LocalModelSelector,
-    OutputModel,
-    Which,
-    load_output_model,
-)
+from shoal.fleet.rounds.output_model import LocalModelSelector, Which, load_output_model
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import StopPoint
@@ -67,7 +63,37 @@ FINAL_EXCHANGE_TIMEOUT_SECONDS = 30.0
 """How long a group whose members have all left waits for the other groups to end."""
 
 _FLEET_WIDE_EVENTS = ("round", "lock_in")
-_ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}
+
+
+@dataclass(eq=False)
+class _GroupState(StoredFields):
+    """What a group's members share about its syncs. It determines which operation is due.
+
+    Attributes:
+        entered: Whether the group has synced with the others.
+        groups: Those at the last sync, of which ``training_groups`` had samples left.
+        waits: Whether it waits at the end of its part, in case another group fails.
+        has_compared_replicas: Whether its members have done so after the last step.
+        syncs, history: See :class:`~shoal.fleet.groups.messages.GroupReport`.
+    """
+
+    epoch_size: int | None = stored("samples", None)
+    entered: bool = stored("entered", False)
+    groups: tuple[int, ...] = stored("present", ())
+    training_groups: int = stored("training", 1)
+    waits: bool = stored("waits", False)
+    has_compared_replicas: bool = stored("compared", False)
+    is_round_signaled: bool = stored("signaled", False)
+    syncs: int = stored("held", 0)
+    history: str = stored("history", "")
+
+
+@dataclass
+class _PollHistory:
+    """The lineages at which a poll last found that a peer runs the operation, or that none does."""
+
+    running_at: str = ""
+    no_representative_at: str = ""
 
 
 class HierarchicalStrategy(AllReduceStrategy):
@@ -88,8 +114,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.replica = session.replica
         self.rounds = rounds
         self.samples = samples
-        self.served: dict[str, OutputModel] = {}
-        self._selector = LocalModelSelector(self.served, rounds, session.executor.model)
+        self._selector = LocalModelSelector(rounds, session.executor.model)
         self._representative = representative
         self._link = link
         self._trigger = trigger
@@ -97,20 +122,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._meter = SocketMeter(session.world, rounds)
         self._step_positions = Coverage()  # of all members, in the step that was planned last
         self._untrained = Coverage()  # before that step
-        # Shared by the group's members.
-        self._epoch_size: int | None = None
-        self._entered = False
+        self._shared = _GroupState()
         self.session.mark_run_over(False)
-        self._waits = False  # at the end of its part, in case another group fails
-        self._has_compared_replicas = False  # after the last step
-        self._is_round_signaled = False
-        self._groups: list[int] = []
-        self._training_groups = 1
-        self._syncs = 0
-        self._history = ""
-        # The lineages at which a poll last found that a peer runs the operation, or that none does.
-        self._running_at = ""
-        self._no_representative_at = ""
+        self._polls = _PollHistory()
         self.replica.register(GROUP_STATE, self)
         self.replica.started = self._reset_entry
 
@@ -119,17 +133,9 @@ class HierarchicalStrategy(AllReduceStrategy):
             "rounds": self.rounds.state_dict(),
             "group": self._link.group,
             "groups": self._link.groups,
-            "samples": self._epoch_size,
-            "entered": self._entered,
             "ended": self.session.is_run_over,
-            "present": list(self._groups),
-            "training": self._training_groups,
-            "waits": self._waits,
-            "compared": self._has_compared_replicas,
-            "signaled": self._is_round_signaled,
             "accounts": self.samples.state_dict(),
-            "held": self._syncs,
-            "history": self._history,
+            **self._shared.state_dict(),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -140,29 +146,23 @@ class HierarchicalStrategy(AllReduceStrategy):
                 f"group trains its own part of the data. Pass --groups {groups}, or use a new run directory."
             )
         self.rounds.load_state_dict(state_dict["rounds"])
-        self._epoch_size = state_dict["samples"]
-        self._entered = bool(state_dict["entered"])
+        # States of earlier releases lack these keys.
+        newer = {"training": groups, "waits": False, "compared": False, "signaled": False}
+        self._shared.load_state_dict(newer | state_dict)
         self.session.mark_run_over(bool(state_dict["ended"]))
-        self._groups = [int(group) for group in state_dict["present"]]
-        self._training_groups = state_dict.get("training", groups)
-        self._waits = state_dict.get("waits", False)
-        self._has_compared_replicas = state_dict.get("compared", False)
-        self._is_round_signaled = state_dict.get("signaled", False)
-        self._syncs = int(state_dict["held"])
-        self._history = str(state_dict["history"])
         if "accounts" in state_dict:
             self.samples.load_state_dict(state_dict["accounts"])
         else:
             cursors = {**state_dict["cursors"], state_dict["group"]: self.progress.cursor}
-            self.samples.migrate_cursors(cursors, self._epoch_size)
+            self.samples.migrate_cursors(cursors, self._shared.epoch_size)
 
     def _reset_entry(self) -> None:
-        self._entered = False
+        self._shared.entered = False
         self.session.mark_run_over(False)
         # The resumed script may have more epochs, so the loop decides again whether this one is over.
         self.samples.status = EpochStatus.TRAINING
-        self._waits = False
-        self._has_compared_replicas = False
+        self._shared.waits = False
+        self._shared.has_compared_replicas = False
         # Another group may have trained these again since the checkpoint, without any partition.
         self.samples.trained = EMPTY
 
@@ -173,7 +173,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     @property
     def _is_first_group(self) -> bool:
-        return self._link.group == min(self._groups, default=self._link.group)
+        return self._link.group == min(self._shared.groups, default=self._link.group)
 
     # Steps
 
@@ -183,7 +183,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             source.check_fixed_shards()
             source.use_fixed_shards(self._link.groups)
         source.select_group(self._link.group, self._link.groups)
-        self._epoch_size = source.epoch_size
+        self._shared.epoch_size = source.epoch_size
 
     def begin(self, kind: Collective) -> Membership:
         while True:
@@ -200,7 +200,7 @@ class HierarchicalStrategy(AllReduceStrategy):
                 return
 
     def next_step(self) -> StepPlan | None:
-        self._trigger.begin(self._history, self._training_groups)
+        self._follow_syncs()
         if self.session.is_writer and self._trigger.has_heard_stop:
             self.session.request_stop()
         while (plan := super().next_step()) is None:
@@ -260,7 +260,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         is_last = self.progress.epoch + 1 == self.session.max_epochs
         # Data without a length cannot be trained late, so its groups end every epoch together.
         is_final = self._source.epoch_size == MAX_SAMPLES and self.session.max_steps is None
-        self._waits = not is_at_limit and (is_last or is_final)
+        self._shared.waits = not is_at_limit and (is_last or is_final)
 
     def _record_step(self, step: CommittedStep) -> None:
         self.samples.record_step(self._step_positions, cursor=step.plan.start)
@@ -279,8 +279,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
         session.mark_run_over(False)
-        self._has_compared_replicas = False
-        self._is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
+        self._shared.has_compared_replicas = False
+        self._shared.is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
         if not self._is_round_due:
             rounds.rest()
         with self._reading():
@@ -294,11 +294,17 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     @property
     def _is_round_due(self) -> bool:
-        return self._is_round_signaled or (self.rounds.is_due and not self._trigger.counts_steps)
+        return self._shared.is_round_signaled or (
+            self.rounds.is_due and not self._trigger.counts_steps
+        )
+
+    def _follow_syncs(self) -> None:
+        """Tell the trigger which sync was the last."""
+        self._trigger.begin(self._shared.history, self._shared.training_groups)
 
     def _should_signal_round(self) -> bool:
         """On rank 0, return whether a round must follow the step that begins now."""
-        self._trigger.begin(self._history, self._training_groups)
+        self._follow_syncs()
         return self._trigger.count_step() or self._representative.has_download
 
     # Ending
@@ -306,17 +312,17 @@ class HierarchicalStrategy(AllReduceStrategy):
     def stop(self, point: StopPoint) -> None:
         # All groups reach a limit on steps by themselves.
         if self.session.stop_requested:
-            self._trigger.begin(self._history, self._training_groups)
+            self._follow_syncs()
             self._trigger.announce_stop()
         super().stop(point)
 
     def finalize(self) -> None:
         """Compare the group's replicas, and then exchange the output models with the other groups."""
         session = self.session
-        while not (self._has_compared_replicas or session.world.left):
+        while not (self._shared.has_compared_replicas or session.world.left):
             self.begin("end")
-            if not self._has_compared_replicas:  # healing may have set it
-                self._has_compared_replicas = session.is_alone or self._final_barrier()
+            if not self._shared.has_compared_replicas:  # healing may have set it
+                self._shared.has_compared_replicas = session.is_alone or self._final_barrier()
         self._run_operations("end")
         if session.world.left:
             session.exit()
@@ -325,7 +331,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         super()._leave(mid_step=mid_step)
         # An exception may have ended the loop, so the other groups must not wait for this one.
         self._representative.close()
-        if self.session.is_writer and self._entered:
+        if self.session.is_writer and self._shared.entered:
             self.session.on_next_call(self._fetch_final_models)
 
     def _fetch_final_models(self) -> None:
@@ -352,13 +358,15 @@ class HierarchicalStrategy(AllReduceStrategy):
     # Inter-group operations
 
     def _due_operation(self) -> InterGroupOp | None:
-        if not self._entered:
+        if not self._shared.entered:
             return "entry"
         if self._is_round_due:
             return "round"
         if self.samples.status != EpochStatus.TRAINING and not self.progress.stopped:
             return "epoch"
-        is_ending = self.session.lifecycle is Lifecycle.FINISHED and self._has_compared_replicas
+        is_ending = (
+            self.session.lifecycle is Lifecycle.FINISHED and self._shared.has_compared_replicas
+        )
         return "end" if is_ending and not self.session.is_run_over else None
 
     def _run_operations(self, next_kind: Collective) -> None:
@@ -374,14 +382,14 @@ class HierarchicalStrategy(AllReduceStrategy):
         session = self.session
         lineage = self.progress.lineage
         attempt = self._representative.find_running(operation, lineage)
-        was_started = lineage in (self._running_at, self.replica.healed_at)
+        was_started = lineage in (self._polls.running_at, self.replica.healed_at)
         may_start = not was_started or (
-            operation != "round" and lineage == self._no_representative_at
+            operation != "round" and lineage == self._polls.no_representative_at
         )
         if membership.ranks[0] == 0 and attempt is None and may_start:
             attempt = self._representative.start(self._report(operation), lineage)
         if attempt is None:
-            self._running_at = lineage
+            self._polls.running_at = lineage
             self._representative.close()
         session.enter_collective()
         try:
@@ -397,25 +405,25 @@ class HierarchicalStrategy(AllReduceStrategy):
         session.world.finish_step(flags)
         self._handle_status(status, operation)
         session.exit_collective()
-        if self._entered:  # until then, a resumed group waits for the others' checkpoints
+        if self._shared.entered:  # until then, a resumed group waits for the others' checkpoints
             session.report("compute")
 
     def _handle_status(self, status: OperationStatus, operation: InterGroupOp) -> None:
         lineage = self.progress.lineage
-        self._no_representative_at = ""
+        self._polls.no_representative_at = ""
         if status.blob is not None:
             self._representative.done()
             self._apply(deserialize_result(status.blob))
         elif status.running:
             return
         elif operation == "round":  # the representative failed, and the result with it
-            self.rounds.skip_round()
-            self._is_round_signaled = False
+            self.rounds.reset_period()
+            self._shared.is_round_signaled = False
             self.samples.drop_claims()
             if self.session.is_writer:
                 self.session.recorder.event({"kind": "lost_round", "step": self.progress.step})
         else:
-            self._no_representative_at = lineage
+            self._polls.no_representative_at = lineage
             return
         self.progress.commit(token=self.membership.token)
         self.replica.keep_expected(lineage)
@@ -429,9 +437,9 @@ class HierarchicalStrategy(AllReduceStrategy):
         return GroupReport(
             group=self._link.group,
             operation=operation,
-            entered=self._entered,
+            entered=self._shared.entered,
             ended=ended,
-            waits=self._waits and operation == "epoch",
+            waits=self._shared.waits and operation == "epoch",
             trainable=EMPTY if ended else self.samples.trainable,
             trained=self.samples.trained,
             members=(last.plan.membership if last else self.membership).names,
@@ -439,26 +447,26 @@ class HierarchicalStrategy(AllReduceStrategy):
             stopped=bool(self.progress.stopped),
             step=self.progress.step,
             epoch=self.progress.epoch,
-            syncs=self._syncs,
-            history=self._history,
+            syncs=self._shared.syncs,
+            history=self._shared.history,
         )
 
     def _apply(self, result: OperationResult) -> None:
         """Apply an operation's result. Every member gets the same bits."""
         if result.error:
             kind, text = result.error
-            raise _ERRORS[kind](text)
+            raise ERRORS[kind](text)
         if result.unfrozen:
             self.rounds.add_parameters(result.unfrozen)
             return
         operation = self._due_operation()
-        is_new = not self._entered and not self.progress.step
+        is_new = not self._shared.entered and not self.progress.step
         if result.tree is not None:
             self._load_other_group(result.tree, is_new=is_new)
         else:
             self._load_round(result)
         # A sync at which another group ended its epoch has no round, which then remains due.
-        self._is_round_signaled &= self._trigger.counts_steps and self.rounds.since > 0
+        self._shared.is_round_signaled &= self._trigger.counts_steps and self.rounds.since > 0
         if reports := [GroupReport.decode(values) for values in result.reports]:
             self._apply_sync(result, reports, ends_epoch=operation == "epoch")
         is_replaced = result.tree is not None and (self.progress.cursor or not is_new)
@@ -476,21 +484,21 @@ class HierarchicalStrategy(AllReduceStrategy):
         recorder = self.session.recorder
         progress = self.progress
         samples = self.samples
-        self._entered = True
+        self._shared.entered = True
         self._has_compared_data |= any(one.data_fingerprint for one in reports)
-        self._syncs = result.syncs
-        self._history = result.history
+        self._shared.syncs = result.syncs
+        self._shared.history = result.history
         if any(one.stopped for one in reports) and not progress.stopped:
             progress.stopped = StopPoint.IN_EPOCH
-        groups_before = len(self._groups)
-        self._groups = [one.group for one in reports]
+        groups_before = len(self._shared.groups)
+        self._shared.groups = tuple(one.group for one in reports)
         if groups_before != len(reports) and self.is_primary:
             log_degenerate(recorder, self.rounds, len(reports), progress.step, unit="group")
         surviving = Coverage.decode(result.surviving)
         waiting = {one.group for one in reports if one.is_waiting(surviving)}
         training = {one.group for one in reports if not one.ended} - waiting
-        self._training_groups = max(1, len(training))
-        has_samples = samples.reconcile(reports, surviving, epoch_size=self._epoch_size or 0)
+        self._shared.training_groups = max(1, len(training))
+        has_samples = samples.reconcile(reports, surviving, epoch_size=self._shared.epoch_size or 0)
         if result.is_split:
             samples.trained = EMPTY
             if self.session.is_writer:
@@ -511,7 +519,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.session.mark_run_over(True)
         for which, state in result.served.items():
             model = self.session.executor.model
-            self.served[which] = load_output_model(cast(Which, which), step, state, model)
+            self._selector.served[which] = load_output_model(cast(Which, which), step, state, model)
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
         if self.session.is_writer and self._is_first_group:
             self._log_samples(Coverage.decode(result.surviving))
@@ -526,7 +534,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _log_samples(self, used: Coverage, **more: object) -> None:
         """Record the whole run's sample counts, as far as this group knows them."""
         session = self.session
-        size = self._epoch_size or MAX_SAMPLES
+        size = self._shared.epoch_size or MAX_SAMPLES
         discarded = self.samples.lost.size
         totals = {"drawn": used.size + discarded, "used": used.size, "discarded": discarded}
         is_limited = session.max_steps or session.max_samples
@@ -558,8 +566,8 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _load_other_group(self, tree: dict[str, Any], *, is_new: bool) -> None:
         """Take another group's weights and coverage, but not its place in the data."""
         own = self.samples.state_dict()
-        waits = self._waits
-        has_compared = self._has_compared_replicas
+        waits = self._shared.waits
+        has_compared = self._shared.has_compared_replicas
         self.replica.adopt(tree, group=self._link.group, is_new=is_new)
         planned = self.samples.planned
         if is_new:
@@ -568,13 +576,13 @@ class HierarchicalStrategy(AllReduceStrategy):
             self.samples.load_state_dict(own)
             self.samples.planned |= planned
         self.samples.trained = EMPTY
-        self._waits = waits
-        self._has_compared_replicas = has_compared
+        self._shared.waits = waits
+        self._shared.has_compared_replicas = has_compared
         self.session.notify_state_loaded()
 
     def _log_replacement(self, *, is_new: bool) -> None:
         progress = self.progress
-        size = self._epoch_size or 0
+        size = self._shared.epoch_size or 0
         # Earlier epochs' samples that no weights have. Some group may still train them.
         missing = (self.samples.planned - self.samples.surviving).within((0, progress.epoch * size))
         self.session.recorder.event(
@@ -594,7 +602,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             return
         if row["kind"] == "round":
             sent = {"payload_bytes": sum(payload.values()), "payload_by_link": payload}
-            row = {**row, "groups": self._groups, **sent}
+            row = {**row, "groups": list(self._shared.groups), **sent}
         self.session.recorder.event(row)
 
     # Output models
@@ -605,18 +613,18 @@ class HierarchicalStrategy(AllReduceStrategy):
             return self._selector.for_save(which, step=self.progress.step, is_alone=is_alone)
         if which in (None, "own"):
             return self.session.executor.model
-        if which not in self.served:
+        if which not in self._selector.served:
             check_features(
                 {Feature.EARLY_OUTPUT, Feature.GROUPS}, f"which={which!r} is not available. "
             )
-        return self.served[which].model
+        return self._selector.served[which].model
 
     def close(self) -> None:
         session = self.session
         is_preempted = session.has_left and self._link.leave_requested() and not session.is_run_over
-        if is_preempted and session.is_writer and self._entered:
+        if is_preempted and session.is_writer and self._shared.entered:
             # No sync follows, so the launcher merges the coverage of the groups' last checkpoints.
             used = (self.samples.surviving | self.rounds.coverage) - self.samples.lost
-            self._log_samples(used, coverage=used.encode(), syncs=self._syncs)
+            self._log_samples(used, coverage=used.encode(), syncs=self._shared.syncs)
         super().close()
         self._representative.close()

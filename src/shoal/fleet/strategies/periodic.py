@@ -27,7 +27,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, TypeVar, cast
 
@@ -53,12 +53,7 @@ from shoal.fleet.rounds.leases import (
     split_free,
 )
 from shoal.fleet.rounds.messages import WorkerReport
-from shoal.fleet.rounds.output_model import (
-    WHICH,
-    OutputModelCache,
-    Which,
-    list_outputs,
-)
+from shoal.fleet.rounds.output_model import WHICH, OutputModelCache, Which, list_outputs
 from shoal.fleet.rounds.replica import STATE_KEY
 from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
@@ -137,7 +132,7 @@ class PeriodicStrategy(SyncStrategy):
             "served": self.outputs.state_dict() if evaluating else None,
             "final": self.outputs.final_state(),
             "round_workers": self._round_workers,
-            "parts": self._shards and self._shards.state_dict(),
+            "parts": self._shards and asdict(self._shards),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -154,7 +149,7 @@ class PeriodicStrategy(SyncStrategy):
         if state_dict["served"] is not None:
             self.outputs.load_state_dict(state_dict["served"])
         self.outputs.load_final_state(state_dict.get("final"))
-        self._shards = parts and ShardAssignment.from_state(parts)
+        self._shards = parts and ShardAssignment(parts["count"], dict(parts["held"]))
         self._round_workers = int(state_dict.get("round_workers", 0))
 
     # Steps
