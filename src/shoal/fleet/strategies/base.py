@@ -6,16 +6,19 @@ import enum
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 from torch import nn
 
 from shoal.distributed.base import Membership
-from shoal.fleet.rounds.output_model import Which
 from shoal.fleet.session import Collective, WorkerSession
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.balance import SpeedBalancer
+
+if TYPE_CHECKING:
+    from shoal.fleet.rounds.output_model import Which
 
 
 class LeavePoint(enum.Enum):

@@ -1,4 +1,7 @@
-"""Choose the strategy for a sync rule and a world, and build its parts."""
+"""Choose the strategy for a sync rule and a world, and build its parts.
+
+Rounds, groups and their strategies are imported on use, so an all-reduce run does not load them.
+"""
 
 from __future__ import annotations
 
@@ -14,35 +17,28 @@ from shoal.distributed.single import SingleWorld
 from shoal.distributed.static import StaticWorld
 from shoal.distributed.transfer.client import BackgroundFetcher
 from shoal.errors import UsageError
-from shoal.fleet.groups.link import GroupLink, group_link
 from shoal.fleet.replica import Replica
-from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
-from shoal.fleet.rounds.center_join import CenterJoin
-from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
-from shoal.fleet.rounds.replica import RoundReplica
-from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
-from shoal.fleet.rounds.trigger import FixedTrigger, TotalCountTrigger
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.progress import EvaluationState, TrainingProgress
 from shoal.fleet.step.executor import StepExecutor
-from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.strategies.all_reduce import AllReduceStrategy
-from shoal.fleet.strategies.asynchronous import AsyncRounds, AsyncStrategy
 from shoal.fleet.strategies.base import SyncStrategy
-from shoal.fleet.strategies.periodic import PeriodicStrategy
 from shoal.scaling import Rule
-from shoal.sync import AllReduce, SparseLoCo, SyncRule
+from shoal.sync import AllReduce, SyncRule
 from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.conflicts import Feature, check_features, list_features
 
 if TYPE_CHECKING:
     from shoal.distributed.elastic.world import ElasticWorld
+    from shoal.fleet.groups.link import GroupLink
+    from shoal.fleet.rounds.async_leader import AsyncRounds
+    from shoal.fleet.rounds.driver import SyncDriver
+    from shoal.fleet.rounds.flat import FlatWeights
+    from shoal.fleet.rounds.transport import BroadcastTransport
 
 ReplicaT = TypeVar("ReplicaT", bound=Replica)
-DriverT = TypeVar("DriverT", bound=SyncDriver)
+DriverT = TypeVar("DriverT", bound="SyncDriver")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,7 +98,8 @@ class StrategyFactory:
     make_session: Callable[[Replica, SyncDriver | None], WorkerSession]
 
     def build(self) -> SyncStrategy:
-        if (link := group_link(self.world)) is not None:
+        link: Any = getattr(self.world, "link", None)
+        if getattr(link, "groups", 1) > 1:
             return self._hierarchical(link)
         if not isinstance(self.rule, AllReduce):
             return self._local_steps()
@@ -136,6 +133,8 @@ class StrategyFactory:
         world: SyncPointWorld,
         transport: BroadcastTransport,
     ) -> DriverT:
+        from shoal.fleet.rounds.flat import AuxiliaryStateView
+
         auxiliary = AuxiliaryStateView(flat, self.optimizer, executor.norm, executor.buffers)
         wire = "bf16" if self.options.wire == "bf16" else "full"
         return kind(
@@ -149,6 +148,17 @@ class StrategyFactory:
         return not only_sends and self.options.wire != "bf16"
 
     def _local_steps(self) -> SyncStrategy:
+        from shoal.fleet.rounds.center_join import CenterJoin
+        from shoal.fleet.rounds.driver import SyncDriver
+        from shoal.fleet.rounds.flat import FlatWeights
+        from shoal.fleet.rounds.replica import RoundReplica
+        from shoal.fleet.rounds.transport import ChainTransport, HttpTransport
+        from shoal.fleet.rounds.trigger import FixedTrigger, TotalCountTrigger
+        from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
+        from shoal.fleet.strategies.asynchronous import AsyncStrategy
+        from shoal.fleet.strategies.periodic import PeriodicStrategy
+        from shoal.sync.sparse_loco import SparseLoCo
+
         options = self.options
         world = cast(SyncPointWorld, self.world)
         elastic = cast("ElasticWorld", world) if hasattr(world, "advertise") else None
@@ -187,6 +197,8 @@ class StrategyFactory:
         from shoal.fleet.groups.representative import GroupRepresentative
         from shoal.fleet.groups.samples import GroupSamples
         from shoal.fleet.groups.trigger import GroupTrigger
+        from shoal.fleet.rounds.flat import FlatWeights
+        from shoal.fleet.rounds.transport import ChainTransport
         from shoal.fleet.strategies.hierarchical import HierarchicalStrategy
 
         flat = FlatWeights(self.model)
@@ -221,6 +233,10 @@ class StrategyFactory:
 
 
 def _async_rounds(rounds: SyncDriver, world: ElasticWorld) -> AsyncRounds:
+    from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+    from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
+    from shoal.fleet.rounds.transport import HttpTransport
+
     transport = rounds.transport
     idle = world.timing.transfer_idle_seconds
     assert isinstance(transport, HttpTransport)
