@@ -48,7 +48,7 @@ class SyncPointThreadWorld:
                 <= coordinator.exchange
             ):
                 raise Over("killed")
-            self._shared["sent"][f"t{number}"] = json.loads(json.dumps(note)), self._leaving
+            self._shared["sent"][f"t{number}"] = json.loads(json.dumps(note)), self._is_leaving
         membership = self.start_step(shrink_only=shrink_only)
         sent = self._shared["gathered"].setdefault(coordinator.exchange, dict(self._shared["sent"]))
         self._leavers = [sent[name][1] for name in membership.names]

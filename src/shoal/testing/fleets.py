@@ -17,6 +17,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +25,11 @@ import torch
 from torch import Tensor, nn
 
 import shoal
-from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.sync.base import SyncRule
-from shoal.testing.links import Board, BoardLink
+from shoal.testing.links import BoardLink
 from shoal.testing.processes import WorkerProcesses
-from shoal.testing.sync_processes import coordinate
+from shoal.testing.sync_processes import create_boards
 
 WORKERS, LEAVER, JOINER = 3, 1, 2
 SAMPLES, EPOCHS, LOCAL_BATCH = 96, 4, 4
@@ -73,13 +73,7 @@ def _train(board: str, slot: int, rule: SyncRule[Any], device: str) -> dict[str,
     entering, entered, left = (Path(f"{board}.{what}") for what in ("entering", "entered", "left"))
     if slot == JOINER:
         _await(entering)
-    link = BoardLink(board, slot=slot)
-    world = ElasticWorld(
-        link,
-        timing=ElasticTimeouts(patience_seconds=PATIENCE_SECONDS),
-        min_workers=2,
-        device=device,
-    )
+    world = ElasticWorld(BoardLink(board, slot=slot), min_workers=2, device=device)
     torch.manual_seed(slot)
     model = Branched()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -149,21 +143,10 @@ def check_in_fleets(
     """
     files = [directory / f"fleets{slot}.pt" for slot in range(WORKERS)]
     with WorkerProcesses(directory, {"OMP_NUM_THREADS": "1"}) as herd:
-        # Separate coordinators keep consecutive fleets from mixing.
-        ports = [0] * len(rules)
-        addresses = herd.start(coordinate, ports, name="coordinator").message(60)
-        assert isinstance(addresses, list)
-        for number, address in enumerate(addresses):
-            Board.create(directory / f"board{number}", workers=WORKERS, coordinator=str(address))
+        create_boards(herd, [directory / f"board{n}" for n in range(len(rules))], WORKERS)
+        start = partial(herd.start, worker, str(directory))
         children = [
-            herd.start(
-                worker,
-                str(directory),
-                slot,
-                list(rules.values()),
-                str(file),
-                name=f"w{slot}",
-            )
+            start(slot, list(rules.values()), str(file), name=f"w{slot}")
             for slot, file in enumerate(files)
         ]
         for child in children:

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from concurrent import futures
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
 
+from shoal.distributed.elastic import threads
 from shoal.sync.stacked import Stacked
 
 T = TypeVar("T")
@@ -38,6 +41,7 @@ class OneRow:
 
     def __init__(self, meeting: _SharedState, rank: int) -> None:
         self._shared, self._rank = meeting, rank
+        self._stacked = meeting.stacked
         self._server_calls: set[str] = set()
         self.ranks = (rank,)
         self.workers = meeting.stacked.workers
@@ -45,47 +49,41 @@ class OneRow:
         self.group_of = meeting.stacked.group_of
 
     def mean(self, x: Tensor, *, weights: Tensor | None = None) -> Tensor:
-
         def of_all(given: list[tuple[Tensor, Tensor | None]]) -> Tensor:
             shares = [share for _, share in given if share is not None]
             together = torch.cat([row for row, _ in given])
-            return self._shared.stacked.mean(
-                together, weights=torch.cat(shares) if shares else None
-            )
+            return self._stacked.mean(together, weights=torch.cat(shares) if shares else None)
 
         return self._collective((x, weights), of_all)
 
     def largest(self, x: Tensor) -> Tensor:
-        return self._collective(x, lambda given: self._shared.stacked.largest(torch.cat(given)))
+        return self._on_rows(self._stacked.largest, x)
 
     def gather(self, messages: Tensor) -> Tensor:
-        stacked = self._shared.stacked
-        return self._collective(messages, lambda given: stacked.gather(torch.cat(given)))
+        return self._on_rows(self._stacked.gather, messages)
 
     def scores(self, own: Sequence[float]) -> list[float]:
         (score,) = own
-        return self._collective(score, self._shared.stacked.scores)
+        return self._collective(score, self._stacked.scores)
 
     def from_workers(self, x: Tensor, sources: Sequence[int]) -> Tensor:
-        rows = self._collective(
-            x, lambda given: self._shared.stacked.from_workers(torch.cat(given), sources)
-        )
-        return rows[self._rank : self._rank + 1]
+        return self._on_rows(self._stacked.from_workers, x, sources)[[self._rank]]
 
     def send(self, x: Tensor, targets: Sequence[int]) -> Tensor:
-        rows = self._collective(
-            x, lambda given: self._shared.stacked.send(torch.cat(given), targets)
-        )
-        return rows[self._rank : self._rank + 1]
+        return self._on_rows(self._stacked.send, x, targets)[[self._rank]]
 
     def place(self, value: Tensor) -> None:
-        self._collective(value, lambda given: self._shared.stacked.place(given[0]))
+        self._collective(value, lambda given: self._stacked.place(given[0]))
 
     def fetch(self, row: int) -> Tensor:
-        return self._in_turn("fetch", lambda: self._shared.stacked.fetch(self._rank))
+        return self._in_turn("fetch", lambda: self._stacked.fetch(self._rank))
 
     def push(self, row: int, change: Tensor) -> None:
-        self._in_turn("push", lambda: self._shared.stacked.push(self._rank, change))
+        self._in_turn("push", lambda: self._stacked.push(self._rank, change))
+
+    def _on_rows(self, operation: Callable[..., Tensor], row: Tensor, *arguments: object) -> Tensor:
+        """Apply an operation of the stacked exchange to all workers' rows."""
+        return self._collective(row, lambda given: operation(torch.cat(given), *arguments))
 
     def _collective(self, given: object, compute: Callable[[Any], T]) -> T:
         shared = self._shared
@@ -119,23 +117,21 @@ def _own_copy(answer: T) -> T:
 def in_lockstep(workers: int, work: Callable[[OneRow], T]) -> list[T]:
     """Run ``work`` in one thread per worker. Return results by rank, or raise a worker's error."""
     shared = _SharedState(workers)
-    results: list[Any] = [None] * workers
-    failures: list[Exception] = []
 
-    def run(rank: int) -> None:
+    def run(rank: int) -> T:
         try:
-            results[rank] = work(OneRow(shared, rank))
-        except threading.BrokenBarrierError as error:
-            failures.append(error)
-        except Exception as error:
-            failures.insert(0, error)
+            return work(OneRow(shared, rank))
+        except Exception:
             shared.barrier.abort()
+            raise
 
-    threads = [threading.Thread(target=run, args=(rank,), daemon=True) for rank in range(workers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(10 * PATIENCE_SECONDS)
-    if failures:
-        raise failures[0]
-    return results
+    return run_in_threads(workers, run)
+
+
+def run_in_threads(workers: int, work: Callable[[int], T]) -> list[T]:
+    """Return ``work(rank)`` of each thread, or raise the first error that is not a broken barrier."""
+    results = [threads.submit(partial(work, rank), "shoal-check") for rank in range(workers)]
+    ended = futures.as_completed(results, 10 * PATIENCE_SECONDS)
+    if errors := [error for result in ended if (error := result.exception())]:
+        raise min(errors, key=lambda error: isinstance(error, threading.BrokenBarrierError))
+    return [result.result() for result in results]

@@ -12,7 +12,6 @@ The suite trains small quadratics with plain SGD and checks the interface descri
 
 from __future__ import annotations
 
-import io
 from collections.abc import Callable, Mapping
 from copy import deepcopy
 from dataclasses import fields, replace
@@ -21,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.sync.base import Exchange, SyncRule
 from shoal.sync.stacked import Stacked
@@ -38,6 +38,7 @@ from shoal.testing.sync_task import (
     begin,
     integer_trace,
     run,
+    save_and_load,
     step,
     walk,
 )
@@ -51,19 +52,18 @@ def span(rule: SyncRule[Any]) -> int:
 def same_values(left: Any, right: Any) -> bool:
     """Return whether two states are bitwise equal."""
     return all(
-        _same(getattr(left, entry.name), getattr(right, entry.name)) for entry in fields(left)
+        states_equal(getattr(left, entry.name), getattr(right, entry.name))
+        for entry in fields(left)
     )
-
-
-def _same(left: object, right: object) -> bool:
-    if isinstance(left, Tensor) and isinstance(right, Tensor):
-        return left.dtype == right.dtype and torch.equal(left, right)
-    return left == right
 
 
 def _require(holds: bool, rule: SyncRule[Any], message: str) -> None:
     if not holds:
         raise AssertionError(f"rule {rule.name!r}: {message}")
+
+
+def _require_finite(x: Tensor, rule: SyncRule[Any], message: str) -> None:
+    _require(bool(torch.isfinite(x).all()), rule, message)
 
 
 def check_declarations(rule: SyncRule[Any]) -> None:
@@ -103,7 +103,7 @@ def check_alone(rule: SyncRule[Any]) -> None:
     rows, _, _ = run(rule, workers=1, steps=span(rule))
     x = task.start(1)
     for number, row in enumerate(rows):
-        _require(bool(torch.isfinite(row.x).all()), rule, f"not finite after step {number}, alone")
+        _require_finite(row.x, rule, f"not finite after step {number}, alone")
         x = x - task.gradients(x, exchange.ranks, number) * LR
         if rule.is_plain_alone:
             _require(
@@ -139,10 +139,7 @@ def check_resume(rule: SyncRule[StateT], workers: int) -> None:
     expected, _, _ = run(rule, workers=workers, steps=span(rule))
     place = begin(rule, task, exchange)
     for number, row in enumerate(expected):
-        file = io.BytesIO()
-        torch.save(rule.state_dict(place.state), file)
-        file.seek(0)
-        loaded = rule.load_state_dict(torch.load(file, weights_only=True))
+        loaded = save_and_load(rule, place.state)
         _require(
             same_values(loaded, place.state),
             rule,
@@ -198,7 +195,7 @@ def check_early_round(rule: SyncRule[StateT], workers: int) -> None:
         gradients, state = rule.reduce_gradients(state, gradients, exchange, signals)
         state = rule.observe(state, signals)
         outcome = rule.exchange_round(state, at - gradients * LR, exchange, signals)
-        _require(bool(torch.isfinite(outcome.x).all()), rule, "not finite after an early round")
+        _require_finite(outcome.x, rule, "not finite after an early round")
         _require(
             rule.period is None or outcome.state.since == 0,
             rule,
@@ -237,8 +234,8 @@ def check_bad_scores(rule: SyncRule[Any], workers: int) -> None:
     if workers < 2:
         return
     rows, _, _ = run(rule, workers=workers, steps=span(rule), task=Task(bad_losses=frozenset({0})))
-    _require(
-        bool(torch.isfinite(rows[-1].x).all()),
+    _require_finite(
+        rows[-1].x,
         rule,
         "weights are not finite after one worker reported a loss that is not a number",
     )
@@ -250,9 +247,7 @@ def check_no_samples(rule: SyncRule[Any], workers: int) -> None:
         return
     idle = workers - 1
     rows, _, _ = run(rule, workers=workers, steps=span(rule), task=Task(idle=frozenset({idle})))
-    _require(
-        bool(torch.isfinite(rows[-1].x).all()), rule, "weights are not finite with an idle worker"
-    )
+    _require_finite(rows[-1].x, rule, "weights are not finite with an idle worker")
     leaders = [event.values.get("leader") for row in rows for event in row.events]
     _require(idle not in leaders, rule, "a worker without samples led a round")
 
@@ -264,7 +259,7 @@ def check_unused_branch(rule: SyncRule[Any], workers: int) -> None:
     usual, _, _ = run(rule, workers=workers, steps=span(rule))
     rows, _, _ = run(rule, workers=workers, steps=span(rule), task=Task(branchless=frozenset({0})))
     for number, (row, other) in enumerate(zip(rows, usual, strict=True)):
-        _require(bool(torch.isfinite(row.x).all()), rule, f"not finite after step {number}")
+        _require_finite(row.x, rule, f"not finite after step {number}")
         if any(event.values.get("excluded") for event in row.events):
             continue  # The unused parameter can raise that worker's loss beyond a gate's margin.
         _require(
@@ -299,7 +294,7 @@ def check_joins(rule: SyncRule[StateT], workers: int) -> None:
         done = place.step
         _, place = walk(rule, task, exchange, place, span(rule))
         _require(place.x.shape == (now, NUMBERS), rule, f"not {now} rows with {now} workers")
-        _require(bool(torch.isfinite(place.x).all()), rule, f"not finite with {now} workers")
+        _require_finite(place.x, rule, f"not finite with {now} workers")
         _require(place.state.steps == done + span(rule), rule, "steps were lost in a join")
 
 

@@ -8,57 +8,66 @@ from typing import Any
 
 from shoal.testing.sync_task import LAYOUT, NUMBERS
 
-FORMULAS: dict[str, Callable[[Any, int, int, int], int | None]] = {
+Formula = Callable[[Any, int, int, int], int | None]
+"""Payload for (rule, workers, model bytes, steps), assuming one group and whole periods."""
+
+
+def _every_round(payload: Callable[[Any, int, int], int]) -> Formula:
+    """Make a formula from one round's payload for (rule, workers, model bytes)."""
+    return lambda rule, p, size, steps: steps // rule.sync_every * payload(rule, p, size)
+
+
+def _count_ring(p: int, size: int) -> int:
+    return 2 * (p - 1) * size
+
+
+def _count_leader(rule: Any, p: int, size: int, steps: int) -> int | None:
+    if rule.verify:  # each rejected leader costs one more broadcast
+        return None
+    return steps // rule.sync_every * ((p - 1) * size * (rule.pull > 0) + 12 * p * (p - 1))
+
+
+def _count_gated_round(rule: Any, p: int, size: int) -> int:
+    updates = _count_ring(p, size + size // NUMBERS)
+    if rule.density:
+        updates = p * (p - 1) * _count_top_k_bytes(rule.density)
+    votes = min(2, p - 1) * p * size + _count_ring(p, 8 * p * min(3, p))
+    return updates + 12 * p * (p - 1) + rule.verify * votes
+
+
+def _count_local_sgd(rule: Any, p: int, size: int, steps: int) -> int:
+    warmup = min(steps, rule.warmup_steps)
+    return (warmup + (steps - warmup) // rule.sync_every) * _count_ring(p, size)
+
+
+def _count_powersgd(rule: Any, p: int, size: int, steps: int) -> int:
+    warmup = min(steps, rule.warmup_steps)
+    compressed = _count_powersgd_elements(rule) * (size // NUMBERS)
+    return warmup * _count_ring(p, size) + (steps - warmup) * _count_ring(p, compressed)
+
+
+_AVERAGING = _every_round(lambda rule, p, size: _count_ring(p, size))
+_SERVER = _every_round(lambda rule, p, size: 2 * p * size)
+
+FORMULAS: dict[str, Formula] = {
     "independent": lambda rule, p, size, steps: 0,
     "lookahead": lambda rule, p, size, steps: 0,
-    "allreduce": lambda rule, p, size, steps: steps * 2 * (p - 1) * size,
-    "leader": lambda rule, p, size, steps: (
-        None  # each rejected leader costs one more broadcast
-        if rule.verify
-        else (steps // rule.sync_every) * ((p - 1) * size * (rule.pull > 0) + 12 * p * (p - 1))
+    "allreduce": lambda rule, p, size, steps: steps * _count_ring(p, size),
+    "leader": _count_leader,
+    "leader_gated": _every_round(_count_gated_round),
+    "local_sgd": _count_local_sgd,
+    "easgd": lambda rule, *rest: (_AVERAGING if rule.synchronous else _SERVER)(rule, *rest),
+    "eamsgd": _SERVER,
+    "downpour": _SERVER,
+    "slowmo": _AVERAGING,
+    "bmuf": _AVERAGING,
+    "diloco": _AVERAGING,
+    "sparse_loco": _every_round(lambda rule, p, _: p * (p - 1) * _count_top_k_bytes(rule.density)),
+    "sgp": _every_round(
+        lambda rule, p, size: p * (size + size // NUMBERS) * min(rule.peers, (p - 1).bit_length())
     ),
-    "leader_gated": lambda rule, p, size, steps: (
-        (steps // rule.sync_every)
-        * (
-            (p * (p - 1) * _count_top_k_bytes(rule.density) if rule.density else 0)
-            + (0 if rule.density else 2 * (p - 1) * (size + size // NUMBERS))
-            + 12 * p * (p - 1)
-            + rule.verify * (min(2, p - 1) * p * size + 2 * (p - 1) * 8 * p * min(3, p))
-        )
-    ),
-    "local_sgd": lambda rule, p, size, steps: (
-        (min(steps, rule.warmup_steps) + max(0, steps - rule.warmup_steps) // rule.sync_every)
-        * 2
-        * (p - 1)
-        * size
-    ),
-    "easgd": lambda rule, p, size, steps: (
-        (steps // rule.sync_every) * 2 * (p - 1 if rule.synchronous else p) * size
-    ),
-    "eamsgd": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * p * size,
-    "downpour": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * p * size,
-    "slowmo": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * (p - 1) * size,
-    "bmuf": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * (p - 1) * size,
-    "diloco": lambda rule, p, size, steps: (steps // rule.sync_every) * 2 * (p - 1) * size,
-    "sparse_loco": lambda rule, p, size, steps: (
-        (steps // rule.sync_every) * p * (p - 1) * _count_top_k_bytes(rule.density)
-    ),
-    "sgp": lambda rule, p, size, steps: (
-        (steps // rule.sync_every)
-        * p
-        * (size + size // NUMBERS)
-        * min(rule.peers, (p - 1).bit_length())
-    ),
-    "powersgd": lambda rule, p, size, steps: (
-        min(steps, rule.warmup_steps) * 2 * (p - 1) * size
-        + max(0, steps - rule.warmup_steps)
-        * 2
-        * (p - 1)
-        * _count_powersgd_elements(rule)
-        * (size // NUMBERS)
-    ),
+    "powersgd": _count_powersgd,
 }
-"""Payload for (rule, workers, model bytes, steps), assuming one group and whole periods."""
 
 
 def _count_top_k_bytes(density: float) -> int:

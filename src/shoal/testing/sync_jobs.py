@@ -3,56 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
-import torch
-from torch import Tensor
-
-from shoal.sync.base import Signals, SyncRule
+from shoal.sync.base import SyncRule
 from shoal.testing.sync import span
-from shoal.testing.sync_task import LR, Task
+from shoal.testing.sync_task import LR, Integers, Task, Trains
 
 TRACE_STEPS = 10
-
-
-class Trains(Protocol):
-    """The interface of a conformance task."""
-
-    def start(self, workers: int) -> Tensor:
-        """Starting weights of all ranks."""
-        ...
-
-    def gradients(self, x: Tensor, ranks: tuple[int, ...], step: int) -> Tensor:
-        """Each row's gradient."""
-        ...
-
-    def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
-        """Return the signals of a step that started at ``x``."""
-        ...
-
-
-@dataclass
-class Integers:
-    """The per-row form of the task in :func:`shoal.testing.sync_task.integer_trace`."""
-
-    workers: int
-    _step: int = 0
-
-    def start(self, workers: int) -> Tensor:
-        """Zeros."""
-        return torch.zeros((workers, 3), dtype=torch.float64)
-
-    def gradients(self, x: Tensor, ranks: tuple[int, ...], step: int) -> Tensor:
-        """Return small integers."""
-        self._step = step
-        rank = torch.tensor(ranks, dtype=torch.float64)
-        return torch.stack([rank + 1, (step + rank) % 3 - 1, x[:, 2] - rank], dim=1)
-
-    def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
-        """Return losses that select a different leader on each step."""
-        rank = torch.tensor(ranks, dtype=torch.float64)
-        losses = (x[:, 2] - rank).abs() + (self._step + rank) % self.workers
-        return Signals(lr=1.0, losses=losses, judge=lambda weights: weights.sum(dim=1).tolist())
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,10 +10,10 @@ that only copy weights must match exactly. Rules that average must match up to r
 
 from __future__ import annotations
 
-import io
 import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,22 +22,20 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.base import Position, Tree
-from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.errors import ExchangeFailed
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
-from shoal.fleet.rounds.transport import BroadcastTransport, HttpTransport
+from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.base import Exchange, Outcome, SyncRule
-from shoal.sync.stacked import Stacked
 from shoal.sync.traffic import TrafficLog
 from shoal.testing import processes
 from shoal.testing.coordinator import Coordinator
 from shoal.testing.links import Board, BoardLink
 from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from shoal.testing.sync_jobs import Job, Trains
-from shoal.testing.sync_task import LAYOUT, Place, Task, run
+from shoal.testing.sync_task import LAYOUT, Place, Task, run, run_integers, save_and_load
 
 SUM_TOLERANCE = 1e-5
 """Relative tolerance for a float32 ring all-reduce."""
@@ -71,14 +69,35 @@ class Holder:
         self.sync_points = sync_points
 
 
-class _RoundWorker:
-    def __init__(self, world: ElasticWorld, transport: BroadcastTransport) -> None:
-        self._world, self._transport = world, transport
+class FleetWorker:
+    """A process of a fleet that :func:`launch` has started. Closing it disconnects."""
+
+    def __init__(self, board: str, slot: int, workers: int) -> None:
+        torch.set_num_threads(1)
+        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
+        link = BoardLink(board, slot=slot)
+        self._world = ElasticWorld(link, min_workers=workers)
+        idle_seconds = self._world.timing.transfer_idle_seconds
+        self._transport = HttpTransport(link.advertise, link.token, idle_seconds=idle_seconds)
         self._holder = Holder()
-        world.attach(self._holder)
+        self._world.attach(self._holder)
+
+    def _end_sync(self, exchange: FleetExchange) -> None:
+        exchange.confirm()
+        self._holder.sync_points += 1
+        self._world.finish_sync_point()
+
+    def close(self) -> None:
+        self._world.close()
+        self._transport.close()
+
+
+class _RoundWorker(FleetWorker):
+    def _reset(self) -> None:
         self._server_state, self._traffic = ParameterServer(), TrafficLog(nodes={})
 
     def begin(self) -> None:
+        self._reset()
         while True:
             try:
                 exchange = self._begin_sync(None)
@@ -90,7 +109,7 @@ class _RoundWorker:
             return
 
     def run(self, job: Job) -> dict[str, Any]:
-        self._server_state, self._traffic = ParameterServer(), TrafficLog(nodes={})
+        self._reset()
         exchange = self._begin_sync(None)
         task = job.task(exchange.workers)
         x = task.start(exchange.workers)[list(exchange.ranks)]
@@ -101,7 +120,7 @@ class _RoundWorker:
         for _ in range(job.steps):
             place, exchange = self._step(job, task, place, exchange)
             rows.append(place.x[0])
-            place = replace(place, state=_save_and_load(job.rule, place.state))
+            place = replace(place, state=save_and_load(job.rule, place.state))
         return {"x": torch.stack(rows), "sent": dict(self._traffic.sent_bytes)}
 
     def _step(
@@ -147,17 +166,8 @@ class _RoundWorker:
         )
 
     def _end_sync(self, exchange: FleetExchange) -> None:
-        exchange.confirm()
+        super()._end_sync(exchange)
         exchange.commit()
-        self._holder.sync_points += 1
-        self._world.finish_sync_point()
-
-
-def _save_and_load(rule: SyncRule[Any], state: Any) -> Any:
-    file = io.BytesIO()
-    torch.save(rule.state_dict(state), file)
-    file.seek(0)
-    return rule.load_state_dict(torch.load(file, weights_only=True))
 
 
 def coordinate(ports: Sequence[int], join_seconds: Sequence[float] | None = None) -> None:
@@ -174,19 +184,9 @@ def coordinate(ports: Sequence[int], join_seconds: Sequence[float] | None = None
 
 def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) -> None:
     """Run all jobs in a worker process and save the results to the file ``result``."""
-    torch.set_num_threads(1)
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
-    link = BoardLink(board, slot=slot)
-    timing = ElasticTimeouts(patience_seconds=60.0)
-    world = ElasticWorld(link, timing=timing, min_workers=workers)
-    transport = HttpTransport(link.advertise, link.token, idle_seconds=timing.transfer_idle_seconds)
-    worker = _RoundWorker(world, transport)
-    try:
+    with closing(_RoundWorker(board, slot, workers)) as worker:
         worker.begin()
         torch.save({job.key: worker.run(job) for job in jobs}, result)
-    finally:
-        world.close()
-        transport.close()
 
 
 def check_in_processes(
@@ -230,15 +230,21 @@ def launch(
     board = directory / "board"
     files = [directory / f"w{slot}.pt" for slot in range(workers)]
     with WorkerProcesses(directory, {"OMP_NUM_THREADS": "1"}) as herd:
-        addresses = herd.start(coordinate, [0], name="coordinator").message(60)
-        assert isinstance(addresses, list)
-        Board.create(board, workers=workers, coordinator=str(addresses[0]))
+        create_boards(herd, [board], workers)
         children = [
             herd.start(body, str(board), slot, workers, jobs, str(file), name=f"w{slot}")
             for slot, file in enumerate(files)
         ]
         _await(children)
     return [torch.load(file, weights_only=True) for file in files]
+
+
+def create_boards(herd: WorkerProcesses, boards: Sequence[Path], workers: int) -> None:
+    """Create the boards of fleets. Each has its own coordinator, which keeps them from mixing."""
+    addresses = herd.start(coordinate, [0] * len(boards), name="coordinator").message(60)
+    assert isinstance(addresses, list)
+    for board, address in zip(boards, addresses, strict=True):
+        Board.create(board, workers=workers, coordinator=str(address))
 
 
 def _await(children: Sequence[Child]) -> None:
@@ -267,8 +273,7 @@ def _check_rows(job: Job, parts: Sequence[Mapping[str, Any]], workers: int) -> N
                 f"and {row.x.flatten()[:6].tolist()}... on stacked rows"
             )
     for kind, size in sent.items():
-        own = [part["sent"].get(kind, 0) for part in parts]
-        counted = own[0]
+        counted = parts[0]["sent"].get(kind, 0)
         if kind in ("fetch", "push"):  # the first worker hosts the parameter server
             size = size * (workers - 1) // workers
         if counted != size:
@@ -283,32 +288,16 @@ def _check_trace(
     workers: int,
     golden: Mapping[str, list[list[float]]] | None,
 ) -> None:
-    stacked, sums = _stacked_trace(job, workers)
+    stacked, exchange = run_integers(job.rule, workers, job.steps)
     name = f"{job.label} x {workers}"
     expected = golden[name] if golden is not None and name in golden else stacked
-    tolerance = TRACE_TOLERANCE if sums and workers > 2 else 0.0
+    tolerance = TRACE_TOLERANCE if "mean" in exchange.traffic.sent_bytes and workers > 2 else 0.0
     for number, values in enumerate(expected):
         together = torch.stack([part["x"][number] for part in parts]).flatten()
         if not _is_close(together, torch.tensor(values, dtype=torch.float64), tolerance):
             raise AssertionError(
                 f"{name}: step {number} gives {together.tolist()} in processes; stored is {values}"
             )
-
-
-def _stacked_trace(job: Job, workers: int) -> tuple[list[list[float]], bool]:
-    exchange, task = Stacked(workers), job.task(workers)
-    x = task.start(workers)
-    state: Any = job.rule.init(x, exchange)
-    trace: list[list[float]] = []
-    for number in range(job.steps):
-        x, state = job.rule.before_step(state, x)
-        gradients = task.gradients(x, exchange.ranks, number)
-        signals = task.signals(x, exchange.ranks, job.lr)
-        gradients, state = job.rule.reduce_gradients(state, gradients, exchange, signals)
-        outcome: Outcome[Any] = job.rule.after_step(state, x - gradients, exchange, signals)
-        x, state = outcome.x, outcome.state
-        trace.append(x.flatten().tolist())
-    return trace, "mean" in exchange.traffic.sent_bytes
 
 
 def _is_close(found: Tensor, expected: Tensor, tolerance: float) -> bool:

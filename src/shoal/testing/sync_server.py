@@ -12,27 +12,25 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from shoal.distributed.elastic.timeouts import ElasticTimeouts
-from shoal.distributed.elastic.world import ElasticWorld
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server_client import ParameterServerClient
-from shoal.fleet.rounds.transport import HttpTransport
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import SyncRule
 from shoal.sync.stacked import Stacked
 from shoal.sync.states import remap_rows
-from shoal.testing.links import BoardLink
+from shoal.testing.lockstep import run_in_threads
 from shoal.testing.sync_jobs import Job
-from shoal.testing.sync_processes import SUM_TOLERANCE, Holder, launch
+from shoal.testing.sync_processes import SUM_TOLERANCE, FleetWorker, launch
 from shoal.testing.sync_task import LAYOUT, LR, Task
 
 PATIENCE_SECONDS = 30.0
@@ -58,12 +56,7 @@ class _EmptyStore:
         return {}
 
 
-class _ParameterServerWorker:
-    def __init__(self, world: ElasticWorld, transport: HttpTransport) -> None:
-        self._world, self._transport = world, transport
-        self._holder = Holder()
-        world.attach(self._holder)
-
+class _ParameterServerWorker(FleetWorker):
     def run(self, job: Job, workers: int) -> dict[str, Any]:
         task, name = Task(), self._world.name
         rank = int(name[1:])
@@ -114,23 +107,13 @@ class _ParameterServerWorker:
 
     def _end_sync(self, exchange: FleetExchange) -> None:
         exchange.needs_confirmation = True
-        exchange.confirm()
-        self._holder.sync_points += 1
-        self._world.finish_sync_point()
+        super()._end_sync(exchange)
 
 
 def work(board: str, slot: int, workers: int, jobs: Sequence[Job], result: str) -> None:
     """Run all jobs in a worker process and save the results to the file ``result``."""
-    torch.set_num_threads(1)
-    link = BoardLink(board, slot=slot)
-    world = ElasticWorld(link, timing=ElasticTimeouts(patience_seconds=60.0), min_workers=workers)
-    transport = HttpTransport(link.advertise, link.token, idle_seconds=10.0)
-    worker = _ParameterServerWorker(world, transport)
-    try:
+    with closing(_ParameterServerWorker(board, slot, workers)) as worker:
         torch.save({job.key: worker.run(job, workers) for job in jobs}, result)
-    finally:
-        world.close()
-        transport.close()
 
 
 class _ServerHistory:
@@ -195,37 +178,17 @@ def _check(job: Job, parts: Sequence[Mapping[str, Any]]) -> None:
     first = parts[0]["first"]
     torch.testing.assert_close(first, exchange.server, rtol=SUM_TOLERANCE, atol=SUM_TOLERANCE)
     past = _ServerHistory(first)
-    failures: list[Exception] = []
-
-    def live(rank: int) -> None:
-        try:
-            own = remap_rows(state, [rank])
-            _replay_worker(job, task, own, x[rank : rank + 1], rank, past, parts)
-        except Exception as error:
-            failures.append(error)
-
-    threads = [threading.Thread(target=live, args=(rank,)) for rank in range(workers)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failures:
-        raise failures[0]
+    run_in_threads(workers, lambda rank: _replay_worker(job, state, rank, past, parts))
     for part in parts:
         if not torch.equal(part["center"], past.values[-1]):
             raise AssertionError(f"{job.key}: the server's value differs from the replay")
 
 
 def _replay_worker(
-    job: Job,
-    task: Task,
-    state: Any,
-    x: Tensor,
-    rank: int,
-    past: _ServerHistory,
-    parts: Sequence[Mapping[str, Any]],
+    job: Job, initial: Any, rank: int, past: _ServerHistory, parts: Sequence[Mapping[str, Any]]
 ) -> None:
-    rule, part = job.rule, parts[rank]
+    rule, part, task = job.rule, parts[rank], Task()
+    state, x = remap_rows(initial, [rank]), task.start(len(parts))[rank : rank + 1]
     versions = iter(part["versions"])
     for step, seen in enumerate(part["x"]):
         at, state = rule.before_step(state, x)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import io
 from dataclasses import dataclass, field
 from math import nan
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 import torch
 from torch import Size, Tensor
@@ -90,6 +91,46 @@ class Task:
         return torch.randn((1, NUMBERS), generator=generator).to(self.dtype)
 
 
+class Trains(Protocol):
+    """The interface of a conformance task."""
+
+    def start(self, workers: int) -> Tensor:
+        """Starting weights of all ranks."""
+        ...
+
+    def gradients(self, x: Tensor, ranks: tuple[int, ...], step: int) -> Tensor:
+        """Each row's gradient."""
+        ...
+
+    def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
+        """Return the signals of a step that started at ``x``."""
+        ...
+
+
+@dataclass
+class Integers:
+    """The task of :func:`integer_trace`."""
+
+    workers: int
+    _step: int = 0
+
+    def start(self, workers: int) -> Tensor:
+        """Zeros."""
+        return torch.zeros((workers, 3), dtype=torch.float64)
+
+    def gradients(self, x: Tensor, ranks: tuple[int, ...], step: int) -> Tensor:
+        """Return small integers."""
+        self._step = step
+        rank = torch.tensor(ranks, dtype=torch.float64)
+        return torch.stack([rank + 1, (step + rank) % 3 - 1, x[:, 2] - rank], dim=1)
+
+    def signals(self, x: Tensor, ranks: tuple[int, ...], lr: float) -> Signals:
+        """Return losses that select a different leader on each step."""
+        rank = torch.tensor(ranks, dtype=torch.float64)
+        losses = (x[:, 2] - rank).abs() + (self._step + rank) % self.workers
+        return Signals(lr=1.0, losses=losses, judge=lambda weights: weights.sum(dim=1).tolist())
+
+
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Place(Generic[StateT]):
     """The weights, rule state and step count of a run."""
@@ -115,7 +156,7 @@ def begin(rule: SyncRule[StateT], task: Task, exchange: Exchange) -> Place[State
 
 
 def step(
-    rule: SyncRule[StateT], task: Task, exchange: Exchange, place: Place[StateT], lr: float = LR
+    rule: SyncRule[StateT], task: Trains, exchange: Exchange, place: Place[StateT], lr: float = LR
 ) -> tuple[Place[StateT], Outcome[StateT]]:
     """Take one plain SGD step under the rule."""
     at, state = rule.before_step(place.state, place.x)
@@ -127,7 +168,7 @@ def step(
 
 
 def walk(
-    rule: SyncRule[StateT], task: Task, exchange: Exchange, place: Place[StateT], steps: int
+    rule: SyncRule[StateT], task: Trains, exchange: Exchange, place: Place[StateT], steps: int
 ) -> tuple[list[Row], Place[StateT]]:
     """Take several steps. Return a record of each, and the final position."""
     rows: list[Row] = []
@@ -153,19 +194,26 @@ def integer_trace(rule: SyncRule[Any], *, workers: int, steps: int) -> list[list
     At learning rate 1, worker r's gradient in step t is (r + 1, (t + r) mod 3 - 1, x_2 - r), and its loss
     is |x_2 - r| + (t + r) mod workers. The arithmetic is exact if the rule's fractions are powers of two.
     """
-    exchange = Stacked(workers)
-    ranks = torch.arange(workers, dtype=torch.float64)
-    x = torch.zeros((workers, 3), dtype=torch.float64)
-    state = rule.init(x, exchange)
+    return run_integers(rule, workers, steps)[0]
+
+
+def run_integers(
+    rule: SyncRule[Any], workers: int, steps: int
+) -> tuple[list[list[float]], Stacked]:
+    """Return the :func:`integer_trace`, and the exchange that it ran on."""
+    task, exchange = Integers(workers), Stacked(workers)
+    x = task.start(workers)
+    place = Place(x=x, state=rule.init(x, exchange))
     trace: list[list[float]] = []
-    for number in range(steps):
-        x, state = rule.before_step(state, x)
-        turns = (number + ranks) % 3 - 1
-        gradients = torch.stack([ranks + 1, turns, x[:, 2] - ranks], dim=1)
-        losses = (x[:, 2] - ranks).abs() + (number + ranks) % workers
-        signals = Signals(lr=1.0, losses=losses, judge=lambda weights: weights.sum(dim=1).tolist())
-        gradients, state = rule.reduce_gradients(state, gradients, exchange, signals)
-        outcome = rule.after_step(state, x - gradients, exchange, signals)
-        x, state = outcome.x, outcome.state
-        trace.append(x.flatten().tolist())
-    return trace
+    for _ in range(steps):
+        place, _ = step(rule, task, exchange, place, lr=1.0)
+        trace.append(place.x.flatten().tolist())
+    return trace, exchange
+
+
+def save_and_load(rule: SyncRule[StateT], state: StateT) -> StateT:
+    """Return a state as it is after a restart."""
+    file = io.BytesIO()
+    torch.save(rule.state_dict(state), file)
+    file.seek(0)
+    return rule.load_state_dict(torch.load(file, weights_only=True))

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from shoal._support.trees import map_tensors
 from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Position, StateHolder
 from shoal.distributed.control.quorum import QuorumRule
@@ -45,6 +46,24 @@ class Aborted(BaseException):
     """Raised in a worker because another one failed."""
 
 
+@dataclass
+class _Exchange:
+    """What the members of one exchange share.
+
+    Attributes:
+        donor: The member whose state the others take. It is in ``ready`` once ``snapshot`` is decided.
+        sums: The members' terms of each reduction.
+        torn: The members for which the exchange has failed.
+    """
+
+    donor: int | None = None
+    changes: list[Change] = field(default_factory=list)
+    snapshot: dict[str, Any] | None = None
+    ready: set[int] = field(default_factory=set)
+    sums: dict[int, dict[int, Tensor]] = field(default_factory=dict)
+    torn: set[int] = field(default_factory=set)
+
+
 class ThreadCoordinator:
     """Schedules worker threads and implements their rendezvous, healing and reductions."""
 
@@ -64,12 +83,7 @@ class ThreadCoordinator:
             self._rule.attend(f"t{number}")
         self._waiting: dict[int, bool] = {}
         self._positions: dict[int, Position] = {}
-        self._snapshot: dict[str, Any] | None = None
-        self._donor: int | None = None
-        self._ready: set[int] = set()
-        self._changes: list[Change] = []
-        self._sums: dict[int, dict[int, Tensor]] = {}
-        self._torn: set[int] = set()
+        self._current = _Exchange()
 
     def take_turn(self, number: int) -> None:
         """Wait for all threads to start, so that startup speed cannot affect their order."""
@@ -111,7 +125,7 @@ class ThreadCoordinator:
         if number not in self.members:
             raise Over("late")
         self._heal(number, holder)
-        return self._changes
+        return self._current.changes
 
     def _is_admitted_or_over(self, number: int, before: int) -> bool:
         """Return whether the worker is admitted or has no fleet left to join."""
@@ -136,15 +150,11 @@ class ThreadCoordinator:
         if chosen != self.members or len(states) > 1:
             self.token = f"threads-{following}"
         left = {f"t{n}" for n, how in self.gone.items() if how == "leave"}
-        self._changes = changes_between(
-            [f"t{n}" for n in self.members], [f"t{n}" for n in chosen], left
-        )
+        changes = changes_between([f"t{n}" for n in self.members], [f"t{n}" for n in chosen], left)
         self.members = chosen
         self.exchange = following
         self._waiting = {n: mode for n, mode in self._waiting.items() if n not in chosen}
-        self._donor = self._elect()
-        self._snapshot, self._ready = None, set()
-        self._sums, self._torn = {}, set()
+        self._current = _Exchange(self._elect(), changes)
         self.turn.notify_all()
         return True
 
@@ -158,38 +168,41 @@ class ThreadCoordinator:
         return max(self.members, key=priority)
 
     def _gave_up(self, number: int) -> bool:
-        return number in self.gone or number in self._waiting or number in self._torn
+        return number in self.gone or number in self._waiting or number in self._current.torn
 
     def tear(self, number: int) -> None:
         """Mark the current exchange as failed for a worker."""
-        self._torn.add(number)
+        self._current.torn.add(number)
         self.turn.notify_all()
 
     def torn(self, number: int) -> bool:
         """Return whether the current exchange has failed for a worker."""
-        return number in self._torn
+        return number in self._current.torn
 
     def _heal(self, number: int, holder: StateHolder) -> None:
-        assert self._donor is not None
-        if number == self._donor:
+        assert self._current.donor is not None
+        if number == self._current.donor:
             if self._positions[number].commits < 0:
                 holder.bootstrap()
             self._positions[number] = holder.position()
             own = self._positions[number]
             peers = [self._positions[n] for n in self.members]
             if any((p.commits, p.lineage) != (own.commits, own.lineage) for p in peers):
-                self._snapshot = holder.snapshot()
-            self._ready.add(number)
+                self._current.snapshot = holder.snapshot()
+            self._current.ready.add(number)
             self.turn.notify_all()
             return
-        donor = self._donor
+        donor = self._current.donor
         self.wait(
-            lambda: donor in self._ready or donor in self.gone,
+            lambda: donor in self._current.ready or donor in self.gone,
             f"worker {number} waits for the state of worker {donor}",
         )
         own, its = self._positions[number], self._positions[donor]
-        if self._snapshot is not None and (own.commits, own.lineage) != (its.commits, its.lineage):
-            holder.restore(_copied(self._snapshot))
+        if self._current.snapshot is not None and (own.commits, own.lineage) != (
+            its.commits,
+            its.lineage,
+        ):
+            holder.restore(map_tensors(Tensor.clone, self._current.snapshot))
 
     def leave(self, number: int, how: str) -> None:
         """Remove a worker."""
@@ -198,7 +211,7 @@ class ThreadCoordinator:
 
     def contribute(self, number: int, place: int, tensor: Tensor) -> None:
         """Submit a worker's tensor to reduction number ``place``."""
-        parts = self._sums.setdefault(place, {})
+        parts = self._current.sums.setdefault(place, {})
         for other, part in parts.items():
             if (part.shape, part.dtype) != (tensor.shape, tensor.dtype):
                 self.abort(
@@ -215,7 +228,7 @@ class ThreadCoordinator:
     def total(self, number: int, place: int) -> Tensor | None:
         """Return the sum in rank order, or None if a member will not contribute."""
         exchange, members = self.exchange, self.members
-        parts = self._sums[place]
+        parts = self._current.sums[place]
         self.wait(
             lambda: all(n in parts or self._gave_up(n) for n in members),
             f"worker {number} waits in reduction {place} of exchange {exchange}",
@@ -226,14 +239,3 @@ class ThreadCoordinator:
         for n in members[1:]:
             total += parts[n]
         return total
-
-
-def _copied(value: Any) -> Any:
-    if isinstance(value, Tensor):
-        return value.clone()
-    if isinstance(value, Mapping):
-        return {key: _copied(item) for key, item in value.items()}
-    if isinstance(value, list | tuple):
-        items = [_copied(item) for item in value]
-        return tuple(items) if isinstance(value, tuple) else items
-    return value

@@ -31,7 +31,7 @@ import torch
 from torch import Tensor
 
 from shoal.data.randomness import GlobalRandomState
-from shoal.distributed.base import Change, Membership, StateHolder
+from shoal.distributed.base import Membership, UnsupervisedWorld
 from shoal.distributed.released import alias_released_methods
 from shoal.errors import ExchangeFailed
 from shoal.testing.thread_coordinator import Mismatch, Over, ThreadCoordinator, ThreadScript
@@ -101,49 +101,28 @@ def run_workers(
 
 
 @alias_released_methods
-class ThreadWorld:
+class ThreadWorld(UnsupervisedWorld):
     """The ``World`` of one thread. ``events`` collects the events that it reports."""
 
     def __init__(self, meeting: ThreadCoordinator, number: int) -> None:
+        super().__init__()
         self.number = number
         self._coordinator = meeting  # the argument keeps its released name
-        self._holder: StateHolder | None = None
         self._membership: Membership | None = None
         self._open = False
         self._place = 0
         self._failed = False
-        self._leaving = False
-        self._left = False
-        self._survivors = 0
         self._closed = False
-        self._changes: list[Change] = []
         self.events: list[dict[str, object]] = []
-
-    @property
-    def flag_slots(self) -> int:
-        """One leave flag per worker."""
-        assert self._membership is not None, "start_step comes first"
-        return self._membership.workers
 
     @property
     def exchange(self) -> int:
         """Index of the current exchange."""
         return self._coordinator.exchange
 
-    @property
-    def left(self) -> bool:
-        return self._left
-
-    @property
-    def survivors(self) -> int:
-        return self._survivors
-
-    def attach(self, holder: StateHolder) -> None:
-        self._holder = holder
-
     def start_step(self, *, shrink_only: bool = False) -> Membership:
         assert self._holder is not None, "attach() comes first"
-        assert not self._left and not self._closed, "a worker that has left starts no exchange"
+        assert not self.left and not self._closed, "a worker that has left starts no exchange"
         if self._open:
             assert self._membership is not None
             return self._membership
@@ -154,11 +133,12 @@ class ThreadWorld:
             ranks=(members.index(self.number),),
             token=self._coordinator.token,
         )
+        self.flag_slots = len(members)  # one leave flag per worker
         self._open, self._place = True, 0
         script, exchange = self._coordinator.script, self._coordinator.exchange
         self._failed = self.number in script.failures.get(exchange, ())
         if script.leaves.get(self.number, exchange + 1) <= exchange:
-            self._leaving = True
+            self._is_leaving = True
         return self._membership
 
     def all_reduce(self, tensor: Tensor) -> _Sum:
@@ -184,7 +164,7 @@ class ThreadWorld:
 
     def write_flags(self, slots: Tensor) -> None:
         assert self._membership is not None
-        if self._leaving:
+        if self._is_leaving:
             slots[self._membership.ranks[0]] = 1.0
 
     def finish_step(self, flags: Tensor | None) -> None:
@@ -199,19 +179,9 @@ class ThreadWorld:
             n for n, flag in zip(self._coordinator.members, flags.tolist(), strict=True) if flag
         ]
         if self.number in leaving:
-            self._left = True
-            self._survivors = self._membership.workers - len(leaving)
+            self.left = True
+            self.survivors = self._membership.workers - len(leaving)
             self._coordinator.leave(self.number, "leave")
-
-    def request_leave(self) -> None:
-        self._leaving = True
-
-    def take_changes(self) -> list[Change]:
-        changes, self._changes = self._changes, []
-        return changes
-
-    def report(self, progress: Mapping[str, float | int | str]) -> None:
-        pass
 
     def event(self, row: Mapping[str, object]) -> None:
         self.events.append(dict(row))
