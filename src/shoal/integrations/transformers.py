@@ -52,8 +52,7 @@ from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.state import bucket_files
 from shoal.fleet.training_step import TrainingStep
-from shoal.integrations.accelerate_collectives import FleetAccelerator
-from shoal.integrations.accelerate_functions import redirect_functions
+from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares

@@ -14,8 +14,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from shoal.distributed.control.connection import Connection
-from shoal.distributed.transfer.chain import relay, upstream
-from shoal.distributed.transfer.client import FetchedSnapshot, fetch
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch, relay, upstream
 from shoal.distributed.transfer.serialization import BLOCK_BYTES, TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.errors import UsageError

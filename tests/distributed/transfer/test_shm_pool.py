@@ -19,8 +19,7 @@ import torch
 from torch import Tensor
 
 from shoal.distributed.transfer import leftovers, shm
-from shoal.distributed.transfer.chain import map_from_publisher
-from shoal.distributed.transfer.client import fetch
+from shoal.distributed.transfer.client import fetch, map_from_publisher
 from shoal.distributed.transfer.serialization import TensorBytes
 from shoal.distributed.transfer.server import WeightServer
 from shoal.distributed.transfer.shm import (

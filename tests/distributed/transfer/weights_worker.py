@@ -15,8 +15,7 @@ import torch
 
 from shoal._support.processes import die_with_parent
 from shoal.distributed.transfer import leftovers, shm
-from shoal.distributed.transfer.chain import relay
-from shoal.distributed.transfer.client import FetchedSnapshot, fetch
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch, relay
 from shoal.distributed.transfer.leftovers import sweep
 from shoal.distributed.transfer.server import WeightServer
 from shoal.distributed.transfer.shm import SharedTensorHandle, SharedTensorPool, map_shared_tensor

@@ -22,7 +22,7 @@ from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import LeaderSnapshot, SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
+from shoal.fleet.rounds.leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.launcher.membership.coordination_store import CoordinationStore

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from shoal.fleet.rounds.bf16_mean import bf16_mean
+from shoal.fleet.rounds.collectives import bf16_mean
 from tests.fleet.rounds.thread_fleet import ChannelWorld, ThreadChannels
 
 

@@ -26,8 +26,7 @@ from shoal.distributed.control.connection import request
 from shoal.distributed.control.http import HttpError, HttpRequest, HttpServer, json_routes, listen
 from shoal.distributed.elastic import threads
 from shoal.distributed.elastic.store import StoreRoutes
-from shoal.distributed.transfer.chain import relay
-from shoal.distributed.transfer.client import FetchedSnapshot, fetch
+from shoal.distributed.transfer.client import FetchedSnapshot, fetch, relay
 from shoal.distributed.transfer.serialization import (
     TransferError,
     state_from_tensors,

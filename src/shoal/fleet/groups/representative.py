@@ -47,11 +47,11 @@ from shoal.fleet.groups.messages import ERRORS, GroupReport, OperationResult
 from shoal.fleet.groups.plan import InterGroupPlan, position_of
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+from shoal.fleet.rounds.collectives import MessageGather
 from shoal.fleet.rounds.driver import broadcast_leader, load_leader
 from shoal.fleet.rounds.events import event_row
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights, StagedWeights
-from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.output_model import build_output_model, list_outputs
 from shoal.fleet.rounds.transport import BroadcastTransport, HttpTransport
 from shoal.fleet.state.progress import extend_lineage

@@ -21,9 +21,9 @@ from torch import Tensor
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.errors import DivergedError, UsageError
+from shoal.fleet.rounds.collectives import MessageGather
 from shoal.fleet.rounds.exchange import FleetExchange, SnapshotExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.gather import MessageGather
 from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
 from shoal.fleet.rounds.score import WorkerScore

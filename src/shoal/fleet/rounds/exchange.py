@@ -22,8 +22,7 @@ from shoal.data.coverage import Coverage
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.election import rank_order
 from shoal.distributed.gather import all_gather_bytes
-from shoal.fleet.rounds.bf16_mean import bf16_mean
-from shoal.fleet.rounds.gather import MessageGather
+from shoal.fleet.rounds.collectives import MessageGather, bf16_mean
 from shoal.fleet.rounds.messages import ReplicaReport
 from shoal.fleet.rounds.parameter_server import ParameterServer, SynchronousServerRound
 from shoal.fleet.rounds.score import UNKNOWN

@@ -21,8 +21,7 @@ from torch import Tensor
 
 from shoal.distributed.base import SyncPoint, SyncPointWorld
 from shoal.distributed.control.http import split_address
-from shoal.distributed.transfer.chain import map_from_publisher, relay, upstream
-from shoal.distributed.transfer.client import FetchedSnapshot
+from shoal.distributed.transfer.client import FetchedSnapshot, map_from_publisher, relay, upstream
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.distributed.transfer.server import WeightServer
 from shoal.distributed.transfer.shm import MIN_SHARED_BYTES

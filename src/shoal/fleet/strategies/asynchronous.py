@@ -28,10 +28,15 @@ from shoal.fleet.rounds.async_leader import AsyncRounds
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import event_row
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.leases import WorkerLease, step_sizes
+from shoal.fleet.rounds.leases import (
+    FreeList,
+    RemoteLeases,
+    WorkerLease,
+    step_sizes,
+    wait_for_reply,
+)
 from shoal.fleet.rounds.messages import WorkerReport
 from shoal.fleet.rounds.parameter_server_client import ServerLost
-from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.trigger import BackgroundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.sources.source import BatchSource
