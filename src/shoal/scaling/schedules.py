@@ -112,6 +112,13 @@ class Decay:
         return self.floor + (1.0 - self.floor) * self.shape(fraction)
 
 
+def _decay(
+    name: str, shape: Callable[[float], float], warmup: int, total: int | None, floor: float
+) -> Decay:
+    owner = f"schedules.{name}"
+    return Decay(owner=owner, shape=shape, warmup_samples=warmup, total_samples=total, floor=floor)
+
+
 def _linear_shape(fraction: float) -> float:
     return 1.0 - fraction
 
@@ -218,13 +225,7 @@ def linear_decay(
     Raises:
         UsageError: an argument is out of range, or the warm-up outlasts the schedule.
     """
-    return Decay(
-        owner="schedules.linear_decay",
-        shape=_linear_shape,
-        warmup_samples=warmup_samples,
-        total_samples=total_samples,
-        floor=floor,
-    )
+    return _decay("linear_decay", _linear_shape, warmup_samples, total_samples, floor)
 
 
 def cosine(warmup_samples: int = 0, total_samples: int | None = None, floor: float = 0.0) -> Decay:
@@ -243,13 +244,7 @@ def cosine(warmup_samples: int = 0, total_samples: int | None = None, floor: flo
         >>> schedule(0), round(schedule(3_200), 12), schedule(6_400)
         (1.0, 0.5, 0.0)
     """
-    return Decay(
-        owner="schedules.cosine",
-        shape=_cosine_shape,
-        warmup_samples=warmup_samples,
-        total_samples=total_samples,
-        floor=floor,
-    )
+    return _decay("cosine", _cosine_shape, warmup_samples, total_samples, floor)
 
 
 def polynomial(
@@ -270,13 +265,7 @@ def polynomial(
         UsageError: an argument is out of range, or the warm-up outlasts the schedule.
     """
     number_in("schedules.polynomial", "power", power, low=0.0, high=100.0, open_low=True)
-    return Decay(
-        owner="schedules.polynomial",
-        shape=_PowerShape(power=power),
-        warmup_samples=warmup_samples,
-        total_samples=total_samples,
-        floor=floor,
-    )
+    return _decay("polynomial", _PowerShape(power=power), warmup_samples, total_samples, floor)
 
 
 def step(milestones_samples: Sequence[int], factor: float = 0.1, warmup_samples: int = 0) -> Step:

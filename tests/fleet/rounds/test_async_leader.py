@@ -207,8 +207,7 @@ def test_next_download_waits_until_the_last_is_applied(fleet: Any) -> None:
     second.follower.run_round()
     until(lambda: not second.puller.busy, "the fetch")
     second.puller.request = lambda *_: pytest.fail("a second download has started")
-    second.follower.run_round()
-    assert second.follower.missed == 1
+    assert second.follower.run_round() == ()
     second.follower._puller = ArrivesAfterTheLook(second.puller)
     assert second.follower.apply_arrived() == ()
     assert [event.kind for event in second.follower.apply_arrived()] == ["round"]

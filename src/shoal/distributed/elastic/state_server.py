@@ -17,6 +17,7 @@ import contextlib
 import json
 import threading
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from time import monotonic, sleep
 from typing import Any
@@ -45,12 +46,17 @@ _MAX_SHARED_BYTES = 64 << 20
 _BUSY, _GONE = -1, -2
 
 
-class StateServer:
-    """Serves a worker's status and one state snapshot at a time.
+@dataclass
+class _Exchange:
+    """The exchange of a membership that follows ``ended`` others, and its first reduction once begun."""
 
-    Attributes:
-        exchanges_ended: The number of exchanges ended in this membership.
-    """
+    membership: str = ""
+    ended: int = 0
+    first_reduction: str | None = None
+
+
+class StateServer:
+    """Serves a worker's status and one state snapshot at a time."""
 
     def __init__(self, host: str, token: str, idle_seconds: float):
         self._host, self.token = host, token
@@ -62,8 +68,7 @@ class StateServer:
         self._received = ""
         self._closed = False
         self._status = b"{}"
-        self._membership, self.exchanges_ended = "", 0
-        self._first_reduction: tuple[str, int, object] = ("", 0, "")
+        self._exchange = _Exchange()
         routes = {
             "GET /where": lambda _: self._status,
             "GET /state/": self._get_state,
@@ -132,21 +137,26 @@ class StateServer:
             self._status = json.dumps(dict(where)).encode()
             self._changed.notify_all()
 
+    @property
+    def exchanges_ended(self) -> int:
+        """The number of exchanges ended in this membership."""
+        return self._exchange.ended
+
     def enter(self, membership: str) -> None:
         """Reset the exchange count for a new membership."""
         with self._changed:
-            self._membership, self.exchanges_ended = membership, 0
+            self._exchange = _Exchange(membership)
             self._changed.notify_all()
 
     def end_exchange(self) -> None:
         """Count an exchange as ended, whether or not it succeeded."""
         with self._changed:
-            self.exchanges_ended += 1
+            self._exchange = _Exchange(self._exchange.membership, self._exchange.ended + 1)
             self._changed.notify_all()
 
     def set_first_reduction(self, reduction: object) -> None:
         """Publish a description of the current exchange's first reduction."""
-        self._first_reduction = self._membership, self.exchanges_ended, reduction
+        self._exchange.first_reduction = str(reduction)
 
     def close(self) -> None:
         """Stop serving. Idempotent."""
@@ -184,10 +194,12 @@ class StateServer:
 
     def _get_exchanges_ended(self, request: HttpRequest) -> bytes:
         membership, count = _parse_exchange(request)
-        return self._reply_when(
-            lambda: self._closed or self._membership != membership or self.exchanges_ended >= count,
-            self.idle_seconds,
-        )
+
+        def has_ended() -> bool:
+            now = self._exchange
+            return self._closed or now.membership != membership or now.ended >= count
+
+        return self._reply_when(has_ended, self.idle_seconds)
 
     def _reply_when(self, condition: Callable[[], bool], seconds: float) -> bytes:
         with self._changed:
@@ -198,10 +210,12 @@ class StateServer:
     def _get_first_reduction(self, request: HttpRequest) -> bytes:
         membership, count = _parse_exchange(request)
         end = monotonic() + _FIND_SECONDS
-        while self._membership == membership and self.exchanges_ended <= count and not self._closed:
-            *exchange, reduction = self._first_reduction
-            if exchange == [membership, count]:
-                return str(reduction).encode()
+        while not self._closed:
+            now = self._exchange
+            if now.membership != membership or now.ended > count:
+                break
+            if now.ended == count and now.first_reduction is not None:
+                return now.first_reduction.encode()
             if monotonic() > end:
                 return b""
             sleep(_PAUSE_SECONDS)

@@ -128,8 +128,6 @@ class AsyncLeaderFollower(AsyncRounds):
         self._downloads: list[tuple[int, LeaderStatus]] = []
         self.names: dict[int, str] = {}
         """Worker names by number."""
-        self.missed = 0
-        """Rounds skipped because the previous snapshot had not been applied yet."""
 
     @property
     def has_arrived(self) -> bool:
@@ -176,8 +174,7 @@ class AsyncLeaderFollower(AsyncRounds):
         has_groups = len(set(groups)) > 1
         if not has_groups and known[leader] == self._name:
             return rounds.run_snapshot_round(exchange)
-        if self._downloads:
-            self.missed += 1
+        if self._downloads:  # The previous snapshot has not been applied yet.
             return ()
         leaders = rounds.list_leaders(exchange) if has_groups else [leader]
         self._round = exchange

@@ -9,6 +9,7 @@ import copy
 import math
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import dataclass
 from typing import Any, cast
 
 import torch
@@ -201,6 +202,31 @@ class ElasticFitLoop(_FitLoop):
         loop.stop_if_asked()
 
 
+@dataclass
+class _StepPlace:
+    """Where a step lies in its epoch.
+
+    Attributes:
+        first, first_total: the batches that Lightning has counted before it, in the epoch and in all.
+        batches: those of all workers in a full step.
+    """
+
+    first: int
+    first_total: int
+    batches: int
+    ends_epoch: bool
+
+
+@dataclass
+class _BatchStart:
+    """What held when a batch was handed to Lightning, from which its end shows what the hooks did."""
+
+    backward_calls: int
+    started: int = 0
+    has_batch: bool = False
+    is_open: bool = False
+
+
 class ElasticEpochLoop(_TrainingEpochLoop):
     """Feeds the fleet's micro-batches to Lightning's ``advance``.
 
@@ -218,7 +244,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         trainer = self.trainer
         self.trainer_run = run
         self.is_accumulating = False
-        self._is_in_batch = False
+        self._start = _BatchStart(0)
         self._takes_iterator = hasattr(trainer.fit_loop.last_fetcher, "iterator_wrapper")
         self._is_validation_due = False
         self._ends_with_validation = False
@@ -322,10 +348,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
     def _run_step(self) -> None:
         run, progress = self.trainer_run, self.batch_progress
-        self._first = run.position.steps * run.accumulation
-        self._first_total = progress.total.completed
-        self._step_batches = run.step_batches
-        self._ends_epoch = 0 < run.batches_left <= self._step_batches
+        self._place = _StepPlace(
+            first=run.position.steps * run.accumulation,
+            first_total=progress.total.completed,
+            batches=run.step_batches,
+            ends_epoch=0 < run.batches_left <= run.step_batches,
+        )
         if run.epoch_batches == math.inf and run.workers.step_together:
             batches, processes = run.count_shares(self.step)  # A stream's last step may be shorter.
             self._window = min(self._window, math.ceil(batches / processes))
@@ -348,7 +376,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         progress.is_last_batch |= had_ended
         if not self._should_check_val_fx(fetcher):
             self.on_advance_end(fetcher)
-        elif self._ends_epoch and run.fleet.workers > 1:
+        elif self._place.ends_epoch and run.fleet.workers > 1:
             run.position.is_validation_pending = True
         else:
             with run.fleet.long_operation():
@@ -356,7 +384,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
     def _run_batches(self) -> Any:
         run, step, fetcher = self.trainer_run, self.step, None
-        batches, allowed = step.micro_batches, run.limit_batches - self._first
+        batches, allowed = step.micro_batches, run.limit_batches - self._place.first
         if 0 < allowed < len(step) == run.accumulation:
             # limit_train_batches ends the epoch inside this step.
             self._window = int(allowed)
@@ -375,20 +403,20 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             # The last backward pass sends the gradients, so a worker with fewer batches validates early.
             while inside and (inside[0] <= done or done == count - 1):
                 self._validate_in_step(inside.pop(0))
-            self._backward_calls = step.backward_calls
+            self._start = _BatchStart(step.backward_calls)
             self.is_accumulating = step.backward_calls < len(step) - 1
             with self.trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):  # pyright: ignore
                 batch = next(batches)
             fetcher = self._make_fetcher(
-                batch, is_last=self._ends_epoch and not self.is_accumulating
+                batch, is_last=self._place.ends_epoch and not self.is_accumulating
             )
-            self._is_in_batch = True
-            self._has_batch = batch is not None
-            self._started = self.batch_progress.total.started
+            self._start.is_open = True
+            self._start.has_batch = batch is not None
+            self._start.started = self.batch_progress.total.started
             try:
                 self.advance(fetcher)
             finally:
-                self._is_in_batch = False
+                self._start.is_open = False
         return fetcher
 
     def _plan_validations(self) -> list[int]:
@@ -400,15 +428,17 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         interval = trainer.val_check_batch or math.inf
         if isinstance(trainer.val_check_interval, int):
             processes = 1
-            before = self._first if trainer.check_val_every_n_epoch else self._first_total
+            before = (
+                self._place.first if trainer.check_val_every_n_epoch else self._place.first_total
+            )
             after = before + window
-            if self._ends_epoch and trainer.check_val_every_n_epoch:
+            if self._place.ends_epoch and trainer.check_val_every_n_epoch:
                 interval = min(interval, after)  # More workers can make an epoch shorter than this.
             batches = [batch for batch in range(before + 1, after + 1) if batch % interval == 0]
         else:  # A fraction of the epoch counts the batches of all workers.
-            processes = self._step_batches / run.accumulation
+            processes = self._place.batches / run.accumulation
             before = run.position.batches
-            after = run.epoch_batches if self._ends_epoch else before + self._step_batches
+            after = run.epoch_batches if self._place.ends_epoch else before + self._place.batches
             after = int(min(after, run.limit_batches))
             batches = [batch for batch in range(before + 1, after + 1) if self._ends_part(batch)]
         due = {
@@ -462,12 +492,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         run, trainer, step = self.trainer_run, self.trainer, self.step
         name = "a change of accumulate_grad_batches during training"
         refuse({name: (trainer.accumulate_grad_batches != run.accumulation, "Keep one value.")})
-        if self._has_batch and self._started == self.batch_progress.total.started:
+        if self._start.has_batch and self._start.started == self.batch_progress.total.started:
             self.is_accumulating = False  # on_train_batch_start() has ended the epoch.
             self._scheduler_steps = 1
             return
         if self._takes_iterator and not self.is_accumulating:
-            self.batch_progress.is_last_batch = self._ends_epoch
+            self.batch_progress.is_last_batch = self._place.ends_epoch
         if run.updates is not None:
             run.updates.end_batch(step)
         elif step.state is not StepState.ENDED:
@@ -478,11 +508,11 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self._count_step(is_committed=run.updates.commit(step))
         elif step.state is not StepState.ENDED:
             optimizer, module = trainer.optimizers[0], trainer.lightning_module
-            if self._has_batch and not module.automatic_optimization:
+            if self._start.has_batch and not module.automatic_optimization:
                 raise UsageError(f"A batch ended without an optimizer step. {_MANUAL_ADVICE}")
             has_peers = run.count_shares(step)[0] > len(step)
             if (
-                not self._has_batch
+                not self._start.has_batch
                 and has_peers
                 and any(p.grad is not None for p in module.parameters())
             ):
@@ -493,8 +523,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         run.extra_steps = self.global_step - run.fleet.step_count
 
     def _set_batch_progress(self, batches: int) -> None:
-        _set_count(self.batch_progress.current, self._first + batches)
-        _set_count(self.batch_progress.total, self._first_total + batches)
+        _set_count(self.batch_progress.current, self._place.first + batches)
+        _set_count(self.batch_progress.total, self._place.first_total + batches)
 
     def backward(self, loss: Tensor, *args: Any, **kwargs: Any) -> None:
         refuse(
@@ -518,7 +548,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         self.trainer.lightning_module.backward(stand_in)
 
     def _backward(self, loss: Tensor) -> None:
-        if self.step.backward_calls != self._backward_calls:
+        if self.step.backward_calls != self._start.backward_calls:
             raise UsageError(f"A batch had a second backward pass. {_MANUAL_ADVICE}")
         if self._kept_gradient is not None:
             (parameter, gradient), self._kept_gradient = self._kept_gradient, None
@@ -535,7 +565,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
 
     def _end_backward(self) -> None:
         """Give a batch without a loss a zero gradient. Lightning still counts it in the mean."""
-        if self.step.backward_calls == self._backward_calls:
+        if self.step.backward_calls == self._start.backward_calls:
             self._backward(
                 torch.zeros((), device=self.trainer.strategy.root_device).requires_grad_()
             )
@@ -557,14 +587,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         run = self.trainer_run
         if not is_committed:
             raise _StepAborted
-        reference_steps = run.advance(self._step_batches)
+        reference_steps = run.advance(self._place.batches)
         self._scheduler_steps = reference_steps if self.max_steps == -1 else 1
-        self.batch_progress.current.ready = self._first + self._window
+        self.batch_progress.current.ready = self._place.first + self._window
         self._is_validation_due = self._ends_with_validation or run.is_at_advised_end
 
     def update_lr_schedulers(self, interval: str, update_plateau_schedulers: bool) -> None:
-        if self._is_in_batch:  # Lightning's first call after every kind of batch
-            self._is_in_batch = False
+        if self._start.is_open:  # Lightning's first call after every kind of batch
+            self._start.is_open = False
             self._finish_batch()
         follows_data = interval == "step" and not (
             update_plateau_schedulers or self.is_accumulating
