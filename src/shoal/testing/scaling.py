@@ -145,37 +145,37 @@ def random_script(rule: Rule[StateT], seed: int, steps: int = 120) -> list[Tick]
     return script[:steps]
 
 
-def _require(holds: bool, rule: Rule[StateT], message: str) -> None:
-    if not holds:
-        raise AssertionError(f"rule {rule.name!r}: {message}")
+def _failure(rule: Rule[StateT], message: str) -> AssertionError:
+    return AssertionError(f"rule {rule.name!r}: {message}")
 
 
 def check_declarations(rule: Rule[StateT]) -> None:
     """Check the rule's name, reference batch, optimizers and tested ratio."""
-    _require(bool(rule.name), rule, "name must not be empty")
-    _require(
-        isinstance(rule.reference_batch, int) and rule.reference_batch >= 1,
-        rule,
-        f"reference_batch must be an integer >= 1, got {rule.reference_batch!r}",
-    )
-    _require(
-        bool(rule.optimizers) and rule.optimizers <= KINDS,
-        rule,
-        f"optimizers must be a non-empty subset of {sorted(KINDS)}, got {sorted(rule.optimizers)}",
-    )
-    _require(rule.tested_ratio >= 1, rule, f"tested_ratio must be >= 1, got {rule.tested_ratio}")
+    if not rule.name:
+        raise _failure(rule, "name must not be empty")
+    if not (isinstance(rule.reference_batch, int) and rule.reference_batch >= 1):
+        raise _failure(
+            rule, f"reference_batch must be an integer >= 1, got {rule.reference_batch!r}"
+        )
+    if not (bool(rule.optimizers) and rule.optimizers <= KINDS):
+        raise _failure(
+            rule,
+            f"optimizers must be a non-empty subset of {sorted(KINDS)}, got {sorted(rule.optimizers)}",
+        )
+    if not rule.tested_ratio >= 1:
+        raise _failure(rule, f"tested_ratio must be >= 1, got {rule.tested_ratio}")
 
 
 def check_start(rule: Rule[StateT]) -> None:
     """Check that a run starts at the target multiplier unless ``ramp_end`` reports a warm-up."""
     for batch in (1, rule.reference_batch, 16 * rule.reference_batch):
         (row,), _ = walk(rule, begin(rule, batch), [Tick(global_batch=batch)])
-        _require(
-            row.ramp_end is not None or row.multiplier == row.target,
-            rule,
-            f"begins with multiplier {row.multiplier!r} at global batch {batch}, no ramp pending; "
-            f"it must be the target {row.target!r}",
-        )
+        if row.ramp_end is None and row.multiplier != row.target:
+            raise _failure(
+                rule,
+                f"begins with multiplier {row.multiplier!r} at global batch {batch}, no ramp pending; "
+                f"it must be the target {row.target!r}",
+            )
 
 
 def check_values(rule: Rule[StateT], seed: int) -> None:
@@ -186,27 +186,20 @@ def check_values(rule: Rule[StateT], seed: int) -> None:
     for row, tick in zip(rows, script, strict=True):
         for field in ("multiplier", "target", "momentum_factor"):
             value = getattr(row, field)
-            _require(
-                isfinite(value) and value > 0,
+            if not (isfinite(value) and value > 0):
+                raise _failure(rule, f"{field} must be finite and > 0, got {value!r} at {row.at}")
+        if not (isfinite(row.progress) and row.progress >= progress):
+            raise _failure(rule, f"progress fell from {progress!r} to {row.progress!r} at {row.at}")
+        if tick.global_batch == committed_batch and row.momentum_factor != 1.0:
+            raise _failure(
                 rule,
-                f"{field} must be finite and > 0, got {value!r} at {row.at}",
+                "momentum_factor must be 1 while the batch is unchanged, got "
+                f"{row.momentum_factor!r} at {row.at}",
             )
-        _require(
-            isfinite(row.progress) and row.progress >= progress,
-            rule,
-            f"progress fell from {progress!r} to {row.progress!r} at {row.at}",
-        )
-        _require(
-            tick.global_batch != committed_batch or row.momentum_factor == 1.0,
-            rule,
-            "momentum_factor must be 1 while the batch is unchanged, got "
-            f"{row.momentum_factor!r} at {row.at}",
-        )
-        _require(
-            row.ramp_end is None or row.ramp_end > row.at.step,
-            rule,
-            f"ramp_end must be a future step, got {row.ramp_end} at step {row.at.step}",
-        )
+        if row.ramp_end is not None and row.ramp_end <= row.at.step:
+            raise _failure(
+                rule, f"ramp_end must be a future step, got {row.ramp_end} at step {row.at.step}"
+            )
         progress = row.progress
         if tick.is_committed:
             committed_batch = tick.global_batch
@@ -220,22 +213,20 @@ def check_purity(rule: Rule[StateT], seed: int) -> None:
         before = json.dumps(rule.to_dict(place.state))
         first, after = walk(rule, place, [tick])
         second, _ = walk(rule, place, [tick])
-        _require(
-            first == second,
-            rule,
-            f"repeated calls at {first[0].at} returned {first[0]}, then {second[0]}",
-        )
-        _require(
-            json.dumps(rule.to_dict(place.state)) == before,
-            rule,
-            f"the state was changed in place at {first[0].at}; states are frozen",
-        )
+        if first != second:
+            raise _failure(
+                rule, f"repeated calls at {first[0].at} returned {first[0]}, then {second[0]}"
+            )
+        if json.dumps(rule.to_dict(place.state)) != before:
+            raise _failure(
+                rule, f"the state was changed in place at {first[0].at}; states are frozen"
+            )
         again = rule.advance(first[0].state, first[0].at)
-        _require(
-            again == first[0].state,
-            rule,
-            f"advance(advance(state)) is {again} at {first[0].at}, advance(state) {first[0].state}",
-        )
+        if again != first[0].state:
+            raise _failure(
+                rule,
+                f"advance(advance(state)) is {again} at {first[0].at}, advance(state) {first[0].state}",
+            )
         place = after
 
 
@@ -248,12 +239,10 @@ def check_failed_steps(rule: Rule[StateT], seed: int) -> None:
     rows, without = walk(rule, start, kept)
     committed = [row for row, tick in zip(all_rows, script, strict=True) if tick.is_committed]
     for left, right in zip(committed, rows, strict=True):
-        _require(
-            left == right,
-            rule,
-            f"with failed steps between: {left}; without them: {right}",
-        )
-    _require(with_failures == without, rule, "failed steps changed the final state")
+        if left != right:
+            raise _failure(rule, f"with failed steps between: {left}; without them: {right}")
+    if with_failures != without:
+        raise _failure(rule, "failed steps changed the final state")
 
 
 def check_resume(rule: Rule[StateT], seed: int) -> None:
@@ -265,22 +254,19 @@ def check_resume(rule: Rule[StateT], seed: int) -> None:
         for state in (place.state, expected.state):
             text = json.dumps(rule.to_dict(state))
             restored = rule.from_dict(json.loads(text))
-            _require(
-                restored == state and json.dumps(rule.to_dict(restored)) == text,
-                rule,
-                f"{state} came back from to_dict as {restored}",
-            )
+            if not (restored == state and json.dumps(rule.to_dict(restored)) == text):
+                raise _failure(rule, f"{state} came back from to_dict as {restored}")
         resumed = Place(
             state=rule.from_dict(json.loads(json.dumps(rule.to_dict(place.state)))),
             step=place.step,
             samples=place.samples,
         )
         (row,), place = walk(rule, resumed, [tick])
-        _require(
-            row.numbers() == expected.numbers(),
-            rule,
-            f"resumed at {row.at}: {row.numbers()}; without a restart: {expected.numbers()}",
-        )
+        if row.numbers() != expected.numbers():
+            raise _failure(
+                rule,
+                f"resumed at {row.at}: {row.numbers()}; without a restart: {expected.numbers()}",
+            )
 
 
 def check_ramps(rule: Rule[StateT], seed: int) -> None:
@@ -290,27 +276,26 @@ def check_ramps(rule: Rule[StateT], seed: int) -> None:
     _, place = walk(rule, begin(rule, script[0].global_batch), script)
     first_rows, place = walk(rule, place, [Tick(global_batch=batch)])
     end = first_rows[0].ramp_end
-    _require(
-        end is None or end - place.step < SETTLE_STEPS,
-        rule,
-        f"a ramp announced at {first_rows[0].at} ends at step {end}, "
-        f"more than {SETTLE_STEPS} steps later",
-    )
+    if end is not None and end - place.step >= SETTLE_STEPS:
+        raise _failure(
+            rule,
+            f"a ramp announced at {first_rows[0].at} ends at step {end}, "
+            f"more than {SETTLE_STEPS} steps later",
+        )
     length = 8 if end is None else end - place.step + 8
     rows, _ = walk(rule, place, [Tick(global_batch=batch)] * length)
     for row in first_rows + rows:
         is_pending = end is not None and row.at.step < end
-        _require(
-            row.ramp_end == (end if is_pending else None),
-            rule,
-            f"ramp_end changed from {end} to {row.ramp_end} at step {row.at.step}",
-        )
-        _require(
-            is_pending or row.multiplier == row.target,
-            rule,
-            f"multiplier {row.multiplier!r} at step {row.at.step}, after the ramp; "
-            f"it must be bit for bit the target {row.target!r}",
-        )
+        if row.ramp_end != (end if is_pending else None):
+            raise _failure(
+                rule, f"ramp_end changed from {end} to {row.ramp_end} at step {row.at.step}"
+            )
+        if not is_pending and row.multiplier != row.target:
+            raise _failure(
+                rule,
+                f"multiplier {row.multiplier!r} at step {row.at.step}, after the ramp; "
+                f"it must be bit for bit the target {row.target!r}",
+            )
 
 
 def check_history(rule: Rule[StateT], seed: int) -> None:
@@ -328,14 +313,15 @@ def check_history(rule: Rule[StateT], seed: int) -> None:
             while rows[-1].ramp_end is not None:
                 rows, place = walk(rule, place, settle)
                 steps += 1
-                _require(steps < SETTLE_STEPS, rule, f"a ramp at global batch {batch} never ends")
+                if steps >= SETTLE_STEPS:
+                    raise _failure(rule, f"a ramp at global batch {batch} never ends")
             value = rows[-1].multiplier
-            _require(
-                found.setdefault(batch, value) == value,
-                rule,
-                f"settled at global batch {batch} with multiplier {value!r}, "
-                f"and by another history with {found[batch]!r}",
-            )
+            if found.setdefault(batch, value) != value:
+                raise _failure(
+                    rule,
+                    f"settled at global batch {batch} with multiplier {value!r}, "
+                    f"and by another history with {found[batch]!r}",
+                )
 
 
 def check_foreign_state(rule: Rule[StateT]) -> None:
@@ -344,7 +330,7 @@ def check_foreign_state(rule: Rule[StateT]) -> None:
         rule.from_dict({"no_rule_has_this_field": 1.0})
     except ValueError:
         return
-    _require(False, rule, "from_dict must raise ValueError for the state of another rule")
+    raise _failure(rule, "from_dict must raise ValueError for the state of another rule")
 
 
 def check_rule(rule: Rule[StateT], *, seeds: int = 5) -> None:
