@@ -26,7 +26,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
@@ -150,6 +150,7 @@ class PendingOperation:
         self._done.set()
 
 
+@dataclass(eq=False, repr=False)
 class GroupRepresentative:
     """Runs inter-group operations while this worker is rank 0 of its group.
 
@@ -158,24 +159,19 @@ class GroupRepresentative:
         store: The supervisor's store if rounds run in the background, otherwise None.
     """
 
-    def __init__(
-        self,
-        link: GroupLink,
-        rounds: GroupSyncDriver,
-        replica: GroupReplica,
-        device: str,
-        sent: BroadcastTransport,
-        store: CoordinationClient | None = None,
-    ) -> None:
-        self.link = link
-        self._sent = sent
-        self._rounds = rounds
-        self._replica = replica
-        self._device = device
-        self._store = store
+    link: GroupLink
+    rounds: GroupSyncDriver
+    replica: GroupReplica
+    device: str
+    sent: BroadcastTransport
+    store: CoordinationClient | None = None
+
+    def __post_init__(self) -> None:
         # A group that misses a round has a stale center, so it must take the others' state.
-        independent = rounds.rule.capabilities.recovers_nonfinite and rounds.rule.center_at is None
-        self._holder = GroupStateHolder(replica, independent=independent)
+        independent = (
+            self.rounds.rule.capabilities.recovers_nonfinite and self.rounds.rule.center_at is None
+        )
+        self._holder = GroupStateHolder(self.replica, independent=independent)
         self._connection: InterGroupConnection | None = None
         self._connections = 0
         self._attempts = 0
@@ -204,7 +200,7 @@ class GroupRepresentative:
         if self._connection is None:
             self._connections += 1
             self._connection = InterGroupConnection(
-                self.link, self._connections, self._device, self._holder, self._sent
+                self.link, self._connections, self.device, self._holder, self.sent
             )
         self._holder.report = report
         threading.Thread(
@@ -250,25 +246,25 @@ class GroupRepresentative:
         return tuple(group for group, size in enumerate(self.link.group_sizes) if size)
 
     def _stage(self, connection: InterGroupConnection) -> GroupSyncDriver:
-        return self._rounds.stage(
-            flat=StagedWeights(self._rounds.flat),
-            auxiliary=StagedAuxiliaryView(self._rounds.auxiliary),
+        return self.rounds.stage(
+            flat=StagedWeights(self.rounds.flat),
+            auxiliary=StagedAuxiliaryView(self.rounds.auxiliary),
             world=connection.world,
             transport=connection.transport,
         )
 
     def _can_skip_sync(self, connection: InterGroupConnection) -> bool:
         """Whether rounds run in the background, and no other group needs this one at a sync."""
-        if self._store is None or self._rounds.rule.period is None or not connection.groups:
+        if self.store is None or self.rounds.rule.period is None or not connection.groups:
             return False
-        if not self._rounds.is_due:  # a download has arrived in the middle of a period
+        if not self.rounds.is_due:  # a download has arrived in the middle of a period
             return True
         return set(self._alive) == set(connection.groups) and not connection.world.is_awaited()
 
     def _run_background_round(self, connection: InterGroupConnection) -> OperationResult:
         """Apply a download that has arrived, and post the score if the period is over."""
         own = self._stage(connection)
-        store = self._store
+        store = self.store
         transport = connection.transport
         assert store is not None
         if (follower := connection.follower) is None:
@@ -281,7 +277,7 @@ class GroupRepresentative:
         own.traffic.nodes |= follower.rounds.traffic.nodes  # of the round that began a download
         follower.rounds = own
         before = dict(own.traffic.payload_bytes)
-        with self._replica.lock if own.verifies else contextlib.nullcontext():
+        with self.replica.lock if own.verifies else contextlib.nullcontext():
             events = follower.apply_arrived()
             if own.is_due:
                 store.record_trained(own.coverage - self._surviving)
@@ -337,11 +333,11 @@ class GroupRepresentative:
         """Attend one sync point. None means retry."""
         own = self._stage(connection)
         self._holder.tree = None
-        if self._store is not None and connection.groups:
-            own.coverage |= self._store.trained  # of the snapshots that this group may download
+        if self.store is not None and connection.groups:
+            own.coverage |= self.store.trained  # of the snapshots that this group may download
         own.early = connection.early
         replica = own.report()
-        if report.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
+        if report.is_new and self.rounds.rule.capabilities.replaces_nonfinite:
             replica = replace(replica, score=inf)
         sync_point = connection.world.start_sync_point(replica.encode() | report.encode())
         plan = InterGroupPlan(sync_point, independent=self._holder.independent)
@@ -356,8 +352,8 @@ class GroupRepresentative:
             self._surviving = Coverage.decode(result.surviving)
             self._ended |= {one.group: one.ended for one in plan.reports.values()}
             self._entered = {one.group for one in plan.reports.values() if not one.entered}
-            if self._store is not None:
-                self._store.begin_period(plan.key)
+            if self.store is not None:
+                self.store.begin_period(plan.key)
         return result
 
     def _execute(
@@ -367,7 +363,7 @@ class GroupRepresentative:
         report: GroupReport,
         own: GroupSyncDriver,
     ) -> OperationResult:
-        rule = self._rounds.rule
+        rule = self.rounds.rule
         tree = self._holder.tree
         membership = plan.sync_point.membership
         # With a center, a newcomer may be a stale group whose reported score must be ignored.
@@ -381,7 +377,7 @@ class GroupRepresentative:
         served: dict[str, Any] = {}
         before = dict(own.traffic.payload_bytes)
         # Verification temporarily loads other weights into the model.
-        with self._replica.lock if own.verifies else contextlib.nullcontext():
+        with self.replica.lock if own.verifies else contextlib.nullcontext():
             if plan.has_round:
                 own.early = connection.early
                 events = own.round(exchange)
@@ -416,7 +412,7 @@ class GroupRepresentative:
     def _served(self, own: GroupSyncDriver, exchange: FleetExchange, step: int) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for which in list_outputs(own.rule):
-            model = build_output_model(which, own, exchange, self._replica.executor, step).model  # type: ignore[arg-type]
+            model = build_output_model(which, own, exchange, self.replica.executor, step).model  # type: ignore[arg-type]
             found[which] = dict(unwrap_compiled(model).state_dict())
         exchange.confirm()
         return found
@@ -424,9 +420,9 @@ class GroupRepresentative:
     def _as_joiner(
         self, tree: dict[str, Any], connection: InterGroupConnection, *, unknown: bool
     ) -> GroupSyncDriver:
-        executor = self._replica.executor
-        flat = self._rounds.flat
-        found = self._rounds.stage(
+        executor = self.replica.executor
+        flat = self.rounds.flat
+        found = self.rounds.stage(
             flat=SnapshotWeights(tree, executor.model, flat, unknown=unknown),
             auxiliary=SnapshotAuxiliaryView(
                 tree, executor.model, flat, executor.optimizer, executor.buffers

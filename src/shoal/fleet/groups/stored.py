@@ -23,9 +23,12 @@ class StoredFields:
         values: dict[str, Any] = {}
         for entry in (entry for entry in fields(self) if "key" in entry.metadata):
             value = getattr(self, entry.name)
-            for kind, encode in (Coverage, Coverage.encode), (IntEnum, int), (tuple, list):
-                if isinstance(entry.default, kind):
-                    value = encode(value)
+            if isinstance(value, Coverage):
+                value = value.encode()
+            elif isinstance(value, IntEnum):
+                value = int(value)
+            elif isinstance(value, tuple):
+                value = list(value)
             values[entry.metadata["key"]] = value
         return values
 

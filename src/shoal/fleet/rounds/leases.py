@@ -16,7 +16,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from itertools import accumulate, islice
 from typing import Protocol, TypeVar
 
@@ -314,6 +314,7 @@ class FreeList:
         return WorkerLease(spans, size=size, micro_batch=micro_batch, steps=steps)
 
 
+@dataclass(eq=False, repr=False)
 class RemoteLeases:
     """One worker's leases between two sync points.
 
@@ -322,30 +323,22 @@ class RemoteLeases:
         period: Its steps between rounds.
     """
 
-    def __init__(
-        self,
-        counter: ReservationCounter,
-        free: FreeList,
-        *,
-        size: int,
-        micro_batch: int,
-        workers: int,
-        period: int,
-        timeout_seconds: float,
-    ) -> None:
-        self._counter = counter
-        self._free = free
-        self._size = size
-        self._micro_batch = micro_batch
-        self._workers = workers
-        self._period = period
-        self._timeout_seconds = timeout_seconds
-        self._remaining = len(free)  # an upper bound
+    counter: ReservationCounter
+    free: FreeList
+    _: KW_ONLY
+    size: int
+    micro_batch: int
+    workers: int
+    period: int
+    timeout_seconds: float
+
+    def __post_init__(self) -> None:
+        self._remaining = len(self.free)  # an upper bound
         self._request: tuple[Future[int | None], int] | None = None
 
     def prefetch(self, lease: WorkerLease) -> None:
         """Request the next lease when at most one period of the current one remains."""
-        if lease.steps - lease.done <= self._period and self._remaining:
+        if lease.steps - lease.done <= self.period and self._remaining:
             self._request = self._request or self._reserve()
 
     def take(self) -> WorkerLease:
@@ -354,18 +347,18 @@ class RemoteLeases:
             return WorkerLease.empty()
         reply, count = self._request or self._reserve()
         self._request = None
-        first = wait_for_reply(reply, self._timeout_seconds)
+        first = wait_for_reply(reply, self.timeout_seconds)
         if first is None:  # the peers have had a sync point without this worker
-            first = len(self._free)
-        self._remaining = max(0, len(self._free) - first - count)
-        return self._free.lease(first, count, size=self._size, micro_batch=self._micro_batch)
+            first = len(self.free)
+        self._remaining = max(0, len(self.free) - first - count)
+        return self.free.lease(first, count, size=self.size, micro_batch=self.micro_batch)
 
     def _reserve(self) -> tuple[Future[int | None], int]:
         # Shrink leases near the end of the list to avoid stragglers. Lease whole steps, because a tiny
         # batch would move the weights as far as a full one.
-        steps = self._remaining // (2 * self._workers * self._size)
-        count = self._size * min(_LEASED_PERIODS * self._period, max(1, steps))
-        return self._counter.reserve(count), count
+        steps = self._remaining // (2 * self.workers * self.size)
+        count = self.size * min(_LEASED_PERIODS * self.period, max(1, steps))
+        return self.counter.reserve(count), count
 
 
 def wait_for_reply(asked: Future[T], timeout_seconds: float) -> T:

@@ -194,21 +194,17 @@ def load_output_model(
     return OutputModel(which=which, step=step, model=copied)
 
 
+@dataclass(eq=False, repr=False)
 class OutputModelCache:
     """Exchanges output models and caches the latest of each kind."""
 
-    def __init__(
-        self,
-        rounds: SyncDriver,
-        executor: LocalStepExecutor,
-        progress: TrainingProgress,
-        overlay: WeightOverlay,
-    ) -> None:
-        self._rounds = rounds
-        self._executor = executor
-        self._progress = progress
-        self._overlay = overlay
-        self.selector = LocalModelSelector(rounds, executor.model)
+    rounds: SyncDriver
+    executor: LocalStepExecutor
+    progress: TrainingProgress
+    overlay: WeightOverlay
+
+    def __post_init__(self) -> None:
+        self.selector = LocalModelSelector(self.rounds, self.executor.model)
         self.served = self.selector.served
         self._last: OutputModel | None = None
         self._final: dict[str, Any] | None = None
@@ -218,43 +214,43 @@ class OutputModelCache:
     def current_model(self, which: Which) -> nn.Module:
         """Return the output model if it is current, otherwise this worker's own model."""
         served = self.served.get(which)
-        is_present = served is not None and served.step == self._progress.step
-        return served.model if served is not None and is_present else self._executor.model
+        is_present = served is not None and served.step == self.progress.step
+        return served.model if served is not None and is_present else self.executor.model
 
     def own_model(self) -> nn.Module:
         """Return this worker's replica, also while the user's module shows the output model."""
-        model = self._executor.model
-        if not self._overlay.is_applied:
+        model = self.executor.model
+        if not self.overlay.is_applied:
             return model
-        with self._overlay.suspended():
-            return self._rounds.flat.copy_model(model, self._rounds.flat.x[0])
+        with self.overlay.suspended():
+            return self.rounds.flat.copy_model(model, self.rounds.flat.x[0])
 
     def for_save(self, which: Which | None, *, is_alone: bool) -> nn.Module:
         """Return the model to save, without communicating. ``is_alone``: no peer has a newer one."""
         if which == "own":
             return self.own_model()
-        if self._overlay.is_applied and which in (None, self._rounds.default_output):
+        if self.overlay.is_applied and which in (None, self.rounds.default_output):
             # The script may have merged an adapter into the shared base.
-            return self._executor.model
-        return self.selector.for_save(which, step=self._progress.step, is_alone=is_alone)
+            return self.executor.model
+        return self.selector.for_save(which, step=self.progress.step, is_alone=is_alone)
 
     def show(self) -> None:
         """Load the output model into the user's module, for code such as ``save_pretrained``."""
-        output = self.current_model(self._rounds.default_output)
-        if output is not self._executor.model:
-            self._overlay.apply(output)
+        output = self.current_model(self.rounds.default_output)
+        if output is not self.executor.model:
+            self.overlay.apply(output)
 
     def advance(self, step: int) -> None:
         """Keep the models of ``step`` current after its sync point has raised the step count."""
         for which, output in self.served.items():
             if output.step == step:
-                self.served[which] = replace(output, step=self._progress.step)
+                self.served[which] = replace(output, step=self.progress.step)
 
     def exchange_models(self, wanted: Sequence[Which], exchange: FleetExchange) -> bool:
         """Exchange models inside an open sync point, unless nothing has been trained."""
-        step = self._progress.step
+        step = self.progress.step
         for which in wanted if step else ():
-            self._last = build_output_model(which, self._rounds, exchange, self._executor, step)
+            self._last = build_output_model(which, self.rounds, exchange, self.executor, step)
             if which == "mean" and self._is_final_served and self.final_state():
                 self._last = self.served[which]
             self.served[which] = self._last
@@ -267,34 +263,34 @@ class OutputModelCache:
         if not any(one.step for one in reports):
             return
         if not quorum.joiners and all(one.is_leaving for one in reports):
-            self.exchange_models(list_outputs(self._rounds.rule), exchange)
+            self.exchange_models(list_outputs(self.rounds.rule), exchange)
             return
         is_wanted = quorum.joiners or quorum.is_checkpoint_due or not quorum.staying
-        if self._rounds.default_output != "leader" or exchange.workers == 1 or not is_wanted:
+        if self.rounds.default_output != "leader" or exchange.workers == 1 or not is_wanted:
             return
         try:
-            leader_snapshot = broadcast_leader(self._rounds, exchange, step=self._progress.step)
+            leader_snapshot = broadcast_leader(self.rounds, exchange, step=self.progress.step)
         except DivergedError:
             # All workers see that no score is finite. Only a due round ends the run for that.
             return
         exchange.confirm()
         if quorum.me in quorum.joiners:
-            load_leader(self._rounds, leader_snapshot)
+            load_leader(self.rounds, leader_snapshot)
 
     def end_run(self) -> bool:
         """Keep the final mean for the checkpoint, whose one replica cannot give it again.
 
         Return whether the run had already ended at this step. It then has the mean of that time.
         """
-        step = self._progress.step
-        own = self._executor.model
+        step = self.progress.step
+        own = self.executor.model
         if self._is_final_loaded and (final := self.final_state()):
             state = {**unwrap_compiled(own).state_dict(), **final["model"]}
             self.served["mean"] = load_output_model("mean", step, state, own)
             self._is_final_served = True
             return True
         self.load_final_state(None)
-        if step and self._rounds.averages:
+        if step and self.rounds.averages:
             mean = self.served["mean"].model
             shared = set(own.parameters())
             values = mean.state_dict(keep_vars=True).items()
@@ -305,7 +301,7 @@ class OutputModelCache:
 
     def final_state(self) -> dict[str, Any] | None:
         """Return what :meth:`end_run` has kept, unless training has continued."""
-        if self._final is not None and self._final["step"] != self._progress.step:
+        if self._final is not None and self._final["step"] != self.progress.step:
             self.load_final_state(None)
         return self._final
 
@@ -322,6 +318,6 @@ class OutputModelCache:
     def load_state_dict(self, values: Mapping[str, Any]) -> None:
         """Cache the model received from a peer."""
         self._last = load_output_model(
-            values["which"], values["step"], values["model"], self._executor.model
+            values["which"], values["step"], values["model"], self.executor.model
         )
         self.served[self._last.which] = self._last

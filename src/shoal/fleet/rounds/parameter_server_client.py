@@ -28,7 +28,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 
 from torch import Tensor
@@ -53,6 +53,7 @@ from shoal.sync.base import Event
 from shoal.sync.scoring import finite_rows
 
 
+@dataclass(eq=False, repr=False)
 class ParameterServerFailover:
     """One worker's side of the failover protocol.
 
@@ -66,20 +67,14 @@ class ParameterServerFailover:
         known_version: The newest server version that this worker knows of.
     """
 
-    def __init__(
-        self,
-        server_state: ParameterServer,
-        status_store: StatusStore,
-        name: str,
-        *,
-        connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]],
-        push_again: Callable[[], None],
-    ) -> None:
-        self._server_state = server_state
-        self._status_store = status_store
-        self._name = name
-        self._connect = connect
-        self._push_again = push_again
+    server_state: ParameterServer
+    status_store: StatusStore
+    name: str
+    _: KW_ONLY
+    connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]]
+    push_again: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self.primary = ""
         self.address = ""
         self.known_version = 0
@@ -100,8 +95,8 @@ class ParameterServerFailover:
         """Return this worker's view of the server, for a sync point."""
         return replace(
             self._loss,
-            is_primary=self._server_state.is_primary,
-            term=self._server_state.term,
+            is_primary=self.server_state.is_primary,
+            term=self.server_state.term,
             known_version=self.known_version,
         )
 
@@ -109,8 +104,8 @@ class ParameterServerFailover:
     def is_demoted(self) -> bool:
         """Whether the others have chosen a primary at a sync point that this worker missed."""
         return any(
-            ServerReport.decode(posted.row).term > self._server_state.term
-            for posted in self._status_store.rows().values()
+            ServerReport.decode(posted.row).term > self.server_state.term
+            for posted in self.status_store.rows().values()
         )
 
     def agree(self, exchange: FleetExchange, *, step: int) -> tuple[Event, ...]:
@@ -124,7 +119,7 @@ class ParameterServerFailover:
         sync_point = exchange.sync_point
         names = sync_point.membership.names
         reports = ServerReport.read_all(sync_point)
-        if self._server_state.is_primary and not reports[self._name].is_primary:
+        if self.server_state.is_primary and not reports[self.name].is_primary:
             raise ExchangeFailed("This worker became the primary after sending its report.")
         versions = {name: one.server_version for name, one in exchange.known.items()}
         heard = max((reports[name].known_version for name in versions), default=0)
@@ -137,38 +132,38 @@ class ParameterServerFailover:
             self._loss = reports[had]  # an earlier attempt may not have resent all pushes
         elif newest is not None:
             self._loss = ServerReport(replaced_by=worker_number(newest), lost_version=heard)
-        self._server_state.term = 1 + max((reports[name].term for name in versions), default=0)
+        self.server_state.term = 1 + max((reports[name].term for name in versions), default=0)
         if had != primary:
-            if self._name == primary:
+            if self.name == primary:
                 self._take_over(had or newest or primary, exchange)
             exchange.needs_confirmation = True
             exchange.confirm()
             self.known_version = 0
-        self._server_state.confirm(is_primary=self._name == primary)
+        self.server_state.confirm(is_primary=self.name == primary)
         self.primary = primary
         self.address = exchange.reports[primary].address
-        self._backups = [(n, exchange.reports[n].address) for n in stay if n != self._name]
+        self._backups = [(n, exchange.reports[n].address) for n in stay if n != self.name]
         events = self._replay_pushes(exchange, step)
         if len(stay) > 1 and versions and (had != primary or versions.get(stay[1], -1) < heard):
             exchange.needs_confirmation = True
-            if self._name == stay[1]:
-                self._server_state.take(self._fetch_state(primary, exchange))
-        if self._name == primary:
-            self._status_store.post(ServerReport(term=self._server_state.term).encode())
+            if self.name == stay[1]:
+                self.server_state.take(self._fetch_state(primary, exchange))
+        if self.name == primary:
+            self.status_store.post(ServerReport(term=self.server_state.term).encode())
         self._agreed_in = exchange
         return events
 
     def _take_over(self, source: str, exchange: FleetExchange) -> None:
-        is_own = source == self._name
-        view = self._server_state.view() if is_own else self._fetch_state(source, exchange)
+        is_own = source == self.name
+        view = self.server_state.view() if is_own else self._fetch_state(source, exchange)
         assert view is not None, "a rule places its variable in init"
-        self._server_state.take(replace(view, value=view.value.cpu()), is_primary=True)
+        self.server_state.take(replace(view, value=view.value.cpu()), is_primary=True)
 
     def _fetch_state(self, source: str, exchange: FleetExchange) -> ParameterServerState:
-        view = self._server_state.view()
+        view = self.server_state.view()
         assert view is not None, "every worker was given a view when it came"
         try:
-            with self._connect(source, exchange.reports[source].address) as connection:
+            with self.connect(source, exchange.reports[source].address) as connection:
                 return connection.fetch(view.value)
         except TransferError as error:
             raise ExchangeFailed(
@@ -179,13 +174,13 @@ class ParameterServerFailover:
         loss = self._loss
         if loss.replaced_by is None:
             return ()
-        self._push_again()
+        self.push_again()
         exchange.needs_confirmation = True
         exchange.confirm()
         self._loss = ServerReport()
-        if self._name != self.primary:
+        if self.name != self.primary:
             return ()
-        version = self._server_state.version
+        version = self.server_state.version
         missing = max(0, loss.lost_version - version)
         values = {"worker": loss.replaced_by, "version": version, "missing": missing}
         values["visits"] = version  # the key of 0.2.0 and earlier
@@ -198,12 +193,12 @@ class ParameterServerFailover:
         """
         if not self._backups or self.is_demoted:
             return True
-        view = self._server_state.release()
+        view = self.server_state.release()
         if view is None:
             return True
         for name, address in self._backups:
-            with suppress(TransferError), self._connect(name, address) as connection:
-                connection.hand_over(view, self._server_state.term)
+            with suppress(TransferError), self.connect(name, address) as connection:
+                connection.hand_over(view, self.server_state.term)
                 return True
         return False
 

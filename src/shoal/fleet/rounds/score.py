@@ -6,7 +6,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 from math import inf, isnan, nan
 from typing import Any
 
@@ -119,6 +119,7 @@ class WorkerScore:
 LossSum = Callable[[nn.Module, Any], tuple[Any, Any]]
 
 
+@dataclass(eq=False, repr=False)
 class ProbeScorer:
     """Scores weights by their mean loss on a probe set, without changing the training state.
 
@@ -131,32 +132,24 @@ class ProbeScorer:
         UsageError: The data set is empty or cannot be indexed.
     """
 
-    def __init__(
-        self,
-        model: nn.Module,
-        flat: FlatWeights,
-        dataset: Any,
-        loss_fn: LossSum,
-        *,
-        local_batch: int,
-        device: torch.device,
-        kept: Callable[[], AbstractContextManager[None]],
-    ) -> None:
+    model: nn.Module
+    flat: FlatWeights
+    dataset: Any
+    loss_fn: LossSum
+    _: KW_ONLY
+    local_batch: int
+    device: torch.device
+    kept: Callable[[], AbstractContextManager[None]]
+
+    def __post_init__(self) -> None:
         try:
-            self._draws = Draws(dataset, seed=0, shuffled=False)
+            self._draws = Draws(self.dataset, seed=0, shuffled=False)
         except TypeError as error:
             raise UsageError(str(error)) from error
-        self._dataset = dataset
-        self._model = model
-        self._flat = flat
-        self._loss_fn = loss_fn
-        self._local_batch = local_batch
-        self._device = device
-        self._kept = kept
 
     def warn_if_tested_on(self, dataset: Any) -> None:
         """Warn if ``dataset`` is the probe set."""
-        if _parts(dataset) == _parts(self._dataset):
+        if _parts(dataset) == _parts(self.dataset):
             warnings.warn(
                 "fleet.evaluate was called on the probe's own data set. The leader is chosen on these "
                 "samples, so the score is optimistic. Evaluate on other data, or probe on a part of "
@@ -166,8 +159,8 @@ class ProbeScorer:
 
     def score(self) -> float:
         """Return the mean loss of this worker's model."""
-        with eval_mode(self._model), self._kept():
-            return self._mean(self._model)
+        with eval_mode(self.model), self.kept():
+            return self._mean(self.model)
 
     def judge(self, rows: Tensor) -> list[float]:
         """Return the mean loss of each row of weights, ``[rows, d]``.
@@ -179,40 +172,40 @@ class ProbeScorer:
     @torch.no_grad()
     def recompute_statistics(self, model: nn.Module) -> None:
         """Recompute a model's BatchNorm statistics on the probe set."""
-        found = recompute_statistics(model, self._batches(), self._loss_fn)
+        found = recompute_statistics(model, self._batches(), self.loss_fn)
         for name, value in found.items():
             model.get_buffer(name).copy_(value)
 
     def _loss_of(self, row: Tensor) -> float:
-        flat = self._flat.flat
+        flat = self.flat.flat
         is_own = row.data_ptr() == flat.data_ptr()
         saved = None if is_own else flat.clone()
         try:
             if saved is not None:
-                self._flat.write(row.unsqueeze(0))
-            if not layers_with_statistics(self._model):
+                self.flat.write(row.unsqueeze(0))
+            if not layers_with_statistics(self.model):
                 return self.score()
-            copied = copy_for_evaluation(self._model)
+            copied = copy_for_evaluation(self.model)
             self.recompute_statistics(copied)
             return self._mean(copied)
         finally:
             if saved is not None:
-                self._flat.write(saved.unsqueeze(0))
+                self.flat.write(saved.unsqueeze(0))
 
     @torch.no_grad()
     def _mean(self, model: nn.Module) -> float:
         total = 0.0
         count = 0.0
         for batch in self._batches():
-            added, units = self._loss_fn(model, batch)
+            added, units = self.loss_fn(model, batch)
             total = total + float(added)
             count = count + float(units)
         return total / count if count else nan
 
     def _batches(self) -> Iterator[Any]:
-        for start in range(0, self._draws.n, self._local_batch):
-            stop = min(self._draws.n, start + self._local_batch)
-            yield to_device(self._draws.fetch(start, stop), self._device)
+        for start in range(0, self._draws.n, self.local_batch):
+            stop = min(self._draws.n, start + self.local_batch)
+            yield to_device(self._draws.fetch(start, stop), self.device)
 
 
 def _parts(dataset: Any) -> list[int]:
