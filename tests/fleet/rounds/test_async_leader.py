@@ -22,7 +22,7 @@ from shoal.errors import DivergedError, ResumableStop
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.driver import LeaderSnapshot, SyncDriver
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
-from shoal.fleet.rounds.remote_leases import FreeList, RemoteLeases, wait_for_reply
+from shoal.fleet.rounds.leases import FreeList, RemoteLeases, wait_for_reply
 from shoal.fleet.rounds.transport import ChainTransport
 from shoal.fleet.step.buffers import RunningStatistics
 from shoal.launcher.membership.coordination_store import CoordinationStore
@@ -108,9 +108,6 @@ class ArrivesAfterTheLook:
     def take(self) -> Any:
         self._looks += 1
         return None if self._looks == 1 else self._puller.take()
-
-    def pulls(self) -> Any:
-        return self._puller.pulls()
 
 
 @pytest.fixture
@@ -209,8 +206,8 @@ def test_next_download_waits_until_the_last_is_applied(fleet: Any) -> None:
     second.rounds.observe(lr=0.1, loss=0.9, samples=1)
     second.follower.run_round()
     until(lambda: not second.puller.busy, "the fetch")
-    second.follower.run_round()
-    assert (second.puller.pulls().asked, second.follower.missed) == (1, 1)
+    second.puller.request = lambda *_: pytest.fail("a second download has started")
+    assert second.follower.run_round() == ()
     second.follower._puller = ArrivesAfterTheLook(second.puller)
     assert second.follower.apply_arrived() == ()
     assert [event.kind for event in second.follower.apply_arrived()] == ["round"]

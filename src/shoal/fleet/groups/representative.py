@@ -26,7 +26,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from math import inf
 from typing import Any
 
@@ -37,24 +37,23 @@ from shoal.distributed.base import Position, Tree
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.distributed.single import SingleWorld
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.distributed.transfer.client import BackgroundFetcher
-from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
+from shoal.errors import ExchangeFailed, ResumableStop, ShoalError
 from shoal.fleet.groups.broadcast import serialize_result
-from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView, StagedWeights
+from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView
 from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
-from shoal.fleet.groups.messages import GroupReport, OperationResult
+from shoal.fleet.groups.messages import ERRORS, GroupReport, OperationResult
 from shoal.fleet.groups.plan import InterGroupPlan, position_of
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
+from shoal.fleet.rounds.collectives import MessageGather
 from shoal.fleet.rounds.driver import broadcast_leader, load_leader
-from shoal.fleet.rounds.events import resolve_names
+from shoal.fleet.rounds.events import event_row
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights
-from shoal.fleet.rounds.gather import MessageGather
+from shoal.fleet.rounds.flat import SnapshotAuxiliaryView, SnapshotWeights, StagedWeights
 from shoal.fleet.rounds.output_model import build_output_model, list_outputs
-from shoal.fleet.rounds.transport import BroadcastTransport, ChainTransport, HttpTransport
+from shoal.fleet.rounds.transport import BroadcastTransport, HttpTransport
 from shoal.fleet.state.progress import extend_lineage
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.sync.base import Event
@@ -103,7 +102,7 @@ class InterGroupConnection:
         number: int,
         device: str,
         holder: GroupStateHolder,
-        sent: InterGroupTraffic,
+        sent: BroadcastTransport,
     ) -> None:
         self.link = InterGroupLink(link, number)
         timing = ElasticTimeouts(patience_seconds=_TIMEOUT_SECONDS)
@@ -151,31 +150,28 @@ class PendingOperation:
         self._done.set()
 
 
+@dataclass(eq=False, repr=False)
 class GroupRepresentative:
     """Runs inter-group operations while this worker is rank 0 of its group.
 
     Args:
+        sent: Totals the bytes of all inter-group connections.
         store: The supervisor's store if rounds run in the background, otherwise None.
     """
 
-    def __init__(
-        self,
-        link: GroupLink,
-        rounds: GroupSyncDriver,
-        replica: GroupReplica,
-        device: str,
-        sent: InterGroupTraffic,
-        store: CoordinationClient | None = None,
-    ) -> None:
-        self.link = link
-        self._sent = sent
-        self._rounds = rounds
-        self._replica = replica
-        self._device = device
-        self._store = store
+    link: GroupLink
+    rounds: GroupSyncDriver
+    replica: GroupReplica
+    device: str
+    sent: BroadcastTransport
+    store: CoordinationClient | None = None
+
+    def __post_init__(self) -> None:
         # A group that misses a round has a stale center, so it must take the others' state.
-        independent = rounds.rule.capabilities.recovers_nonfinite and rounds.rule.center_at is None
-        self._holder = GroupStateHolder(replica, independent=independent)
+        independent = (
+            self.rounds.rule.capabilities.recovers_nonfinite and self.rounds.rule.center_at is None
+        )
+        self._holder = GroupStateHolder(self.replica, independent=independent)
         self._connection: InterGroupConnection | None = None
         self._connections = 0
         self._attempts = 0
@@ -204,7 +200,7 @@ class GroupRepresentative:
         if self._connection is None:
             self._connections += 1
             self._connection = InterGroupConnection(
-                self.link, self._connections, self._device, self._holder, self._sent
+                self.link, self._connections, self.device, self._holder, self.sent
             )
         self._holder.report = report
         threading.Thread(
@@ -228,10 +224,7 @@ class GroupRepresentative:
             connection.close()
 
     def _run(
-        self,
-        attempt: PendingOperation,
-        connection: InterGroupConnection,
-        report: GroupReport,
+        self, attempt: PendingOperation, connection: InterGroupConnection, report: GroupReport
     ) -> None:
         try:
             if report.operation == "round" and self._can_skip_sync(connection):
@@ -242,9 +235,7 @@ class GroupRepresentative:
             if connection.link.closing:
                 return
             # Pass the error on as the result, so that every member raises it.
-            kind = "diverged" if isinstance(error, DivergedError) else "usage"
-            if not isinstance(error, DivergedError | UsageError):
-                kind = "other"
+            kind = next((name for name in ERRORS if isinstance(error, ERRORS[name])), "other")
             text = str(error) if isinstance(error, ShoalError) else traceback.format_exc()
             result = OperationResult(error=(kind, text))
         if not connection.link.closing:
@@ -255,25 +246,25 @@ class GroupRepresentative:
         return tuple(group for group, size in enumerate(self.link.group_sizes) if size)
 
     def _stage(self, connection: InterGroupConnection) -> GroupSyncDriver:
-        return self._rounds.stage(
-            flat=StagedWeights(self._rounds.flat),
-            auxiliary=StagedAuxiliaryView(self._rounds.auxiliary),
+        return self.rounds.stage(
+            flat=StagedWeights(self.rounds.flat),
+            auxiliary=StagedAuxiliaryView(self.rounds.auxiliary),
             world=connection.world,
             transport=connection.transport,
         )
 
     def _can_skip_sync(self, connection: InterGroupConnection) -> bool:
         """Whether rounds run in the background, and no other group needs this one at a sync."""
-        if self._store is None or self._rounds.rule.period is None or not connection.groups:
+        if self.store is None or self.rounds.rule.period is None or not connection.groups:
             return False
-        if not self._rounds.is_due:  # a download has arrived in the middle of a period
+        if not self.rounds.is_due:  # a download has arrived in the middle of a period
             return True
         return set(self._alive) == set(connection.groups) and not connection.world.is_awaited()
 
     def _run_background_round(self, connection: InterGroupConnection) -> OperationResult:
         """Apply a download that has arrived, and post the score if the period is over."""
         own = self._stage(connection)
-        store = self._store
+        store = self.store
         transport = connection.transport
         assert store is not None
         if (follower := connection.follower) is None:
@@ -286,18 +277,14 @@ class GroupRepresentative:
         own.traffic.nodes |= follower.rounds.traffic.nodes  # of the round that began a download
         follower.rounds = own
         before = dict(own.traffic.payload_bytes)
-        with self._replica.lock if own.verifies else contextlib.nullcontext():
+        with self.replica.lock if own.verifies else contextlib.nullcontext():
             events = follower.apply_arrived()
             if own.is_due:
                 store.record_trained(own.coverage - self._surviving)
                 events += follower.run_round()
         own.coverage |= store.trained
         connection.meter.look()
-        rows = [
-            {"kind": event.kind, "step": event.step, "own": True}
-            | {key: resolve_names(key, item, follower.names) for key, item in event.values.items()}
-            for event in events
-        ]
+        rows = [event_row(event, follower.names) | {"own": True} for event in events]
         return replace(self._outcome(own, None, before), events=rows)
 
     def _list_awaited(self, report: GroupReport, waited_seconds: float) -> tuple[int, ...]:
@@ -346,11 +333,11 @@ class GroupRepresentative:
         """Attend one sync point. None means retry."""
         own = self._stage(connection)
         self._holder.tree = None
-        if self._store is not None and connection.groups:
-            own.coverage |= self._store.trained  # of the snapshots that this group may download
+        if self.store is not None and connection.groups:
+            own.coverage |= self.store.trained  # of the snapshots that this group may download
         own.early = connection.early
         replica = own.report()
-        if report.is_new and self._rounds.rule.capabilities.replaces_nonfinite:
+        if report.is_new and self.rounds.rule.capabilities.replaces_nonfinite:
             replica = replace(replica, score=inf)
         sync_point = connection.world.start_sync_point(replica.encode() | report.encode())
         plan = InterGroupPlan(sync_point, independent=self._holder.independent)
@@ -365,8 +352,8 @@ class GroupRepresentative:
             self._surviving = Coverage.decode(result.surviving)
             self._ended |= {one.group: one.ended for one in plan.reports.values()}
             self._entered = {one.group for one in plan.reports.values() if not one.entered}
-            if self._store is not None:
-                self._store.begin_period(plan.key)
+            if self.store is not None:
+                self.store.begin_period(plan.key)
         return result
 
     def _execute(
@@ -376,7 +363,7 @@ class GroupRepresentative:
         report: GroupReport,
         own: GroupSyncDriver,
     ) -> OperationResult:
-        rule = self._rounds.rule
+        rule = self.rounds.rule
         tree = self._holder.tree
         membership = plan.sync_point.membership
         # With a center, a newcomer may be a stale group whose reported score must be ignored.
@@ -390,7 +377,7 @@ class GroupRepresentative:
         served: dict[str, Any] = {}
         before = dict(own.traffic.payload_bytes)
         # Verification temporarily loads other weights into the model.
-        with self._replica.lock if own.verifies else contextlib.nullcontext():
+        with self.replica.lock if own.verifies else contextlib.nullcontext():
             if plan.has_round:
                 own.early = connection.early
                 events = own.round(exchange)
@@ -425,7 +412,7 @@ class GroupRepresentative:
     def _served(self, own: GroupSyncDriver, exchange: FleetExchange, step: int) -> dict[str, Any]:
         found: dict[str, Any] = {}
         for which in list_outputs(own.rule):
-            model = build_output_model(which, own, exchange, self._replica.executor, step).model  # type: ignore[arg-type]
+            model = build_output_model(which, own, exchange, self.replica.executor, step).model  # type: ignore[arg-type]
             found[which] = dict(unwrap_compiled(model).state_dict())
         exchange.confirm()
         return found
@@ -433,9 +420,9 @@ class GroupRepresentative:
     def _as_joiner(
         self, tree: dict[str, Any], connection: InterGroupConnection, *, unknown: bool
     ) -> GroupSyncDriver:
-        executor = self._replica.executor
-        flat = self._rounds.flat
-        found = self._rounds.stage(
+        executor = self.replica.executor
+        flat = self.rounds.flat
+        found = self.rounds.stage(
             flat=SnapshotWeights(tree, executor.model, flat, unknown=unknown),
             auxiliary=SnapshotAuxiliaryView(
                 tree, executor.model, flat, executor.optimizer, executor.buffers
@@ -481,37 +468,11 @@ def _event_row(event: Event, connections: Sequence[str]) -> dict[str, Any]:
     return {"kind": event.kind, "step": event.step, **row}
 
 
-class InterGroupTraffic(ChainTransport):
-    """A placeholder transport that totals the bytes of all inter-group connections."""
-
-    def __init__(self) -> None:
-        super().__init__(SingleWorld())
-        self._socket_bytes = 0
-        self._shared_bytes = 0
-
-    @property
-    def shared_bytes(self) -> int:
-        """Payload received through shared memory."""
-        return self._shared_bytes
-
-    @property
-    def socket_sent_bytes(self) -> int:
-        """Bytes sent for weights and sync points, as counted by the kernel."""
-        return self._socket_bytes
-
-    def add(self, *, sent: int, received: int, shared: int, socket: int) -> None:
-        """Add a connection's new bytes."""
-        self.sent_bytes += sent
-        self.received_bytes += received
-        self._shared_bytes += shared
-        self._socket_bytes += socket
-
-
 class ConnectionMeter:
     """Reports one inter-group connection's bytes to the worker's totals."""
 
     def __init__(
-        self, world: ElasticWorld, transport: BroadcastTransport, total: InterGroupTraffic
+        self, world: ElasticWorld, transport: BroadcastTransport, total: BroadcastTransport
     ) -> None:
         self._sockets = SocketMeter(world, None)
         self._transport = transport
