@@ -34,7 +34,7 @@ import torch
 from benchmarks.advice import overhead, workloads
 from benchmarks.pairing import Row, paired, print_row
 from shoal._support.journal import read
-from shoal.launcher.outputs.goal import list_reports
+from shoal.launcher.outputs.summary import list_reports
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.process import TrialServer

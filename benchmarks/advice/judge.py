@@ -24,7 +24,7 @@ from typing import Any
 from benchmarks.advice import criteria
 from shoal._support.fs import write_json
 from shoal._support.journal import read
-from shoal.launcher.outputs.goal import list_reports
+from shoal.launcher.outputs.summary import list_reports
 from shoal.study.advise.short_runs import find_minimum
 from shoal.study.rate_search import search_rate
 from shoal.study.scripts.originals import undoing_writes

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from shoal.launcher.outputs.goal import check_goal, format_goal
+from shoal.launcher.outputs.summary import check_goal, format_goal
 
 ADVICE = {"workers": 1, "local_batch": 10, "min_steps": 10, "min_samples": 100}
 STEPS = [{"step": step, "global_batch": 10} for step in range(1, 31)]

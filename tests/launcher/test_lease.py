@@ -15,7 +15,7 @@ from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control.failover import LEASE_VARIABLE, is_revoked
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.weights import write_weights
-from shoal.launcher.membership.liveness import is_running
+from shoal.launcher.membership.watchdog import is_running
 from shoal.launcher.storage.bucket.lease import BucketLease
 from shoal.launcher.storage.directory import DirectoryStorage
 from shoal.launcher.storage.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord

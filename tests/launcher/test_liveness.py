@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 from shoal.distributed.control.client import ControlClient
-from shoal.launcher.membership.liveness import is_running
 from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.watchdog import is_running
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
 
 

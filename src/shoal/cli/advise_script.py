@@ -19,8 +19,7 @@ from shoal._support.console import echo
 from shoal._support.fs import atomic_write
 from shoal._support.journal import read
 from shoal.errors import UsageError
-from shoal.launcher.outputs.goal import list_reports
-from shoal.launcher.outputs.summary import to_json
+from shoal.launcher.outputs.summary import list_reports, to_json
 from shoal.report.run import find_run, load_run
 from shoal.report.tables import Column, Table
 from shoal.study.advise import advice

@@ -2,6 +2,10 @@
 
 A loader process receives only a span of positions within one epoch, and computes the sample indices
 itself, unless a sampler has chosen them.
+
+*Interleaving* deals a step's samples to its micro-batches in turn, as ``DistributedSampler`` does to ranks.
+The step keeps its samples, so a resize loses or repeats none. Which of them share a micro-batch matters
+to BatchNorm, mixup and padding.
 """
 
 from __future__ import annotations
@@ -11,13 +15,13 @@ import signal
 import traceback
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
 from torch.utils.data import get_worker_info
 
 from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
-from shoal.data.interleaving import InterleavedStep
 from shoal.data.order import Indices, Order
 from shoal.data.shards import ShardedOrder
 from shoal.data.sources import IndexedSource
@@ -27,6 +31,33 @@ _WINDOW = 4096
 
 # An empty span is a no-op request to a loader process.
 NOTHING: Span = (0, 0)
+
+
+@dataclass(frozen=True)
+class InterleavedStep:
+    """A step at offsets ``start`` to ``stop`` of an epoch, in a run with ``parts`` micro-batches per step."""
+
+    start: int
+    stop: int
+    parts: int
+
+    def find_step(self, offset: int, epoch_samples: int) -> InterleavedStep:
+        """Return the step that has ``offset``: this one, or a later one if their size stays the same."""
+        if offset < self.stop:
+            return self
+        size = self.stop - self.start
+        start = offset - (offset - self.start) % size
+        return InterleavedStep(start, min(start + size, epoch_samples), self.parts)
+
+    def select(self, indices: Indices, start: int, stop: int) -> Indices:
+        """Return the micro-batch at these offsets, from the epoch's ``indices``."""
+        order = _deal(self.stop - self.start, self.parts)
+        return indices[self.start + order[start - self.start : stop - self.start]]
+
+
+@lru_cache(maxsize=8)
+def _deal(samples: int, parts: int) -> Indices:
+    return np.argsort(np.arange(samples) % parts, kind="stable")
 
 
 @dataclass(frozen=True)

@@ -12,19 +12,50 @@ An exchange is one training step or one round of evaluation::
 A worker commits when all of its own reductions succeed, without a vote. If only some workers see a
 failure, the next ``start_step`` gives them the state of a worker that committed. An exchange
 therefore counts if any surviving worker committed it.
+
+The method names that worlds had up to 0.2.0 keep working, for callers and for custom worlds.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
+from typing import Protocol, TypeVar, runtime_checkable
 
 import torch
 from torch import Tensor
 
-from shoal.distributed.released import alias_released_methods
 from shoal.distributed.transfer.serialization import Tree as Tree
+
+ClassT = TypeVar("ClassT", bound=type)
+
+_CURRENT_NAMES = {
+    "settle": "finish_step",
+    "meet": "start_sync_point",
+    "adjourn": "finish_sync_point",
+}
+
+
+def alias_released_methods(cls: ClassT) -> ClassT:
+    """Make the methods that ``cls`` defines callable under their released names too."""
+    for released, current in _CURRENT_NAMES.items():
+        if current in vars(cls):
+            setattr(cls, released, vars(cls)[current])
+    return cls
+
+
+def adopt_released_methods(world: object) -> None:
+    """Make shoal call the methods that a custom world defines or overrides under a released name."""
+    for released, current in _CURRENT_NAMES.items():
+        for owner in (world, *type(world).__mro__):
+            defined = getattr(owner, "__dict__", {})
+            if current in defined:
+                break
+            if released in defined:
+                setattr(owner, current, defined[released])
+                break
+        if hasattr(world, released) and not hasattr(world, current):  # a proxy with __getattr__
+            setattr(world, current, getattr(world, released))
 
 
 @dataclass(frozen=True)

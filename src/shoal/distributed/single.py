@@ -11,8 +11,8 @@ from shoal.distributed.base import (
     SyncPoint,
     UnsupervisedWorld,
     Work,
+    alias_released_methods,
 )
-from shoal.distributed.released import alias_released_methods
 from shoal.errors import ShoalError
 
 

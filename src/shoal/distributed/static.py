@@ -29,12 +29,12 @@ from shoal.distributed.base import (
     SyncPoint,
     UnsupervisedWorld,
     Work,
+    alias_released_methods,
     receive_on_host,
 )
 from shoal.distributed.control.failover import handle_signal
 from shoal.distributed.election import elect
 from shoal.distributed.gather import all_gather_bytes
-from shoal.distributed.released import alias_released_methods
 from shoal.distributed.transfer.serialization import (
     ChunkReader,
     EncodedState,

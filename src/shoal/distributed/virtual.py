@@ -21,9 +21,9 @@ from shoal.distributed.base import (
     Membership,
     StateHolder,
     UnsupervisedWorld,
+    alias_released_methods,
 )
 from shoal.distributed.control import event_script
-from shoal.distributed.released import alias_released_methods
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 
 KINDS = ("join", "leave", "kill")

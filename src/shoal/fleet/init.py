@@ -14,12 +14,11 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from shoal._support.open_files import require_open_files
+from shoal._support.cpu import require_open_files
 from shoal._support.patches import Patch
 from shoal._support.urls import parse_url
-from shoal.distributed.base import World
+from shoal.distributed.base import World, adopt_released_methods
 from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
-from shoal.distributed.released import adopt_released_methods
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
 from shoal.fleet import arguments

@@ -27,8 +27,8 @@ from shoal.fleet.state.weights import (
     find_copied_parameter,
     name_parameters,
 )
+from shoal.fleet.step.device import LossScale
 from shoal.fleet.step.executor import StepExecutor, read_settings
-from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
 
 logger = logging.getLogger(__name__)

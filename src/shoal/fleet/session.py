@@ -17,8 +17,7 @@ from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop, UsageError
-from shoal.fleet.records.describe import describe, learning_rate
-from shoal.fleet.records.recorder import RunRecorder, resize_on_resume
+from shoal.fleet.records.recorder import RunRecorder, describe, learning_rate, resize_on_resume
 from shoal.fleet.replica import Replica
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.source import BatchSource

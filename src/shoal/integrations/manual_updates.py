@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from shoal.fleet.plain_loop.gradients import average_gradients, list_gradients, load_gradients
+from shoal.fleet.plain_loop.loop import average_gradients, list_gradients, load_gradients
 from shoal.fleet.step.schedulers import SchedulerState
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.workers import Workers

@@ -32,7 +32,6 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
-from shoal.launcher.membership.liveness import Heartbeat
 from shoal.launcher.membership.registry import get_number
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
@@ -43,6 +42,7 @@ from shoal.launcher.membership.restart_policy import (
     USER_ERROR,
     RepeatedErrorDetector,
 )
+from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.storage.lease import RUNNING_FRACTION
 from shoal.launcher.supervisor.exit_handler import advise_on

@@ -30,7 +30,6 @@ from shoal.launcher import rundir
 from shoal.launcher.agent import JoinRefused, NodeAgent
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.machine import Machine
-from shoal.launcher.storage.base import RunStorage
 from shoal.launcher.storage.directory import DirectoryStorage
 from shoal.launcher.storage.lease import (
     RENEWALS_PER_LEASE,
@@ -38,6 +37,7 @@ from shoal.launcher.storage.lease import (
     LeaseObserver,
     LeaseView,
     Repeater,
+    RunStorage,
 )
 from shoal.launcher.supervisor.loop import Supervisor, WorkerFactory
 

@@ -4,8 +4,9 @@ The public names are imported on first use, because recipes and simulations live
 and need neither SciPy nor DuckDB.
 """
 
-from importlib import import_module
 from typing import TYPE_CHECKING
+
+from shoal._support.lazy import export_lazily
 
 if TYPE_CHECKING:
     from shoal.study.grid import Grid
@@ -20,50 +21,4 @@ if TYPE_CHECKING:
     from shoal.study.workloads.metrics import SetMetric
     from shoal.study.workloads.workload import Workload, classification_error, cross_entropy
 
-__all__ = [
-    "Budget",
-    "CurveSpec",
-    "Discrete",
-    "GhostBatchNorm",
-    "Goal",
-    "Grid",
-    "Integer",
-    "Linear",
-    "Log",
-    "ReverseLog",
-    "SetMetric",
-    "Space",
-    "StudySpec",
-    "Workload",
-    "classification_error",
-    "cross_entropy",
-    "ghost_batch_norm",
-    "load_spec",
-    "load_workload",
-    "run_study",
-]
-
-_MODULES = (
-    "trials.space",
-    "trials.records",
-    "trials.curve_spec",
-    "grid",
-    "workloads.metrics",
-    "workloads.workload",
-    "workloads.ghost_norm",
-    "workloads.load",
-    "spec",
-    "spec_file",
-    "run",
-)
-
-
-def __getattr__(name: str) -> object:
-    if name not in __all__:
-        raise AttributeError(f"module 'shoal.study' has no attribute {name!r}")
-    modules = (import_module(f"shoal.study.{module}") for module in _MODULES)
-    return next(getattr(module, name) for module in modules if hasattr(module, name))
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]

@@ -31,8 +31,7 @@ import torch
 from torch import Tensor
 
 from shoal.data.randomness import GlobalRandomState
-from shoal.distributed.base import Membership, UnsupervisedWorld
-from shoal.distributed.released import alias_released_methods
+from shoal.distributed.base import Membership, UnsupervisedWorld, alias_released_methods
 from shoal.errors import ExchangeFailed
 from shoal.testing.thread_coordinator import Mismatch, Over, ThreadCoordinator, ThreadScript
 

@@ -13,7 +13,7 @@ from torch import nn
 
 import shoal
 from shoal.data.coverage import Coverage
-from shoal.data.segment import GroupSegment
+from shoal.data.spans import GroupSegment
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.transfer.serialization import copy_to_host
@@ -21,8 +21,7 @@ from shoal.errors import UsageError
 from shoal.fleet.groups.broadcast import deserialize_result, poll_operation, serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView
 from shoal.fleet.groups.link import InterGroupLink, group_link, group_number
-from shoal.fleet.groups.messages import GroupReport, OperationResult
-from shoal.fleet.groups.plan import InterGroupPlan
+from shoal.fleet.groups.messages import GroupReport, InterGroupPlan, OperationResult
 from shoal.fleet.groups.representative import ConnectionMeter
 from shoal.fleet.rounds.flat import (
     AuxiliaryStateView,

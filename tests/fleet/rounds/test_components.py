@@ -16,7 +16,7 @@ import shoal
 from shoal.distributed.base import Membership, SyncMetadata, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
-from shoal.fleet.records.describe import learning_rate
+from shoal.fleet.records.recorder import learning_rate
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server import ParameterServer

@@ -27,6 +27,7 @@ from shoal.distributed.base import (
     SyncMetadata,
     SyncPoint,
     Work,
+    alias_released_methods,
     receive_on_host,
 )
 from shoal.distributed.control.base import SupervisorClient
@@ -39,7 +40,6 @@ from shoal.distributed.elastic.rendezvous import Rendezvous
 from shoal.distributed.elastic.state_server import StateServer, fetch_first_reduction
 from shoal.distributed.elastic.timeouts import AdaptiveTimeout, ElasticTimeouts
 from shoal.distributed.election import rank_order
-from shoal.distributed.released import alias_released_methods
 from shoal.distributed.transfer.mesh import SocketMesh
 from shoal.errors import ExchangeFailed, ShoalError, UsageError
 

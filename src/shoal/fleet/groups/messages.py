@@ -1,14 +1,18 @@
-"""What groups tell each other at a sync, and what a representative then tells its group."""
+"""What groups report at a sync, the plan that all derive from that, and the result for each group."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 from typing import Any, Literal
 
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.distributed.base import Position, SyncPoint
+from shoal.distributed.election import elect
 from shoal.errors import DivergedError, ShoalError, UsageError
-from shoal.fleet.rounds.messages import Message
+from shoal.fleet.rounds.messages import Message, ReplicaReport
+from shoal.fleet.sources.fingerprint import compare_workers
 
 InterGroupOp = Literal["entry", "round", "epoch", "end"]
 ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}
@@ -95,3 +99,84 @@ class OperationResult:
     history: str = ""
     events: Sequence[dict[str, Any]] = ()
     payload_by_link: Mapping[str, int] = field(default_factory=dict[str, int])
+
+
+def position_of(report: GroupReport, *, independent: bool) -> Position:
+    """Return a position that is behind if the group is new or missed an update of shared state."""
+    if report.is_new:
+        return Position(-1, "")
+    return Position(0, "groups") if independent else Position(report.syncs, report.history)
+
+
+def _trained_apart(one: GroupReport, other: GroupReport) -> bool:
+    # A stalled representative can arrive together with its successor. Their last steps share a member.
+    if one.group == other.group:
+        return set(one.members).isdisjoint(other.members)
+    return bool(one.trained) and one.trained - other.trained != one.trained
+
+
+class InterGroupPlan:
+    """The decisions of one attempt at a sync.
+
+    Attributes:
+        joiners: The representatives whose groups take another group's state.
+        position: That of the state which the joiners load.
+        is_split: Whether two groups, or two parts of one, have trained the same samples apart.
+        is_duplicate: Whether this is the lesser part of a group that a partition has split.
+        has_round: Whether the sync rule acts.
+        is_last: Whether all groups have ended.
+    """
+
+    def __init__(self, sync_point: SyncPoint, *, independent: bool = False) -> None:
+        reports = GroupReport.read_all(sync_point)
+        self.sync_point = sync_point
+        self.reports = reports
+        self._replicas = ReplicaReport.read_all(sync_point)
+        positions = {n: position_of(one, independent=independent) for n, one in reports.items()}
+        verdict = elect(positions)
+        self.joiners = frozenset(verdict.sources)
+        first = positions[verdict.owner]
+        self.position = Position(max(0, first.commits), first.lineage)
+        ranked = sorted(reports, key=lambda name: (name not in self.joiners, reports[name].step))
+        chosen = {reports[name].group: name for name in ranked}
+        membership = sync_point.membership
+        self.is_duplicate = membership.names[membership.ranks[0]] not in chosen.values()
+        # A joiner's weights are dropped, and with them anything that it has trained twice.
+        known = {name: one for name, one in reports.items() if name not in self.joiners}
+        self.is_split = any(_trained_apart(*pair) for pair in combinations(known.values(), 2))
+        # A group that only ends its epoch is in the middle of a period. The round waits for the rest.
+        surviving = Coverage.union(self._replicas[name].held for name in known)
+        is_early = any(
+            one.operation == "epoch" and not one.is_waiting(surviving) for one in known.values()
+        )
+        self.has_round = not is_early and any(one.operation == "round" for one in known.values())
+        self.is_last = all(one.operation == "end" for one in reports.values())
+
+    @property
+    def waits_for_more(self) -> bool:
+        """Whether to retry because an awaited group is missing at the start or at an end."""
+        reports = self.reports.values()
+        present = {one.group for one in reports}
+        waiting = [one for one in reports if not present.issuperset(one.awaited)]
+        if not any(one.entered for one in reports):
+            return bool(waiting) and all(one.awaited for one in reports)
+        return any(self.is_last or one.operation == "epoch" for one in waiting)
+
+    @property
+    def unfrozen(self) -> list[int]:
+        """The parameters that any group has unfrozen, if the groups differ in that."""
+        masks = {int(one.unfrozen, 16) for one in self._replicas.values()}
+        if len(masks) == 1 or len({one.size for one in self._replicas.values()}) > 1:
+            return []  # the exchange reports models that differed from the start
+        return [i for i in range(max(masks).bit_length()) if any(m >> i & 1 for m in masks)]
+
+    @property
+    def key(self) -> str:
+        """A unique name for this sync."""
+        count = sum(one.attempts for one in self.reports.values())
+        return f"{self.sync_point.membership.token}.{count}"
+
+    def check_data(self) -> None:
+        """Raise UsageError if the groups have different data sets."""
+        reports = self.reports.values()
+        compare_workers({f"group {one.group}": one.data_fingerprint for one in reports})

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from shoal.data.order import MAX_SAMPLES
-from shoal.data.segment import GroupSegment
+from shoal.data.spans import GroupSegment
 from shoal.distributed.base import Tree
 from shoal.fleet.replica import Replica
 

@@ -4,7 +4,7 @@ The representative waits for slower groups in a thread, so that its own group ca
 changes. The result is staged and then broadcast within the group.
 
 An inter-group sync is a sync point whose members are the representatives. Each sends a ``GroupReport`` and a
-``ReplicaReport``, from which all derive one :class:`~shoal.fleet.groups.plan.InterGroupPlan`.
+``ReplicaReport``, from which all derive one :class:`~shoal.fleet.groups.messages.InterGroupPlan`.
 
 Invariant: the thread changes nothing of its group's state, which moves only when the members commit the
 ``OperationResult``. If a representative dies
@@ -43,8 +43,13 @@ from shoal.errors import ExchangeFailed, ResumableStop, ShoalError
 from shoal.fleet.groups.broadcast import serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView
 from shoal.fleet.groups.link import GroupLink, InterGroupLink, group_number
-from shoal.fleet.groups.messages import ERRORS, GroupReport, OperationResult
-from shoal.fleet.groups.plan import InterGroupPlan, position_of
+from shoal.fleet.groups.messages import (
+    ERRORS,
+    GroupReport,
+    InterGroupPlan,
+    OperationResult,
+    position_of,
+)
 from shoal.fleet.groups.replica import GROUP_STATE, GroupReplica
 from shoal.fleet.rounds.async_leader import AsyncLeaderFollower
 from shoal.fleet.rounds.collectives import MessageGather

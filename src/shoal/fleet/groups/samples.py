@@ -26,9 +26,8 @@ from typing import Any
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
-from shoal.data.segment import GroupSegment
 from shoal.data.shards import shard_span
-from shoal.data.spans import Span
+from shoal.data.spans import GroupSegment, Span
 from shoal.fleet.groups.messages import GroupReport
 from shoal.fleet.groups.stored import StoredFields, stored
 from shoal.fleet.rounds.driver import SyncDriver

@@ -18,7 +18,7 @@ from shoal.data.ledger import SampleLedger, migrate_leases
 from shoal.fleet.records.recorder import RunRecorder
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange
-from shoal.fleet.rounds.sync_point import Quorum
+from shoal.fleet.rounds.messages import Quorum
 from shoal.fleet.state.progress import TrainingProgress
 
 

@@ -19,7 +19,7 @@ from shoal.fleet.rounds.driver import (
 )
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.flat import copy_for_evaluation, put_statistics
-from shoal.fleet.rounds.sync_point import Quorum
+from shoal.fleet.rounds.messages import Quorum
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import WeightOverlay, load_model_state, unwrap_compiled
 from shoal.fleet.step.buffers import BYTES

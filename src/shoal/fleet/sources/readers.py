@@ -14,7 +14,6 @@ from torch.utils.data import default_collate
 
 from shoal._support.trees import list_tensors
 from shoal.data.draws import Draws, Upcoming
-from shoal.data.interleaving import InterleavedStep
 from shoal.data.loaders import (
     LoaderSettings,
     SampledEpoch,
@@ -28,7 +27,7 @@ from shoal.data.loaders import (
 )
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.randomness import SampleRandomness, sample_seed
-from shoal.data.reading import IndexRequest, Request
+from shoal.data.reading import IndexRequest, InterleavedStep, Request
 from shoal.data.sources import Collate, runs_user_code, source_of
 from shoal.data.streams import (
     Stream,

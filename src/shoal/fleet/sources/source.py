@@ -15,8 +15,7 @@ from typing import Any
 from shoal.data.draws import Upcoming
 from shoal.data.loaders import LoaderSettings
 from shoal.data.order import MAX_SAMPLES
-from shoal.data.segment import GroupSegment
-from shoal.data.spans import Span
+from shoal.data.spans import GroupSegment, Span
 from shoal.distributed.base import Membership
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_batch_sizes, check_count

@@ -40,6 +40,7 @@ from shoal.fleet.step.checksum import (
 from shoal.fleet.step.collectives import StepCollectives
 from shoal.fleet.step.device import (
     AUTOCAST_DTYPES,
+    LossScale,
     install_autocast,
     trim_heap,
     upload,
@@ -47,7 +48,6 @@ from shoal.fleet.step.device import (
     warn_if_autocast_was_bypassed,
 )
 from shoal.fleet.step.exact import ExactGradients
-from shoal.fleet.step.loss_scale import LossScale
 from shoal.fleet.step.noise import NoiseMeter, StepPairMeter, select_meter
 from shoal.fleet.step.norm import BatchNormSynchronizer, install_norm
 from shoal.fleet.step.optimizer import ManagedOptimizer

@@ -7,8 +7,8 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import accumulate, pairwise
 
-from shoal.data.cursor import step_span
 from shoal.data.shares import MicroBatch, shares
+from shoal.data.spans import step_span
 from shoal.distributed.base import Membership
 from shoal.fleet.step.batch_policy import BatchPolicy
 

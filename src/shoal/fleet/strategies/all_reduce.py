@@ -26,7 +26,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
 
-from shoal.data.interleaving import InterleavedStep
+from shoal.data.reading import InterleavedStep
 from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.checks import consistency

@@ -52,10 +52,9 @@ from shoal.fleet.rounds.leases import (
     plan_local_step,
     split_free,
 )
-from shoal.fleet.rounds.messages import WorkerReport
+from shoal.fleet.rounds.messages import Quorum, WorkerReport
 from shoal.fleet.rounds.output_model import WHICH, OutputModelCache, Which, list_outputs
 from shoal.fleet.rounds.replica import STATE_KEY
-from shoal.fleet.rounds.sync_point import Quorum
 from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.sources.source import BatchSource

@@ -16,8 +16,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO, ClassVar, NoReturn
 
-from shoal._support.processes import adopt_orphans
-from shoal._support.terminal import LoggedTerminal
+from shoal._support.processes import LoggedTerminal, adopt_orphans
 from shoal.launcher.forking.preload import is_per_process
 from shoal.launcher.forking.server import RESTART_MARK, SERVER_VARIABLE
 

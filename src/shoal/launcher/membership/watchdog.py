@@ -1,15 +1,20 @@
-"""Detect hung workers from their progress reports.
+"""Detect hung workers from their progress reports, and stopped ones from their processes.
 
 A hung worker's process still runs, so its peers wait without an
 error. They report the phase ``exchange`` or ``quorum`` and are never killed for waiting. A worker
 that is suspended or holds the GIL sends no reports at all.
+
+A worker's parent knows whether it runs, even while it holds the GIL, and tells the supervisor.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import os
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from shoal.distributed.control.client import BackgroundCaller, ControlClient
+from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.membership.registry import WorkerRecord, get_number
 
 # Waiting for peers, or inside ``fleet.long_operation()``.
@@ -105,3 +110,27 @@ class HangWatchdog:
         if phase == "user" or longest is None:
             return GRACE_FACTOR * self.hang_seconds
         return max(self.hang_seconds, SLOWDOWN_FACTOR * longest)
+
+
+def is_running(pid: int | None) -> bool:
+    """Return whether a child has neither exited nor been stopped. It is not reaped."""
+    if pid is None:  # It waits for the fork server.
+        return True
+    if not hasattr(os, "waitid"):  # macOS before Python 3.13: the watchdog finds stopped workers
+        return True
+    try:
+        return os.waitid(os.P_PID, pid, os.WEXITED | os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is None
+    except ChildProcessError:
+        return False
+
+
+class Heartbeat(BackgroundCaller):
+    """Reports the state of ``processes``, which the caller may change, from a thread until closed."""
+
+    def __init__(self, address: str, token: str, processes: Mapping[str, ChildProcess]) -> None:
+        self._processes = processes
+        super().__init__(ControlClient(address, token), self._report)
+
+    def _report(self, client: ControlClient) -> float:
+        running = {name: is_running(p.pid) for name, p in dict(self._processes).items()}
+        return client.call("heartbeat", {"running": running})["seconds"]

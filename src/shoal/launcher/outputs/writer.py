@@ -26,8 +26,8 @@ from shoal.launcher.outputs.display import (
     label_workers,
     progress_line,
 )
-from shoal.launcher.outputs.goal import format_goal
 from shoal.launcher.outputs.noise_scale import format_options
+from shoal.launcher.outputs.summary import format_goal
 from shoal.launcher.rundir import explain_os_error, log_file, remove_created
 
 MAX_BUFFERED_ROWS = 10_000

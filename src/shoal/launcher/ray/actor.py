@@ -13,7 +13,7 @@ import ray
 from shoal.distributed.control.client import versions
 from shoal.distributed.control.security import TLS_VARIABLES
 from shoal.launcher.forking.client import ChildProcess
-from shoal.launcher.membership.liveness import Heartbeat
+from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.worker.processes import ProcessManager
 
 PACKAGE = Path(__file__).parents[2]

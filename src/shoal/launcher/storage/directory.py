@@ -21,8 +21,7 @@ from shoal.distributed.control.failover import LOCK_FILE, is_revoked
 from shoal.distributed.control.http import join_address, split_address
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.storage.base import RunStorage
-from shoal.launcher.storage.lease import NO_LEASE, LeaseLost, LeaseRecord, StoredLease
+from shoal.launcher.storage.lease import NO_LEASE, LeaseLost, LeaseRecord, RunStorage, StoredLease
 
 _PREFIX = ".lease-"
 _SUPERVISOR = "supervisor"

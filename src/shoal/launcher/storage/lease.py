@@ -15,6 +15,8 @@ Invariant: at most one launch can publish. It rests on three rules.
    its guard process suspends its workers before the lease can be replaced.
 
 A process that is frozen between its look at the lease and its write can still complete that write.
+
+This module also has the interface to the place where a run is stored: a directory or a bucket.
 """
 
 from __future__ import annotations
@@ -24,11 +26,13 @@ import math
 import secrets
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, Protocol
 
 from shoal.errors import ResumableStop, ShoalError, UsageError
+from shoal.launcher.config import LaunchConfig
 
 RENEWALS_PER_LEASE = 5  # Google Cloud and R2 allow one write per second to an object.
 # Leaves time to suspend the workers, and room for clocks that differ in speed.
@@ -248,3 +252,48 @@ class LeaseObserver:
             free_since=free_since if is_free else None,
             agents=frozenset(live - {""}),
         )
+
+
+class RunStorage(Protocol):
+    """A run's lease and files. The defaults are those of a directory that all machines can see.
+
+    Attributes:
+        is_mirrored: Each machine works in a copy of its own, which lacks the others' checkpoints.
+        created: The directories that taking the lease has created, innermost first.
+    """
+
+    lease: LeaseStore
+
+    is_mirrored: bool = False
+    created: Sequence[Path] = ()
+
+    def check_start(self, config: LaunchConfig) -> None:
+        """Raise ``UsageError`` unless a launcher with these options may start, resume or join the run."""
+
+    def find_lease_path(self, launch: str) -> Path | None:
+        """Return the path that exists as long as a launch's workers may write the run's files."""
+
+    def prepare_agent(self, record: LeaseRecord, *, has_survivors: bool) -> None:
+        """Prepare the working directory for workers of the record's supervisor."""
+
+    def prepare_supervisor(
+        self, lease: HeldLease, previous: str, *, has_survivors: bool, is_wanted: Callable[[], bool]
+    ) -> None:
+        """Fetch the journals after the launch ``previous``, and store new files while ``is_wanted()``."""
+
+    def fetch_checkpoints(self) -> None:
+        """Bring the run's newest checkpoints to the working directory."""
+
+    def flush(self, *, is_orphaned: bool = False) -> bool:
+        """Store what is new on this machine, and return whether that worked.
+
+        Args:
+            is_orphaned: No supervisor has received this machine's last metrics.
+        """
+        return True
+
+    def has_new_model(self, wait: Callable[[], None]) -> bool:
+        """Return whether this launch's final model is stored, once the agents have stored their files."""
+        return True
+
+    def close(self) -> None: ...

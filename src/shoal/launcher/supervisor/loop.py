@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shoal._support.open_files import require_open_files
+from shoal._support.cpu import require_open_files
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address, listen
 from shoal.errors import ResumableStop, ShoalError
@@ -26,8 +26,13 @@ from shoal.launcher.membership.registry import FleetTiming, WorkerRegistry, get_
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE, SUCCESS, USER_ERROR
 from shoal.launcher.outputs.display import RunStatusTracker
 from shoal.launcher.outputs.writer import RunOutputs
-from shoal.launcher.storage.base import RunStorage
-from shoal.launcher.storage.lease import RUNNING_FRACTION, HeldLease, LeaseRecord, StoredLease
+from shoal.launcher.storage.lease import (
+    RUNNING_FRACTION,
+    HeldLease,
+    LeaseRecord,
+    RunStorage,
+    StoredLease,
+)
 from shoal.launcher.supervisor.exit_handler import advise_on
 from shoal.launcher.supervisor.keeper import UNCLAIMED_SECONDS, FleetKeeper
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer

@@ -22,7 +22,7 @@ from types import FrameType
 from typing import IO, TextIO
 
 from shoal._support.fs import read_tail
-from shoal._support.terminal import LoggedTerminal
+from shoal._support.processes import LoggedTerminal
 from shoal.distributed.transfer.leftovers import sweep
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.launcher.worker.worker_main import PARENT_VARIABLE

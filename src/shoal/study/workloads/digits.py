@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.data.digits import load_digits
+from shoal.data.image_tasks import load_digits
 from shoal.data.order import Order
 from shoal.errors import UsageError
 from shoal.study.workloads.fingerprint import versioned

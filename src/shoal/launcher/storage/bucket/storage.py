@@ -20,12 +20,17 @@ from shoal._support.bucket import Bucket, BucketError
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.storage.base import RunStorage
 from shoal.launcher.storage.bucket import mirror
 from shoal.launcher.storage.bucket.copy import name_directory
 from shoal.launcher.storage.bucket.lease import AGENTS, HEARTBEAT_KEY, BucketLease, check_holder
 from shoal.launcher.storage.directory import publish_address
-from shoal.launcher.storage.lease import HeldLease, LeaseLost, LeaseObserver, LeaseRecord
+from shoal.launcher.storage.lease import (
+    HeldLease,
+    LeaseLost,
+    LeaseObserver,
+    LeaseRecord,
+    RunStorage,
+)
 from shoal.launcher.texts import explain
 
 _MODEL = "model.safetensors"
