@@ -6,8 +6,9 @@ import inspect
 import json
 import sys
 import textwrap
+import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -20,76 +21,14 @@ NOT_SHOWN = 3
 _VERDICT_COLORS = {"shown": "green", "not shown": "red", "not run": "dim"}
 
 
-class _Option(NamedTuple):
-    """A flag. ``parameter`` is a field of ``ReproductionOptions``, ``as_json`` or ``strict``."""
-
-    parameter: str
-    type: Any
-    metavar: str | None = None
-    help: str = ""
-
-
-_OPTIONS = {
-    "--quick": _Option("is_quick", bool),
-    "--long": _Option("is_long", bool, help="Add the Fashion-MNIST runs (resumable)."),
-    "--data": _Option(
-        "data", Path | None, "DIR", "CIFAR-10. Without it, only stored runs are judged."
-    ),
-    "--out": _Option("directory", Path, "DIR", "Where results are written."),
-    "--json": _Option("as_json", bool, help="Print one JSON document; logs go to stderr."),
-    "--strict": _Option("strict", bool, help="Exit 3 if a claim that was run is not shown."),
-    "--seed-base": _Option("seed_base", int | None, "N", "Use seeds N, N+1, ..."),
-    "--long-cells": _Option("long_limit", int | None, "N", "With --long, stop after N new runs."),
-    "--long-searches": _Option(
-        "long_limit", int | None, "N", "With --long, stop after N new searches."
-    ),
-    "--processes": _Option(
-        "processes", int | None, "N", "Number of parallel runs. Default: one per core."
-    ),
-    "--only": _Option(
-        "only", list[str] | None, "ID", "Run only this claim's experiment. Repeatable."
-    ),
+_TYPES: dict[str | None, Any] = {
+    None: bool,
+    "DIR": Path | None,
+    "N": int | None,
+    "ID": list[str] | None,
 }
-
-# Each subcommand's help, and its flags besides --out, --json and --strict. A flag's value replaces
-# its help, unless it is empty.
-_COMMANDS: dict[str, tuple[str, dict[str, str]]] = {
-    "dynamic": (
-        "Dynamic Mini-batch SGD (Lin et al. 2019): ramp the learning rate when workers join.",
-        {
-            "--quick": "Run the noisy quadratic and a 4-seed smoke test.",
-            "--seed-base": "Use seeds N, N+1, ... for the digits runs.",
-            **dict.fromkeys(("--long", "--long-cells", "--processes"), ""),
-        },
-    ),
-    "batch-size": (
-        "Measuring the Effects of Data Parallelism (Shallue et al. 2019): steps against batch size.",
-        {
-            "--quick": "Run the noisy quadratic and a small digits study.",
-            "--long": "Add the Fashion-MNIST studies (hours, resumable).",
-            "--long-searches": "",
-        },
-    ),
-    "leader": (
-        "Leader SGD (Teng et al. 2019): pull workers toward the one with the lowest loss.",
-        {
-            "--quick": "Run only E1-E6 and E12-E14.",
-            **dict.fromkeys(("--long", "--long-cells", "--processes", "--only"), ""),
-        },
-    ),
-    "models": (
-        "Claims of all three papers on narrow versions of their architectures (resumable).",
-        {"--processes": "", "--only": ""},
-    ),
-    "cifar10": (
-        "Claims of all three papers on CIFAR-10 at full width (many CPU-hours, resumable).",
-        {"--data": "", "--only": ""},
-    ),
-    "loop": (
-        "Measure, advise, train: test the advised batch policy and the predicted time (resumable).",
-        {"--seed-base": "", "--processes": ""},
-    ),
-}
+"""A flag's type by its metavar."""
+_DEFINITIONS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
 reproduce = typer.Typer(
     name="reproduce",
@@ -98,25 +37,29 @@ reproduce = typer.Typer(
 )
 
 
-def _add_command(name: str, summary: str, flags: dict[str, str]) -> None:
-    """Add a subcommand. Typer reads its flags from the signature that is built here."""
+def _add_command(name: str, entry: dict[str, Any]) -> None:
+    """Add a subcommand of ``reproduce.toml``. Typer reads its flags from the signature built here."""
 
     def command(**values: Any) -> None:
         _run(name, **{key: value for key, value in values.items() if value is not None})
 
     parameters: list[inspect.Parameter] = []
-    for flag, option in _OPTIONS.items():
-        if flag in ("--out", "--json", "--strict", *flags):
-            info = typer.Option(flag, metavar=option.metavar, help=flags.get(flag) or option.help)
+    for flag, option in _DEFINITIONS["flags"].items():
+        if flag in ("--out", "--json", "--strict", *entry["flags"]):
+            metavar = option.get("metavar")
+            text = entry.get("help", {}).get(flag) or option["help"]
+            default = None if metavar else False
             parameter = inspect.Parameter(
-                option.parameter,
+                option["parameter"],
                 inspect.Parameter.KEYWORD_ONLY,
-                default={bool: False, Path: Path("reproduce-out", name)}.get(option.type),
-                annotation=Annotated[option.type, info],
+                default=Path("reproduce-out", name) if flag == "--out" else default,
+                annotation=Annotated[
+                    _TYPES[metavar], typer.Option(flag, metavar=metavar, help=text)
+                ],
             )
             parameters.append(parameter)
     command.__signature__ = inspect.Signature(parameters)  # pyright: ignore[reportFunctionMemberAccess]
-    reproduce.command(name, help=summary)(command)
+    reproduce.command(name, help=entry["summary"])(command)
 
 
 def _run(name: str, *, as_json: bool, strict: bool, **values: Any) -> None:
@@ -168,8 +111,8 @@ def _show(result: ReproductionResult, directory: Path) -> None:
     console.print(f"report: {directory / 'report.html'}")
 
 
-for _name, (_summary, _flags) in _COMMANDS.items():
-    _add_command(_name, _summary, _flags)
+for _name, _entry in _DEFINITIONS["commands"].items():
+    _add_command(_name, _entry)
 
 
 def register(app: typer.Typer) -> None:
