@@ -147,8 +147,7 @@ class Planted:
         result = state.result()
         drawn = sorted(state.curves)
         outcomes: Sequence[Outcome] = [
-            result.outcomes[n].outcome if n < len(result.outcomes) else Outcome.NOT_REACHED
-            for n in drawn
+            result.outcomes[n] if n < len(result.outcomes) else Outcome.NOT_REACHED for n in drawn
         ]
         return SearchData(
             key=key,

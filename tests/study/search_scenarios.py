@@ -37,8 +37,8 @@ class SearchScenario:
         bound = ">=" if (trial, step) in self.bounded else "="
         return Evaluation(step=step, metrics={"val/error": Measured(at[1], bound)}, diverged=at[2])
 
-    def search(self, budget: Budget | None = None, **more: object) -> SearchScheduler:
-        return SearchScheduler(self.goals, budget or self.budget, self.grid, **more)  # type: ignore[arg-type]
+    def search(self, budget: Budget | None = None, curves=None) -> SearchScheduler:
+        return replay(SearchScheduler(self.goals, budget or self.budget, self.grid), curves or {})
 
     def plain(self) -> list[Points]:
         """For the brute force: a bound meets no goal."""
@@ -132,3 +132,11 @@ def scenarios(draw: st.DrawFn) -> SearchScenario:
         ),
         goals=tuple(Goal(metric="val/error", value=v) for v in sorted(wanted, reverse=True)),
     )
+
+
+def replay(search: SearchScheduler, curves) -> SearchScheduler:
+    """Give a scheduler the evaluations of an earlier one, as a resumed search does."""
+    for trial in sorted(curves):
+        for evaluation in curves[trial].evaluations:
+            search.add(trial, evaluation)
+    return search

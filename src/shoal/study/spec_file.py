@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -100,6 +101,21 @@ def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
     base = directory.path / content["base"] if "base" in content else None
     spec = spec_from_canonical(content["spec"], base=base)
     return directory, replace(spec, migrated_fingerprint=content.get("migrated_fingerprint"))
+
+
+def format_toml(values: Mapping[str, object]) -> str:
+    """Format one line of TOML per key. Scalars use JSON syntax and tables are inline."""
+    return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, Mapping):
+        pairs = (f"{json.dumps(str(k))} = {_format_value(v)}" for k, v in value.items())
+        return "{" + ", ".join(pairs) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_format_value, value)) + "]"
+    # TOML has no surrogate pairs, which JSON's ASCII form would use.
+    return json.dumps(value, ensure_ascii=False)
 
 
 def _read_curve(name: str, table: ConfigTable, base: Path | None) -> CurveSpec:

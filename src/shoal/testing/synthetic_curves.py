@@ -201,11 +201,8 @@ class SyntheticEngine:
         for number, target in targets.items():
             trial, step, chain = self._held[number]
             if target > step:
-                self._held[number] = (
-                    trial,
-                    target,
-                    _advance_chain(chain, trial.seed, target - step),
-                )
+                chain = _advance_chain(chain, trial.seed, target - step)
+                self._held[number] = (trial, target, chain)
 
     def portions(self, trials: Sequence[int]) -> Sequence[Sequence[int]]:
         """Group trials in pairs, so that a round has several groups."""

@@ -13,7 +13,7 @@ from shoal.data import Order
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.dynamic import long
 from shoal.reproduce.paper import load_paper, merge
-from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
+from shoal.reproduce.problems.fashion_cnn import build_cnn, evaluate
 from shoal.reproduce.runs import train_method
 from tests.reproduce.support import run, select, shown
 
@@ -34,7 +34,7 @@ def images(monkeypatch: pytest.MonkeyPatch):
 
 def test_static_run_equals_a_plain_loop(images) -> None:
     found = train_method(SETTINGS, "static-1x", 0.01, 1)
-    model = SmallCNN(1)
+    model = build_cnn(1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4)
     samples, total, warmup = 0, 210, 70
     for epoch in range(3):
@@ -56,7 +56,7 @@ def test_static_run_equals_a_plain_loop(images) -> None:
 
 
 def test_large_batch_equals_sharded_workers(images) -> None:
-    model = SmallCNN(5)
+    model = build_cnn(5)
     inputs, labels = images.train[0][:22], images.train[1][:22]
     nn.functional.cross_entropy(model(inputs), labels).backward()
     whole = [parameter.grad.clone() for parameter in model.parameters()]

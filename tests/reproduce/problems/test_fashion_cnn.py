@@ -4,13 +4,13 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
+from shoal.reproduce.problems.fashion_cnn import build_cnn, evaluate
 
 
 def test_weights_come_from_the_seed_and_leave_the_global_generator_alone() -> None:
     torch.manual_seed(1)
     before = torch.random.get_rng_state()
-    one, same, other = SmallCNN(3), SmallCNN(3), SmallCNN(4)
+    one, same, other = build_cnn(3), build_cnn(3), build_cnn(4)
     assert torch.equal(before, torch.random.get_rng_state())
     pairs = list(zip(one.parameters(), same.parameters(), other.parameters(), strict=True))
     assert all(torch.equal(a, b) for a, b, _ in pairs)

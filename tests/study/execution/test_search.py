@@ -156,7 +156,7 @@ def test_work_is_bounded_by_the_horizon(scenario: SearchScenario) -> None:
         outcome = result.outcomes[trial]
         if result.state is SearchState.DONE:
             assert curve.diverged_at is not None or curve.step >= result.end
-        assert outcome.outcome is search.outcome(trial)
+        assert outcome is search.outcome(trial)
 
 
 def _run(
@@ -219,7 +219,7 @@ def test_all_diverge_at_step_0() -> None:
     result = search.result()
     assert (result.state, result.end, result.members) == (SearchState.SHORT, 0, 5)
     assert result.goals[0].feasible == 0 and result.goals[0].reach is GoalStatus.SHORT
-    assert {o.outcome for o in result.outcomes} == {Outcome.DIVERGED}
+    assert set(result.outcomes) == {Outcome.DIVERGED}
     assert search.summary()["state"] == "short"
 
 
@@ -275,7 +275,7 @@ def test_summary_contents() -> None:
             }
         ],
     }
-    assert [o.outcome for o in search.result().outcomes] == [
+    assert list(search.result().outcomes) == [
         Outcome.REACHED,
         Outcome.NOT_REACHED,
     ]

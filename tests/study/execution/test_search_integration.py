@@ -35,6 +35,7 @@ from shoal.study.trials.records import CONFIRM, Curve, SearchKey, Trial
 from shoal.testing.synthetic_curves import SyntheticCurves, SyntheticWorkshop
 from tests.study import rederive
 from tests.study.brute_force import steps as brute_force_steps
+from tests.study.search_scenarios import replay
 
 pytestmark = pytest.mark.slow
 
@@ -215,8 +216,8 @@ def test_search_rebuilt_from_rows_matches(tmp_path: Path) -> None:
     for key in spec.searches():
         data = tables[key]
         known = {t.id: c for t, c in zip(data.trials, data.curves, strict=True)}
-        search = SearchScheduler(
-            spec.goals, spec.budget, spec.grid.points(spec.steps), curves=known
+        search = replay(
+            SearchScheduler(spec.goals, spec.budget, spec.grid.points(spec.steps)), known
         )
         end = StudyDirectory(tmp_path / "study").end_of(key)
         assert end is not None and search.finished

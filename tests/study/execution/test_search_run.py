@@ -17,7 +17,7 @@ from shoal.study.engines.contract import SavedTrial
 from shoal.study.execution.claims import ClaimLost, ClaimStore
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.search import SearchScheduler
-from shoal.study.execution.search_run import SearchComponents, SearchRun
+from shoal.study.execution.search_run import SearchRun
 from shoal.study.storage.study_writer import StudyWriter, unpack_samples
 from shoal.study.trials.records import Budget, Evaluation, Goal, Measured, SearchKey, Trial
 
@@ -145,12 +145,11 @@ class Bench:
         left = iter(range(rounds if rounds is not None else 10**9))
         engine = Halving(portion)
         with StudyWriter(self.directory.rows(f"r{claim.number}")) as rows:
-            tools = SearchComponents(
-                trials=trial, scheduler=search(goals), engine=engine, evaluator=Reading(), rows=rows,
-                directory=self.directory,
-            )  # fmt: skip
-            run = SearchRun(KEY, tools, claim=claim, stopped=lambda: next(left, None) is None)
-            finished = run.run()
+            finished = SearchRun(
+                key=KEY, claim=claim, trials=trial, scheduler=search(goals), engine=engine,
+                evaluator=Reading(), rows=rows, directory=self.directory,
+                stopped=lambda: next(left, None) is None,
+            ).run()  # fmt: skip
         self.trained += engine.trained
         claim.release()
         return finished
@@ -275,12 +274,12 @@ def test_a_replaced_owner_writes_no_more(tmp_path: Path) -> None:
     assert claim is not None
     (bench.directory.claims / f"{KEY}.1").write_text("{}")
     with StudyWriter(bench.directory.rows("r")) as rows:
-        tools = SearchComponents(
-            trials=trial, scheduler=search(), engine=Halving(), evaluator=Reading(), rows=rows,
-            directory=bench.directory,
+        run = SearchRun(
+            key=KEY, claim=claim, trials=trial, scheduler=search(), engine=Halving(),
+            evaluator=Reading(), rows=rows, directory=bench.directory, stopped=lambda: False,
         )  # fmt: skip
         with pytest.raises(ClaimLost):
-            SearchRun(KEY, tools, claim=claim, stopped=lambda: False).run()
+            run.run()
     assert not bench.rows("eval")
 
 
@@ -299,11 +298,11 @@ def test_owner_replaced_in_its_last_round_writes_no_result(tmp_path: Path) -> No
         return False
 
     with StudyWriter(bench.directory.rows("r")) as rows:
-        tools = SearchComponents(
-            trials=trial, scheduler=scheduler, engine=Halving(), evaluator=Reading(), rows=rows,
-            directory=bench.directory,
+        run = SearchRun(
+            key=KEY, claim=claim, trials=trial, scheduler=scheduler, engine=Halving(),
+            evaluator=Reading(), rows=rows, directory=bench.directory, stopped=stood_still,
         )  # fmt: skip
         with pytest.raises(ClaimLost):
-            SearchRun(KEY, tools, claim=claim, stopped=stood_still).run()
+            run.run()
     assert bench.directory.end_of(KEY) is None
     assert others.exists() and not bench.rows("outcome")

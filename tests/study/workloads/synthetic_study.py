@@ -25,7 +25,7 @@ def carry_out(study: StudySpec, curves: SyntheticCurves, key: SearchKey) -> Sear
         key=key,
         trials=drawn[: result.members],
         curves=[search.curves[number] for number in range(result.members)],
-        outcomes=[o.outcome for o in result.outcomes],
+        outcomes=list(result.outcomes),
         end=result.end,
         state="short" if result.state is SearchState.SHORT else "done",
         draws=result.members,

@@ -47,13 +47,12 @@ def run_searches(spec: StudySpec, path: Path, stream: TextIO, limit: int | None 
     Raises:
         RunnersStopped: It was interrupted, or ``limit`` searches are finished and others are not.
     """
+    total = len(spec.searches())
     with StudyProgressDisplay(stream) as display:
 
         def look(running: Running) -> None:
             display.look(running)
-            if limit is not None and limit <= (done := count_finished(spec, path)) < len(
-                spec.searches()
-            ):
+            if limit is not None and limit <= (done := count_finished(spec, path)) < total:
                 raise RunnersStopped(
                     f"Reached the --long-searches limit with {done} searches finished."
                 )

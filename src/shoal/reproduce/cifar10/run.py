@@ -63,9 +63,8 @@ class _Scheduler:
         return training.measure_cpu(trainer, self._table, merge(self._settings, overrides), work)
 
     def _run_once(self, name: str, /, **overrides: Any) -> JobResult:
-        return self._pool.run([TrainingJob(name=name, run=partial(self._train, name, overrides))])[
-            0
-        ]
+        job = TrainingJob(name=name, run=partial(self._train, name, overrides))
+        return self._pool.run([job])[0]
 
     def _open_table(self, name: str, overrides: Settings) -> RunTable:
         """Open the runs of the methods, with ``overrides`` merged in last."""

@@ -13,7 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -36,7 +36,7 @@ from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
 from shoal.study.simulation.recipe import parse_recipe
 from shoal.study.simulation.simulate import simulate
-from shoal.study.spec_file import spec_from
+from shoal.study.spec_file import format_toml, spec_from
 
 Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
 
@@ -120,14 +120,7 @@ def _resume_or_clear(run: Path) -> bool:
 
 
 def _write_toml(path: Path, values: Settings) -> Path:
-    def inline(value: Any) -> str:
-        if isinstance(value, Mapping):
-            return "{" + ", ".join(f"{key} = {inline(v)}" for key, v in value.items()) + "}"
-        if isinstance(value, list):
-            return "[" + ", ".join(map(inline, value)) + "]"
-        return json.dumps(value, ensure_ascii=False)
-
-    path.write_text("".join(f"{key} = {inline(v)}\n" for key, v in values.items()), "utf-8")
+    path.write_text(format_toml(values), "utf-8")
     return path
 
 

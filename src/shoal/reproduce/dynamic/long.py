@@ -16,7 +16,7 @@ from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.dynamic.stepping import RateScheduler, create_sgd
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.problems.counter_rng import keyed_integers
-from shoal.reproduce.problems.fashion_cnn import SmallCNN, evaluate
+from shoal.reproduce.problems.fashion_cnn import build_cnn, evaluate
 from shoal.reproduce.runs import RunTable, collect, time_run, train_method
 from shoal.scaling import schedules
 from shoal.scaling.registry import by_name
@@ -62,7 +62,7 @@ def train_and_evaluate(training: Settings, method: Settings, lr: float, seed: in
     schedule = cosine.resolve(training["epochs"] * count)
     first_batch = workers(0, 0) * local_batch
     scheduler = RateScheduler(rule, schedule, training["momentum"], count, first_batch)
-    model = SmallCNN(seed)
+    model = build_cnn(seed)
     optimizer = create_sgd(model, training)
     losses: list[float] = []
     held: list[int] = []

@@ -11,14 +11,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.data.order import Order
 from shoal.reproduce.claims import Measurement, Settings
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.leader.methods import PeriodicIndependent
 from shoal.reproduce.leader.training import configure
+from shoal.study.engines.task import TrialOrder
 from shoal.study.simulation.cluster import SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.synchronous import SynchronousScheduler
+from shoal.study.simulation.simulate import run_cluster
 from shoal.study.workloads.workload import Workload
 from shoal.sync import Independent
 from shoal.sync.base import Signals, SyncRule
@@ -103,18 +103,13 @@ def round_robin(setup: SimulationConfig) -> Batches:
     """Assign batches round-robin: worker w gets batch s * workers + w at step s."""
     count = setup.workload.samples("train")
 
-    def batch(worker: int, step: int) -> Tensor:
-        first = (step * setup.workers + worker) * setup.local_batch
-        places = (divmod(at, count) for at in range(first, first + setup.local_batch))
-        rows = [Order(n=count, seed=setup.seed, epoch=epoch)[at] for epoch, at in places]
-        return torch.tensor(list(map(int, rows)))
-
-    return batch
+    order = TrialOrder(seed=setup.seed, samples=count, global_batch=setup.local_batch)
+    return lambda worker, step: torch.tensor(order.take(step * setup.workers + worker, 1)[0])
 
 
 def _simulate(setup: SimulationConfig) -> Tensor:
     cluster = SimulatedCluster(setup)
-    SynchronousScheduler(cluster).run()
+    run_cluster(cluster)
     return cluster.x.clone()
 
 

@@ -12,13 +12,11 @@ from torch import Tensor
 from shoal.errors import DivergedError
 from shoal.reproduce.claims import Settings
 from shoal.reproduce.leader.methods import MODELS
-from shoal.study.simulation.asynchronous import ParameterServerScheduler
 from shoal.study.simulation.cluster import SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.recipe import parse_recipe
 from shoal.study.simulation.record import SimulatedRun
-from shoal.study.simulation.simulate import run_cluster
-from shoal.study.simulation.synchronous import SynchronousScheduler
+from shoal.study.simulation.simulate import create_scheduler
 from shoal.study.workloads.workload import Workload
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.traffic import SCORE_BYTES
@@ -58,8 +56,7 @@ class TrainedFleet:
 
 def train(setup: SimulationConfig) -> TrainedFleet:
     """Train and evaluate. The workload needs a classification error, a test split and no buffers."""
-    cluster = SimulatedCluster(setup)
-    record, center = _run(cluster)
+    cluster, record, center = _run(setup)
     assert cluster.members, "no workers survived"
     x = cluster.x.clone()
     workers = [cluster.judge.metrics(row, {}, "val") for row in x]
@@ -93,8 +90,7 @@ def collect_errors(runs: Sequence[Any]) -> list[list[float]]:
 
 def evaluate_model(setup: SimulationConfig, model: Literal["mean", "center"]) -> dict[str, Any]:
     """Train, then evaluate the workers' mean or the center, with recomputed BatchNorm statistics."""
-    cluster = SimulatedCluster(setup)
-    record, center = _run(cluster)
+    cluster, record, center = _run(setup)
     rows = cluster.x if model == "mean" else center
     assert rows is not None, "the rule has no center"
     weights = rows.mean(dim=0)
@@ -108,15 +104,10 @@ def evaluate_model(setup: SimulationConfig, model: Literal["mean", "center"]) ->
     }
 
 
-def _run(cluster: SimulatedCluster) -> tuple[SimulatedRun, Tensor | None]:
-    """Return the run record and the rule's center variable, of shape ``[1, d]``."""
-    if cluster.setup.trigger == "background":
-        if cluster.setup.rule.center_at != "server":
-            return run_cluster(cluster), None
-        run = ParameterServerScheduler(cluster)
-        return run.run(), run.exchange.server
-    rounds = SynchronousScheduler(cluster)
-    return rounds.run(), rounds.center
+def _run(setup: SimulationConfig) -> tuple[SimulatedCluster, SimulatedRun, Tensor | None]:
+    """Return the trained cluster, its record and the rule's center variable, of shape ``[1, d]``."""
+    scheduler = create_scheduler(SimulatedCluster(setup))
+    return scheduler.cluster, scheduler.run(), scheduler.get_center()
 
 
 def _leader_and_mean(

@@ -15,11 +15,11 @@ from functools import cached_property
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from shoal.data import Order, load_digits
+from shoal.data import load_digits
 from shoal.reproduce.problems.counter_rng import keyed_integers
+from shoal.study.engines.task import TrialOrder
 
 SIDE = 8
 CLASSES = 10
@@ -68,24 +68,14 @@ class DigitsTask:
         rows = np.empty((len(seeds), samples), dtype=np.int64)
         shifts = np.empty_like(rows)
         for row, seed in enumerate(seeds):
-            rows[row] = _stream(seed, start, start + samples, count)
+            order = TrialOrder(seed=seed, samples=count, global_batch=1)
+            rows[row] = order.take(start, samples)[:, 0]
             down = keyed_integers(seed, _SHIFT_DOWN, positions, bound=3)
             right = keyed_integers(seed, _SHIFT_RIGHT, positions, bound=3)
             shifts[row] = 3 * down + right
         samples_at = torch.from_numpy(rows)
         inputs = self.shifted[torch.from_numpy(shifts), samples_at]
         return inputs, self.train_labels[samples_at]
-
-
-def _stream(seed: int, start: int, stop: int, count: int) -> NDArray[np.int64]:
-    """Return sample indices ``start:stop`` of an endless sequence of shuffled epochs."""
-    pieces: list[NDArray[np.int64]] = []
-    while start < stop:
-        number, offset = divmod(start, count)
-        end = min(count, offset + stop - start)
-        pieces.append(Order(n=count, seed=seed, epoch=number).take(offset, end))
-        start += end - offset
-    return np.concatenate(pieces)
 
 
 def load_digits_task() -> DigitsTask:

@@ -9,33 +9,14 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-SIDE = 28
-CLASSES = 10
+from shoal.study.workloads.fashion import create_cnn
 
 
-class SmallCNN(nn.Module):
-    """Two pooled 3x3 convolutions (8 and 16 channels) and 24 hidden units, with default initialization."""
-
-    def __init__(self, seed: int) -> None:
-        super().__init__()
-        with torch.random.fork_rng(devices=[]):
-            torch.manual_seed(seed)
-            self.layers = nn.Sequential(
-                nn.Conv2d(1, 8, 3, padding=1),
-                nn.ReLU(),
-                nn.MaxPool2d(2),
-                nn.Conv2d(8, 16, 3, padding=1),
-                nn.ReLU(),
-                nn.MaxPool2d(2),
-                nn.Flatten(),
-                nn.Linear(16 * (SIDE // 4) ** 2, 24),
-                nn.ReLU(),
-                nn.Linear(24, CLASSES),
-            )
-
-    def forward(self, images: Tensor) -> Tensor:
-        """Logits of shape (samples, 10) for standardised images of shape (samples, 1, 28, 28)."""
-        return self.layers(images)
+def build_cnn(seed: int) -> nn.Module:
+    """Build the CNN of the workload ``fashion_cnn``, but with torch's default initialization."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        return create_cnn(8, 16, 24)
 
 
 @torch.no_grad()

@@ -13,9 +13,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 
-Array = NDArray[np.float64]
+from shoal.reproduce.statistics import Array
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,12 +28,11 @@ import itertools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Protocol
 
 import numpy as np
-from numpy.typing import NDArray
 
-Array = NDArray[np.float64]
+from shoal.reproduce.statistics import Array
+
 MAX_STEPS = 2**32
 
 
@@ -53,23 +52,6 @@ class QuadraticTask:
         object.__setattr__(self, "curvatures", 1.0 / np.arange(1, self.coordinates + 1))
 
 
-class RiskModel(Protocol):
-    """One optimizer with its learning rate and momentum on a task."""
-
-    @property
-    def lr(self) -> float: ...
-
-    @property
-    def momentum(self) -> float: ...
-
-    @property
-    def noise_limit(self) -> float:
-        """``noise(t)`` as t grows; infinite where the setting is unstable."""
-        ...
-
-    def risk(self, step: int) -> tuple[float, float]: ...
-
-
 class SgdRisk:
     """The closed-form risk of SGD. It decreases monotonically whenever the goal is reachable."""
 
@@ -80,15 +62,12 @@ class SgdRisk:
         self.lr = lr
         self._h = h
         kept = (1 - lr * h) ** 2
-        self._stable = bool(lr * h[0] < 2)
         # log(0) is valid: that coordinate converges in one step.
         with np.errstate(divide="ignore"):
             self._log = np.log(kept)
-        self._steady = lr / (2 - lr * h) if self._stable else np.full_like(h, math.inf)
+        self._steady = lr / (2 - lr * h) if lr * h[0] < 2 else np.full_like(h, math.inf)
 
-    @property
-    def noise_limit(self) -> float:
-        return float(self._h @ self._steady / 2)
+        self.noise_limit = float(h @ self._steady / 2)
 
     def risk(self, step: int) -> tuple[float, float]:
         if step == 0:
@@ -107,7 +86,6 @@ class HeavyBallRisk:
     def __init__(self, task: QuadraticTask, lr: float, momentum: float) -> None:
         h = task.curvatures
         self.lr, self.momentum, self._h = lr, momentum, h
-        self._stable = bool(lr * h[0] < 2 * (1 + momentum))
         middle = (1 + momentum - lr * h) / 2
         spread = np.sqrt((middle**2 - momentum).astype(np.complex128))
         spread = np.where(np.abs(spread) < self._apart, self._apart, spread)
@@ -125,15 +103,11 @@ class HeavyBallRisk:
         self._cross_sum = momentum / (1 - momentum)
         self._second_sum = self._second**2 / (1 - self._second**2)
 
-    @property
-    def noise_limit(self) -> float:
-        if not self._stable:
-            return math.inf
         total = self._over_gap2 * (self._first_sum - 2 * self._cross_sum + self._second_sum)
-        return float(self._h @ (self._scale * total.real) / 2)
+        is_stable = lr * h[0] < 2 * (1 + momentum)
+        self.noise_limit = float(h @ (self._scale * total.real) / 2) if is_stable else math.inf
 
     def risk(self, step: int) -> tuple[float, float]:
-        """``(start(t), noise(t))``."""
         if step == 0:
             return float(self._h.sum() / 2), 0.0
         first = np.exp(step * self._log)
@@ -150,6 +124,14 @@ class HeavyBallRisk:
         )
         start = self._h @ mean**2 / 2
         return float(start), float(self._h @ (self._scale * total.real) / 2)
+
+
+RiskModel = SgdRisk | HeavyBallRisk
+"""One optimizer with its ``lr`` and ``momentum`` on a task.
+
+``risk(t)`` is ``(start(t), noise(t))``. ``noise_limit`` is ``noise(t)`` as t grows, and infinite
+where the setting is unstable.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,6 +17,8 @@ GLOBAL_RADIUS, GLOBAL_VALUE = 1.430296653124203, -0.21723362821122166
 
 STARTS: tuple[tuple[float, float], ...] = ((-6.0, -4.0), (-15.0, -18.0), (20.0, 11.0), (17.0, 8.0))
 """Where the four workers of the paper's figure begin."""
+RING_LR = 0.1
+RING_PULL = 0.1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,22 +58,15 @@ class SincLandscape:
         return torch.rand(trials, workers, 2, generator=generator, dtype=torch.float64) * 40 - 20
 
 
-def descend_alone(points: Tensor, *, lr: float = 0.1, steps: int = 300) -> Tensor:
+def descend_alone(points: Tensor, *, steps: int = 300) -> Tensor:
     """Run independent gradient descent from ``[trials, workers, 2]`` points."""
     task = SincLandscape()
     for _ in range(steps):
-        points = points - task.gradients(points) * lr
+        points = points - task.gradients(points) * RING_LR
     return points
 
 
-def descend_to_leader(
-    points: Tensor,
-    *,
-    lr: float = 0.1,
-    pull: float = 0.1,
-    steps: int = 300,
-    coupled: bool = False,
-) -> Tensor:
+def descend_to_leader(points: Tensor, *, steps: int = 300, coupled: bool = False) -> Tensor:
     """Run leader gradient descent from ``[trials, workers, 2]`` points.
 
     This is :class:`shoal.sync.Leader` with ``sync_every=1``, vectorized over trials for speed. The
@@ -81,15 +76,15 @@ def descend_to_leader(
     task = SincLandscape()
     runs = torch.arange(len(points))
     for _ in range(steps):
-        stepped = points - task.gradients(points) * lr
+        stepped = points - task.gradients(points) * RING_LR
         seen = points if coupled else stepped
         leader = seen[runs, task.losses(seen).argmin(dim=1)].unsqueeze(1)
-        points = stepped + (leader - seen) * pull
+        points = stepped + (leader - seen) * RING_PULL
     return points
 
 
 def descend_elastically(
-    points: Tensor, *, lr: float = 0.1, beta: float = 0.43, steps: int = 300
+    points: Tensor, *, beta: float = 0.43, steps: int = 300
 ) -> tuple[Tensor, Tensor]:
     """Run elastic averaging from ``[trials, workers, 2]`` points and return (workers, centers).
 
@@ -100,7 +95,7 @@ def descend_elastically(
     alpha = beta / points.shape[1]
     for _ in range(steps):
         mean = points.mean(dim=1, keepdim=True)
-        points = points - task.gradients(points) * lr - (points - center) * alpha
+        points = points - task.gradients(points) * RING_LR - (points - center) * alpha
         center = center + (mean - center) * beta
     return points, center
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -92,16 +91,9 @@ class RecordedProgram:
         coefficients = call.update.coefficients(call.number)
         made = self._made.get((id(call.stack), call.rows))
         if made is None:
-            update = _StaticUpdate(call.update, [tensor.clone() for tensor in coefficients])
-            fixed = call._replace(
-                samples=call.samples.clone(),
-                losses=torch.empty_like(call.losses),
-                update=update,
-                number=0,
-            )
-            made = _CapturedStep(call=fixed, values=update.values)
+            made = _CapturedStep(call, call.update, coefficients)
             self._made[id(call.stack), call.rows] = made
-            self._recorder.run(partial(self._program.step, fixed))
+            self._recorder.run(partial(self._program.step, made.call))
         else:
             made.call.samples.copy_(call.samples)
             copy_all(made.values, coefficients)
@@ -114,23 +106,22 @@ class RecordedProgram:
         return self._program.outputs(stack, rows, inputs)
 
 
-class _StaticUpdate:
-    """An update that reads its hyperparameters from static tensors."""
+class _CapturedStep:
+    """A step on static tensors. It is its own update, which reads the coefficients from ``values``."""
 
-    def __init__(self, update: StackedOptimizer, values: Sequence[Tensor]) -> None:
-        self._update, self.values = update, list(values)
+    def __init__(
+        self, call: StackedStep, update: StackedOptimizer, values: Sequence[Tensor]
+    ) -> None:
+        self._update = update
+        self.values = [tensor.clone() for tensor in values]
+        losses = torch.empty_like(call.losses)
+        self.call = call._replace(
+            samples=call.samples.clone(), losses=losses, update=self, number=0
+        )
+        self.replay: Work | None = None
 
     def apply(self, step: int, rows: int) -> None:
         self._update.apply_coefficients(self.values, rows)
 
     def apply_row(self, step: int, row: int) -> None:
         raise AssertionError("rows that are updated one by one are not recorded")
-
-
-@dataclass(kw_only=True)
-class _CapturedStep:
-    """A captured step with its static inputs."""
-
-    call: StackedStep
-    values: list[Tensor]
-    replay: Work | None = None

@@ -222,8 +222,5 @@ def same_bits(ours: Mapping[str, Tensor], theirs: Mapping[str, Tensor]) -> bool:
 
 
 def _equal_with_nan(ours: Tensor, theirs: Tensor) -> bool:
-    return (
-        ours.shape == theirs.shape
-        and torch.equal(ours.isnan(), theirs.isnan())
-        and torch.equal(ours.nan_to_num(), theirs.nan_to_num())
-    )
+    is_alike = ours.shape == theirs.shape and ours.dtype == theirs.dtype
+    return is_alike and torch.allclose(ours, theirs, rtol=0, atol=0, equal_nan=True)

@@ -15,6 +15,7 @@ from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 
 DeviceName = Literal["auto", "cpu", "cuda"]
+CPU = torch.device("cpu")
 
 
 def resolve_device(

@@ -37,9 +37,12 @@ from shoal.study.execution.validation import (
     Values,
     proves_bound,
 )
-from shoal.study.trials.records import Evaluation, Goal, Measured, hardest
+from shoal.study.spec import StudySpec
+from shoal.study.trials.records import CONFIRM, Evaluation, Goal, Measured, SearchKey, hardest
 from shoal.study.workloads.metrics import MetricAccumulator
 from shoal.study.workloads.workload import EVALUATION_BATCH, Workload
+
+Device = torch.device | str
 
 TRAIN_SAMPLES = 1024
 """Number of evenly spaced samples used for training metrics."""
@@ -78,7 +81,14 @@ class EvaluatorBase:
         UsageError: The goals do not all use the same validation metric of the workload.
     """
 
-    def __init__(self, workload: Workload, goals: Sequence[Goal], full: bool) -> None:
+    def __init__(
+        self,
+        workload: Workload,
+        goals: Sequence[Goal],
+        *,
+        full: bool = False,
+        device: Device = "cpu",
+    ) -> None:
         hardest(goals)
         split, _, self._metric = goals[0].metric.partition("/")
         if split != "val" or self._metric not in workload.metrics:
@@ -90,6 +100,7 @@ class EvaluatorBase:
         self._workload = workload
         self._goals = tuple(goals)
         self._full = full
+        self._device = torch.device(device)
         count = workload.samples("train")
         rows = min(count, TRAIN_SAMPLES)
         self._train_rows = torch.arange(rows) * count // rows
@@ -158,11 +169,23 @@ class EvaluatorBase:
         limit = DIVERGED_FACTOR * max(first, reference) if math.isfinite(first) else -math.inf
         return not (recent <= limit and math.isfinite(recent))
 
-    def _newly_met(self, memory: TrialEvaluationState, metrics: Mapping[str, Measured]) -> bool:
+    def _record(
+        self, trial: int, metrics: Mapping[str, Measured], per_sample: Mapping[str, Values]
+    ) -> bool:
+        """Note the goals that a pass met and store its outcomes. Return whether to measure all splits."""
+        memory = self._trials[trial]
         met = {n for n, goal in enumerate(self._goals) if goal.is_met_by(metrics[goal.metric])}
-        is_new = bool(met - memory.met)
+        crossed = bool(met - memory.met)
         memory.met |= met
-        return is_new
+        own = per_sample.get(self._metric)
+        if own is not None and self._is_kept(own, memory, crossed=crossed):
+            self._outcomes[trial] = [
+                PerSampleMetric(metric=f"val/{name}", values=values.astype(np.float32))
+                for name, values in per_sample.items()
+                # Other metrics are stored only if they need one bit per sample.
+                if name == self._metric or np.isin(values, (0.0, 1.0)).all()
+            ]
+        return crossed or self._full
 
     def _report_goal_metric(self, step: int, measured: Measured, diverged: bool) -> Evaluation:
         """Return the evaluation of a pass that ended early or raised."""
@@ -189,28 +212,13 @@ class EvaluatorBase:
             memory.kept[n] += 1
         return is_kept
 
-    def _outcomes_of(self, per_sample: Mapping[str, Values]) -> list[PerSampleMetric]:
-        return [
-            PerSampleMetric(metric=f"val/{name}", values=values.astype(np.float32))
-            for name, values in per_sample.items()
-            # Other metrics are stored only if they need one bit per sample.
-            if name == self._metric or np.isin(values, (0.0, 1.0)).all()
-        ]
-
 
 class TrialEvaluator(EvaluatorBase):
     """Evaluates trials of a workload that ``has_tensor_metrics``."""
 
-    def __init__(
-        self,
-        workload: Workload,
-        goals: Sequence[Goal],
-        *,
-        full: bool = False,
-        device: torch.device | None = None,
-    ) -> None:
-        super().__init__(workload, goals, full)
-        self._forward = EvaluationModel(workload, device=device)
+    def __init__(self, workload: Workload, goals: Sequence[Goal], **options: Any) -> None:
+        super().__init__(workload, goals, **options)
+        self._forward = EvaluationModel(workload, device=self._device)
         self._meter = MetricComputer(workload, self._metric, self._forward)
         self._test = None if workload.test is None else self._forward.prepared("test")
         self._train = self._forward.prepared("train", self._train_rows)
@@ -293,10 +301,7 @@ class TrialEvaluator(EvaluatorBase):
         else:
             metrics = run.whole()
         run.remember(memory, self._easiest)
-        crossed = self._newly_met(memory, metrics)
-        if reached is None and self._is_kept(run.values[self._metric], memory, crossed=crossed):
-            self._outcomes[trial] = self._outcomes_of(run.values)
-        if crossed or self._full:
+        if self._record(trial, metrics, run.values):
             metrics |= self._meter.means("test", self._test) if self._test is not None else {}
             metrics |= self._meter.means("train", self._train)
         return Evaluation(step=step, metrics=metrics, diverged=diverged)
@@ -313,16 +318,8 @@ class StreamingEvaluator(EvaluatorBase):
     Only a goal on a per-sample metric allows an early exit and stored outcomes.
     """
 
-    def __init__(
-        self,
-        workload: Workload,
-        goals: Sequence[Goal],
-        *,
-        full: bool = False,
-        device: torch.device | None = None,
-    ) -> None:
-        super().__init__(workload, goals, full)
-        self._device = device
+    def __init__(self, workload: Workload, goals: Sequence[Goal], **options: Any) -> None:
+        super().__init__(workload, goals, **options)
         self._model: nn.Module | None = None
         self._tuned: Mapping[str, float] = {}
 
@@ -370,11 +367,8 @@ class StreamingEvaluator(EvaluatorBase):
         if bound is not None:
             return self._report_goal_metric(step, Measured(bound, ">="), diverged)
         metrics = self._label("val", result)
-        crossed = self._newly_met(memory, metrics)
         values = {n: torch.cat(v).numpy() for n, v in result.per_sample.items() if n != _LOSS}
-        if self._metric in values and self._is_kept(values[self._metric], memory, crossed=crossed):
-            self._outcomes[trial] = self._outcomes_of(values)
-        if crossed or self._full:
+        if self._record(trial, metrics, values):
             if workload.test is not None:
                 metrics |= self._label("test", workload.accumulate(model, "test"))
             rows = self._train_rows.numpy()
@@ -409,6 +403,16 @@ class StreamingEvaluator(EvaluatorBase):
         metrics = {**workload.metrics, **loss}
         result = workload.accumulate(model, "val", metrics=metrics, until=is_decided)
         return result, block_loss, bound
+
+
+def create_evaluator(
+    spec: StudySpec, key: SearchKey, device: Device = "cpu"
+) -> TrialEvaluator | StreamingEvaluator:
+    """Build the fastest evaluator that supports the search's workload and curve."""
+    full = spec.budget.full and key.repeat != CONFIRM
+    is_plain = spec.resolved.has_tensor_metrics and not spec.curves[key.curve].workload_parameters
+    create = TrialEvaluator if is_plain else StreamingEvaluator
+    return create(spec.resolved, spec.goals, full=full, device=device)
 
 
 def _wilson_upper_limit(goal: float, size: float, samples: int) -> float:

@@ -32,17 +32,12 @@ from shoal.study.confirmation import (
 from shoal.study.design import draw_confirmations, draw_trials
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
-from shoal.study.execution.device import exact_arithmetic, flushed_denormals
+from shoal.study.execution.device import CPU, exact_arithmetic, flushed_denormals
 from shoal.study.execution.engine_factory import EngineFactory
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyExtended, is_full_disk
 from shoal.study.execution.search import SearchScheduler
-from shoal.study.execution.search_run import (
-    SearchBackend,
-    SearchComponents,
-    SearchRun,
-    TrialScheduler,
-)
+from shoal.study.execution.search_run import SearchBackend, SearchRun, TrialScheduler
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study, spec_from_canonical
 from shoal.study.storage.study_writer import StudyWriter
@@ -65,7 +60,7 @@ class StudyRunner:
         spec: StudySpec,
         *,
         name: str,
-        device: torch.device = torch.device("cpu"),  # noqa: B008  (a value)
+        device: torch.device = CPU,
         factory: SearchBackend | None = None,
         stopped: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -174,7 +169,9 @@ class StudyRunner:
     def _run_search(self, key: SearchKey, claim: SearchClaim, rows: StudyWriter) -> None:
         scheduler, trials = self._task(key)
         grid = self._spec.grid.points(self._spec.steps)
-        tools = SearchComponents(
+        SearchRun(
+            key=key,
+            claim=claim,
             trials=trials,
             scheduler=scheduler,
             engine=self._factory.engine(key),
@@ -182,11 +179,9 @@ class StudyRunner:
             rows=rows,
             directory=self._directory,
             stored=self._finished.load_previous(key, trials, grid),
-            void=partial(find_invalid_goals, self._spec, key)
-            if key.repeat != CONFIRM
-            else lambda *_: (),
-        )
-        SearchRun(key, tools, claim=claim, stopped=self._stopped).run()
+            void=None if key.repeat == CONFIRM else partial(find_invalid_goals, self._spec, key),
+            stopped=self._stopped,
+        ).run()
 
     def _task(self, key: SearchKey) -> tuple[TrialScheduler, Callable[[int], Trial]]:
         spec = self._spec

@@ -61,14 +61,6 @@ class SearchState(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrialOutcome:
-    """A trial's outcome for the hardest goal, with its crossing, divergence or last step."""
-
-    outcome: Outcome
-    step: int
-
-
-@dataclass(frozen=True, kw_only=True)
 class SearchResult:
     """The result of a search, independent of the order in which its trials trained.
 
@@ -85,49 +77,37 @@ class SearchResult:
     end: int
     members: int
     goals: tuple[StepsToResult, ...]
-    outcomes: tuple[TrialOutcome, ...]
+    outcomes: tuple[Outcome, ...]
     trial_steps: int
 
 
 class SearchScheduler:
     """Decide which trials to train next from the evaluations so far.
 
-    Trials may interleave freely, but each reports in grid order without gaps. ``curves`` supplies
-    earlier evaluations by trial id and is copied.
+    Trials may interleave freely, but each reports in grid order without gaps.
+
+    Attributes:
+        curves: All recorded evaluations by trial id.
 
     Raises:
         UsageError: There is no goal, or the grid does not increase from 0.
     """
 
-    def __init__(
-        self,
-        goals: Sequence[Goal],
-        budget: Budget,
-        grid: Sequence[int],
-        curves: Mapping[int, Curve] | None = None,
-    ) -> None:
+    def __init__(self, goals: Sequence[Goal], budget: Budget, grid: Sequence[int]) -> None:
         check_grid(grid)
         self.goals = tuple(easiest_first(goals))
         self.budget = budget
         self.grid: tuple[int, ...] = tuple(p for p in grid if p <= budget.steps)
         self._hardest = hardest(self.goals)
         self._rungs = rung_ends(self.grid, budget.kappa)
-        self._curves: dict[int, Curve] = {}
+        self.curves: dict[int, Curve] = {}
         self._marks: list[TrialEvents] = []
         self._plan: _Plan | None = None
-        for trial in sorted(curves or {}):
-            for evaluation in (curves or {})[trial].evaluations:
-                self.add(trial, evaluation)
-
-    @property
-    def curves(self) -> Mapping[int, Curve]:
-        """All recorded evaluations by trial id. Pass them to the constructor to copy the search."""
-        return self._curves
 
     @property
     def trial_steps(self) -> int:
         """Total optimizer steps recorded, including trials that do not count."""
-        return sum(max(curve.step, 0) for curve in self._curves.values())
+        return sum(max(curve.step, 0) for curve in self.curves.values())
 
     @property
     def finished(self) -> bool:
@@ -144,7 +124,7 @@ class SearchScheduler:
     def wanted(self) -> dict[int, int]:
         """Return the next grid point of each unfinished trial."""
         return {
-            trial: int(next_grid_point(self.grid, self._last(trial)))
+            trial: int(next_grid_point(self.grid, self.curves.get(trial, Curve()).step))
             for trial in self._current().targets
         }
 
@@ -160,7 +140,7 @@ class SearchScheduler:
                 f"Trial id {trial} is out of range: this search draws at most {self.budget.draws} "
                 "trials."
             )
-        curve = self._curves.setdefault(trial, Curve())
+        curve = self.curves.setdefault(trial, Curve())
         expected = next_grid_point(self.grid, curve.step)
         if curve.evaluations and curve.evaluations[-1].diverged:
             raise UsageError(
@@ -178,7 +158,7 @@ class SearchScheduler:
 
     def forget(self, trial: int) -> None:
         """Discard a trial's evaluations so that it restarts from step 0."""
-        self._curves.pop(trial, None)
+        self.curves.pop(trial, None)
         if trial < len(self._marks):
             self._marks[trial] = TrialEvents(NEVER, NEVER, -1)
         self._plan = None
@@ -187,23 +167,24 @@ class SearchScheduler:
         """Return the result, which is provisional while the search runs."""
         plan = self._current()
         is_over = plan.state is not SearchState.RUNNING
-        started = range(max(self._curves, default=-1) + 1)
-        curves = [
-            self._curves.get(n, Curve()) for n in started[: plan.members if is_over else None]
-        ]
+        started = range(max(self.curves, default=-1) + 1)
+        curves = [self.curves.get(n, Curve()) for n in started[: plan.members if is_over else None]]
         return SearchResult(
             state=plan.state,
             end=plan.end,
             members=plan.members,
             goals=tuple(self._goal(curves, goal, plan) for goal in self.goals),
-            outcomes=tuple(self._outcome(curve, plan.end) for curve in curves) if is_over else (),
+            outcomes=tuple(map(self.outcome, range(len(curves)))) if is_over else (),
             trial_steps=sum(max(min(c.step, plan.end), 0) for c in curves[: plan.members]),
         )
 
     def outcome(self, trial: int) -> Outcome:
         """Return a trial's outcome for the hardest goal, up to the horizon."""
-        curve = self._curves.get(trial, Curve())
-        return self._outcome(curve, self._current().end).outcome
+        curve = self.curves.get(trial, Curve())
+        crossing, diverged, _ = extract_events(curve, self._hardest, self._current().end)
+        if crossing < diverged:
+            return Outcome.REACHED
+        return Outcome.DIVERGED if diverged < NEVER else Outcome.NOT_REACHED
 
     def summary(self) -> dict[str, Any]:
         """Return the result as JSON values for the journal."""
@@ -227,17 +208,6 @@ class SearchScheduler:
             # P may still exist for an easier goal, but training stopped.
             return replace(result, reach=GoalStatus.SHORT)
         return result
-
-    def _outcome(self, curve: Curve, end: int) -> TrialOutcome:
-        crossing, diverged, last = extract_events(curve, self._hardest, end)
-        if crossing < diverged:
-            return TrialOutcome(outcome=Outcome.REACHED, step=int(crossing))
-        if diverged < NEVER:
-            return TrialOutcome(outcome=Outcome.DIVERGED, step=int(diverged))
-        return TrialOutcome(outcome=Outcome.NOT_REACHED, step=min(last, end))
-
-    def _last(self, trial: int) -> int:
-        return self._marks[trial].last if trial < len(self._marks) else -1
 
     def _mark(self, trial: int, evaluation: Evaluation) -> None:
         while len(self._marks) <= trial:

@@ -165,26 +165,6 @@ class SearchBackend(Protocol):
         ...
 
 
-@dataclass(frozen=True, kw_only=True)
-class SearchComponents:
-    """The objects that a search runs with.
-
-    Attributes:
-        trials: Maps an id to its trial.
-        stored: The search's data from before the study was extended.
-        void: Maps (trials, curves, horizon or None if short) to the void goal values.
-    """
-
-    trials: Callable[[int], Trial]
-    scheduler: TrialScheduler
-    engine: Engine
-    evaluator: SearchEvaluator
-    rows: StudyWriter
-    directory: StudyDirectory
-    stored: PreviousSearch | None = None
-    void: Callable[[Sequence[Trial], Sequence[Curve], int | None], Sequence[float]] = lambda *_: ()
-
-
 CHECKPOINT_SECONDS = 2.0
 """Minimum time between checkpoints."""
 CHECKPOINT_TIME_FRACTION = 0.05
@@ -201,23 +181,32 @@ class _TrialRun:
     is_running: bool = False
 
 
+@dataclass(kw_only=True)
 class SearchRun:
-    """Run or resume a claimed search. ``stopped`` is polled between rounds."""
+    """Run or resume a claimed search.
 
-    def __init__(
-        self,
-        key: SearchKey,
-        tools: SearchComponents,
-        *,
-        claim: SearchClaim,
-        stopped: Callable[[], bool],
-    ) -> None:
-        self.key = key
-        self._tools = tools
-        self._claim = claim
-        self._stopped = stopped
+    Attributes:
+        trials: Maps an id to its trial.
+        stopped: Polled between rounds.
+        stored: The search's data from before the study was extended.
+        void: Maps (trials, curves, horizon or None if short) to the void goal values.
+    """
+
+    key: SearchKey
+    claim: SearchClaim
+    trials: Callable[[int], Trial]
+    scheduler: TrialScheduler
+    engine: Engine
+    evaluator: SearchEvaluator
+    rows: StudyWriter
+    directory: StudyDirectory
+    stopped: Callable[[], bool]
+    stored: PreviousSearch | None = None
+    void: Callable[[Sequence[Trial], Sequence[Curve], int | None], Sequence[float]] | None = None
+
+    def __post_init__(self) -> None:
         self._runs: dict[int, _TrialRun] = {}
-        self._place = tools.directory.search(key)
+        self._place = self.directory.search(self.key)
         self._began = self._saved_at = time.monotonic()
         self._seconds_before = 0.0
         self._save_seconds = 0.0
@@ -230,15 +219,14 @@ class SearchRun:
             ClaimLost: Another process took over.
             OSError: The disk is full. Earlier rows are kept.
         """
-        tools = self._tools
         self._restore()
-        while not tools.scheduler.finished:
+        while not self.scheduler.finished:
             for round_ in self._rounds(self._wanted()):
-                self._claim.check()
+                self.claim.check()
                 self._train(round_)
-                if self._stopped():
+                if self.stopped():
                     self._save_checkpoint()
-                    self._write_row(tools.scheduler.summary(), str(Outcome.PREEMPTED))
+                    self._write_row(self.scheduler.summary(), str(Outcome.PREEMPTED))
                     return False
                 if self._checkpoint_is_due():
                     self._save_checkpoint()
@@ -251,52 +239,50 @@ class SearchRun:
 
     def _wanted(self) -> Mapping[int, int]:
         """Return the next targets, restarting any reused trial whose weights are gone."""
-        scheduler = self._tools.scheduler
         while gone := [
-            n for n in scheduler.wanted() if n in self._runs and not self._runs[n].is_running
+            n for n in self.scheduler.wanted() if n in self._runs and not self._runs[n].is_running
         ]:
             for number in gone:
-                scheduler.forget(number)
+                self.scheduler.forget(number)
                 del self._runs[number]
-        return scheduler.wanted()
+        return self.scheduler.wanted()
 
     def _rounds(self, wanted: Mapping[int, int]) -> Iterator[dict[int, int]]:
         """Split the targets into groups that the engine trains together."""
         for number in sorted(wanted.keys() - self._runs.keys()):
-            trial = self._tools.trials(number)
+            trial = self.trials(number)
             self._runs[number] = _TrialRun(trial, uuid.uuid4().hex, Curve(), is_running=True)
             self._write_trial(number)
-            self._tools.engine.admit(trial)
-        for portion in self._tools.engine.portions(sorted(wanted)):
+            self.engine.admit(trial)
+        for portion in self.engine.portions(sorted(wanted)):
             yield {number: wanted[number] for number in portion}
 
     def _stamp(self, number: int) -> dict[str, Any]:
         """Return what marks a row as this owner's, and as part of a trial's current attempt."""
-        return {"attempt": self._runs[number].attempt, "segment": self._claim.number}
+        return {"attempt": self._runs[number].attempt, "segment": self.claim.number}
 
     def _write_trial(self, number: int) -> None:
         """Record this attempt as the trial's current one."""
         trial = self._runs[number].trial
-        self._tools.rows.trial(trial, engine=self._tools.engine.name, **self._stamp(number))
+        self.rows.trial(trial, engine=self.engine.name, **self._stamp(number))
 
     def _train(self, targets: Mapping[int, int]) -> None:
-        tools = self._tools
-        before = {number: tools.engine.step(number) for number in targets}
-        tools.engine.advance(targets)
-        evaluations = tools.evaluator.evaluate_portion(tools.engine, targets)
+        before = {number: self.engine.step(number) for number in targets}
+        self.engine.advance(targets)
+        evaluations = self.evaluator.evaluate_portion(self.engine, targets)
         for number, step in targets.items():
             self._steps_trained += step - before[number]
             evaluation = evaluations[number]
             stamp = self._stamp(number)
-            tools.rows.evaluation(self.key, number, evaluation, **stamp)
+            self.rows.evaluation(self.key, number, evaluation, **stamp)
             if self.key.repeat != CONFIRM:  # Validation noise is estimated for searches only.
-                for kept in tools.evaluator.outcomes(number):
-                    tools.rows.samples(self.key, number, step, kept.metric, kept.values, **stamp)
+                for kept in self.evaluator.outcomes(number):
+                    self.rows.samples(self.key, number, step, kept.metric, kept.values, **stamp)
             self._runs[number].curve.evaluations.append(evaluation)
-            tools.scheduler.add(number, evaluation)
+            self.scheduler.add(number, evaluation)
             if evaluation.diverged:
-                tools.engine.release(number)
-                tools.evaluator.forget(number)
+                self.engine.release(number)
+                self.evaluator.forget(number)
                 self._runs[number].is_running = False
 
     def _checkpoint_is_due(self) -> bool:
@@ -314,53 +300,52 @@ class SearchRun:
                 "curve": [[e.step, dict(e.metrics), e.diverged] for e in run.curve.evaluations],
             }
             if run.is_running:
-                saved = self._tools.engine.save(number)
+                saved = self.engine.save(number)
                 entry |= {"step": saved.step, "losses": [saved.first_loss, saved.recent_loss]}
                 tensors |= {f"{number}/{name}": t for name, t in saved.tensors.items()}
             trials[str(number)] = entry
         facts = self._describe_work() | {
             "trials": trials,
-            "measuring": self._tools.evaluator.state_dict(),
+            "measuring": self.evaluator.state_dict(),
         }
         save_checkpoint(
-            self._place, SearchCheckpoint(segment=self._claim.number, facts=facts, tensors=tensors)
+            self._place, SearchCheckpoint(segment=self.claim.number, facts=facts, tensors=tensors)
         )
         self._saved_at = time.monotonic()
         self._save_seconds = self._saved_at - began
         self._write_progress(finished=False)
 
     def _restore(self) -> None:
-        tools = self._tools
         paused = load_checkpoint(self._place)
         if paused is not None and self._is_compatible(paused.facts):
             self._load_checkpoint(paused)
-        elif (stored := tools.stored) is not None:
+        elif (stored := self.stored) is not None:
             # Reuse the measurements from before the study was extended.
             self._seconds_before = float(stored.end["seconds"])
             self._steps_trained = int(stored.end["trial_steps"])
             for number, curve in stored.curves.items():
                 own = Curve(evaluations=list(curve.evaluations))
-                self._runs[number] = _TrialRun(tools.trials(number), stored.attempts[number], own)
+                self._runs[number] = _TrialRun(self.trials(number), stored.attempts[number], own)
         for number, run in self._runs.items():
             # Supersede any attempts that another owner began but never checkpointed.
             self._write_trial(number)
             for evaluation in run.curve.evaluations:
-                tools.scheduler.add(number, evaluation)
+                self.scheduler.add(number, evaluation)
 
     def _is_compatible(self, facts: Any) -> bool:
         """Return whether a checkpoint has the same engine and trial addresses."""
-        if facts["engine"] != self._tools.engine.name:
+        if facts["engine"] != self.engine.name:
             return False
         with contextlib.suppress(IndexError):  # The checkpoint has more seeds or winners.
             return all(
-                self._tools.trials(int(number)).address == entry["address"]
+                self.trials(int(number)).address == entry["address"]
                 for number, entry in facts["trials"].items()
             )
         return False
 
     def _load_checkpoint(self, paused: SearchCheckpoint) -> None:
         facts: Any = paused.facts
-        self._tools.evaluator.load_state_dict(facts["measuring"])
+        self.evaluator.load_state_dict(facts["measuring"])
         self._seconds_before, self._steps_trained = facts["seconds"], facts["trial_steps"]
         states: dict[int, dict[str, Tensor]] = {}
         for name, tensor in paused.tensors.items():
@@ -368,7 +353,7 @@ class SearchRun:
             states.setdefault(int(number), {})[rest] = tensor
         for text, entry in facts["trials"].items():
             number = int(text)
-            trial = self._tools.trials(number)
+            trial = self.trials(number)
             curve = Curve(evaluations=[_decode_evaluation(*row) for row in entry["curve"]])
             self._runs[number] = _TrialRun(trial, entry["attempt"], curve, "step" in entry)
             if "step" in entry:
@@ -377,28 +362,26 @@ class SearchRun:
                 saved = SavedTrial(
                     step=entry["step"], tensors=own, first_loss=first, recent_loss=recent
                 )
-                self._tools.engine.admit(trial, saved)
+                self.engine.admit(trial, saved)
 
     def _end(self) -> None:
-        self._claim.check()
-        tools = self._tools
+        self.claim.check()
         runs = dict(sorted(self._runs.items()))
         for number, run in runs.items():
-            outcome = tools.scheduler.outcome(number)
-            tools.rows.outcome(
+            outcome = self.scheduler.outcome(number)
+            self.rows.outcome(
                 self.key, number, outcome, max(run.curve.step, 0), **self._stamp(number)
             )
         self._write_progress(finished=True)
-        summary = tools.scheduler.summary()
+        summary = self.scheduler.summary()
         self._write_row(summary, str(summary["state"]))
         end = None if summary["state"] == "short" else summary["end"]
         # The winners of void goals are not confirmed.
-        void = tools.void(
-            [run.trial for run in runs.values()], [run.curve for run in runs.values()], end
-        )
+        trials = [run.trial for run in runs.values()]
+        void = self.void(trials, [run.curve for run in runs.values()], end) if self.void else ()
         result = self._describe_work() | {"closest": self._closest(summary), "void": list(void)}
-        tools.directory.write_end(
-            self.key, self._claim.number, result | self._count_trials() | summary
+        self.directory.write_end(
+            self.key, self.claim.number, result | self._count_trials() | summary
         )
         delete_checkpoints(self._place)
 
@@ -408,14 +391,14 @@ class SearchRun:
         if not missed or self.key.repeat == CONFIRM:
             return None
         metric = missed[0]["metric"]
-        measure, weights = self._tools.evaluator.measure, self._tools.engine.weights
+        split = metric.partition("/")[0]
         found: list[dict[str, Any]] = []
-        before = self._tools.stored.end.get("closest") if self._tools.stored is not None else None
+        before = self.stored.end.get("closest") if self.stored is not None else None
         running = sorted(number for number, run in self._runs.items() if run.is_running)
         if before and before["trial"] not in running:
             found.append(before)
         for number in running:
-            value = measure(weights(number), metric.partition("/")[0])[metric].value
+            value = self.evaluator.measure(self.engine.weights(number), split)[metric].value
             if math.isfinite(value):
                 step = self._runs[number].curve.step
                 found.append({"metric": metric, "value": value, "trial": number, "step": step})
@@ -423,17 +406,17 @@ class SearchRun:
         return min(found, key=lambda e: abs(e["value"] - missed[0]["value"]), default=None)
 
     def _write_row(self, summary: Mapping[str, Any], state: str) -> None:
-        self._tools.rows.search(
+        self.rows.search(
             self.key,
             state,
             end=summary["end"],
             draws=len(self._runs),
             goals=summary["goals"],
-            segment=self._claim.number,
+            segment=self.claim.number,
         )
 
     def _write_progress(self, *, finished: bool) -> None:
-        summary = self._tools.scheduler.summary()
+        summary = self.scheduler.summary()
         progress = {
             "finished": finished,
             "step": max([0, *(run.curve.step for run in self._runs.values())]),
@@ -442,11 +425,11 @@ class SearchRun:
             "goals": summary["goals"],
         }
         progress |= self._count_trials() | self._describe_work()
-        self._tools.directory.write_progress(self.key, self._claim.number, progress)
+        self.directory.write_progress(self.key, self.claim.number, progress)
 
     def _describe_work(self) -> dict[str, object]:
         """Return the cost so far, which checkpoints, progress files and results all hold."""
-        engine = self._tools.engine.name
+        engine = self.engine.name
         return {"engine": engine, "seconds": self._seconds, "trial_steps": self._steps_trained}
 
     def _count_trials(self) -> dict[str, int]:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial, reduce
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -52,14 +52,11 @@ class EvaluationModel:
         named = [*self._model.named_parameters(), *self._model.named_buffers()]
         names = {id(tensor): name for name, tensor in named}
         self._buffers = {name for name, _ in self._model.named_buffers()}
-        self._places: list[tuple[dict[str, Tensor | None], str, str]] = []
+        # Each tensor's dictionary in its module, its key there, and its name in the model.
+        self._places: list[tuple[dict[str, Any], str, str]] = []
         for module in self._model.modules():
-            for kind in cast(
-                "list[dict[str, Tensor | None]]", [own_parameters(module), own_buffers(module)]
-            ):
-                for key, tensor in kind.items():
-                    if tensor is not None:
-                        self._places.append((kind, key, names[id(tensor)]))
+            for kind in (own_parameters(module), own_buffers(module)):
+                self._places += [(kind, k, names[id(t)]) for k, t in kind.items() if t is not None]
         if self._device.type == "cpu":
             _pool_by_slices(self._model)
         self._writes_buffers = self._probe_buffers()
@@ -124,19 +121,16 @@ def _pool_by_slices(model: torch.nn.Module) -> None:
     """Replace small non-overlapping max pooling with maxima of slices."""
     for module in model.modules():
         if type(module) is torch.nn.MaxPool2d:
-            across = _square(module.kernel_size)
-            plain = not (module.ceil_mode or module.return_indices)
-            plain &= _square(module.padding) == 0 and _square(module.dilation) == 1
-            if plain and across in _WINDOWS and _square(module.stride) == across:
-                # Patch only this instance, and keep the attributes that a parent may read.
-                vars(module)["forward"] = partial(_maxima, across)
+            for across in _WINDOWS:
+                if _has_plain_windows(module, across):
+                    # Patch only this instance, and keep the attributes that a parent may read.
+                    vars(module)["forward"] = partial(_maxima, across)
 
 
-def _square(size: object) -> int | None:
-    if isinstance(size, tuple):
-        first, second = cast("tuple[int, int]", size)
-        return first if first == second else None
-    return cast(int, size)
+def _has_plain_windows(pool: torch.nn.MaxPool2d, across: int) -> bool:
+    sizes = {"kernel_size": across, "stride": across, "padding": 0, "dilation": 1}
+    fits = all(getattr(pool, name) in (size, (size, size)) for name, size in sizes.items())
+    return fits and not (pool.ceil_mode or pool.return_indices)
 
 
 def _maxima(across: int, images: Tensor) -> Tensor:

@@ -11,7 +11,7 @@ from shoal.study.engines.autotuning import autotune
 from shoal.study.engines.registry import build_engine
 from shoal.study.engines.task import Task
 from shoal.study.execution.device import flushed_denormals
-from shoal.study.execution.engine_factory import create_evaluator
+from shoal.study.execution.evaluation import create_evaluator
 from shoal.study.execution.search import SearchScheduler
 from shoal.study.planning.probe import one_thread, wrap_step_errors
 from shoal.study.spec import StudySpec

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -13,6 +12,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import SpaceProposal, recenter
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.spec import StudySpec
+from shoal.study.spec_file import format_toml
 
 
 def propose_spaces(
@@ -66,21 +66,9 @@ def as_toml(spec: StudySpec, folder: Path = Path()) -> str:
     assert isinstance(curves, Mapping)
     if not facts["workload_parameters"]:
         del facts["workload_parameters"]
-    lines = [f"{key} = {_value(value)}" for key, value in facts.items()]
+    text = format_toml(facts)
     for curve, entry in curves.items():
         entry["optimizer"] = relocate_reference(entry["optimizer"], spec.base, folder)
         entry.pop("optimizer_fingerprint", None)
-        lines += ["", f"[curves.{curve}]"]
-        lines += [f"{key} = {_value(value)}" for key, value in entry.items() if value]
-    return "\n".join(lines) + "\n"
-
-
-def _value(value: object) -> str:
-    """Format a TOML value. Scalars use JSON syntax and tables are inline."""
-    if isinstance(value, Mapping):
-        return (
-            "{" + ", ".join(f"{json.dumps(str(k))} = {_value(v)}" for k, v in value.items()) + "}"
-        )
-    if isinstance(value, list | tuple):
-        return "[" + ", ".join(_value(entry) for entry in value) + "]"
-    return json.dumps(value)
+        text += f"\n[curves.{curve}]\n{format_toml({k: v for k, v in entry.items() if v})}"
+    return text

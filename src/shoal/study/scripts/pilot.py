@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -85,6 +85,7 @@ def inspect_script(
     return script, facts
 
 
+@dataclass
 class Pilot:
     """Trains single trials, and keeps their results in ``journal`` for a resume.
 
@@ -93,41 +94,35 @@ class Pilot:
         check: Called between evaluations. It may raise to interrupt the pilot.
     """
 
-    def __init__(
-        self,
-        server: TrialServer,
-        script: StudiedScript,
-        journal: Path,
-        *,
-        log: Callable[[str], object],
-        check: Callable[[], object],
-    ) -> None:
-        self._server = server
-        self._script = script
-        self._journal = journal
-        self._log = log
-        self._check = check
-        self._fingerprint = script.fingerprint()
+    server: TrialServer
+    script: StudiedScript
+    journal: Path
+    log: Callable[[str], object]
+    check: Callable[[], object]
+
+    def __post_init__(self) -> None:
+        self._fingerprint = self.script.fingerprint()
         # The steps of the script's own run, if its rates change in the course of it.
         self._own_steps: int | None = None
-        self._results = {row["key"]: row for row in read(journal)} if journal.exists() else {}
+        rows = read(self.journal) if self.journal.exists() else []
+        self._results = {row["key"]: row for row in rows}
 
     def record_schedule(self, goal: Goal, global_batch: int, steps: int | None) -> None:
         """Train the script once for its own ``steps``, so that trials can have its whole schedule."""
-        script = self._script
+        script = self.script
         limit = None if steps and steps <= script.max_steps else script.max_steps
-        journal = self._journal.with_name("own_run.jsonl")
-        runs = WholeRuns(self._server, script, journal, goal.metric, lambda *_: self._check())
-        self._log(f"Pilot: training {script.path} as it is, to record its learning rates")
+        journal = self.journal.with_name("own_run.jsonl")
+        runs = WholeRuns(self.server, script, journal, goal.metric, lambda *_: self.check())
+        self.log(f"Pilot: training {script.path} as it is, to record its learning rates")
         try:
             own = runs.train_own(global_batch, limit or steps or 0, limit=limit)
         except UsageError as error:
-            self._log(
+            self.log(
                 f"Warning: {str(error).splitlines()[-1]} Until then, the script's own schedule "
                 f"spans {script.max_steps:,} steps in every trial."
             )
             return
-        self._script = replace(script, schedule=json.dumps(own.schedule))
+        self.script = replace(script, schedule=json.dumps(own.schedule))
         if not RecordedSchedule.from_dict(own.schedule).is_constant:
             self._own_steps = own.steps
 
@@ -137,7 +132,7 @@ class Pilot:
         Raises:
             UsageError: The script does not report the goal's metric, or does not reach the goal.
         """
-        script = self._script
+        script = self.script
         goal, steps = self._choose_goal(goals, global_batch)
         tuned = {global_batch: self._tune(goal, global_batch, 1.0, steps, steps)}
         if tuned[global_batch][0] == math.inf:  # Only the script's own length reached the goal.
@@ -162,7 +157,7 @@ class Pilot:
 
     def _choose_goal(self, goals: Sequence[Goal], batch: int) -> tuple[Goal, int]:
         """Train the script as it is, and return the goal that it reports and its steps to it."""
-        script = self._script
+        script = self.script
         limit = script.max_steps // 2
         goal = goals[0]
         length = self._own_steps
@@ -204,7 +199,7 @@ class Pilot:
             return self._tune_rate(goal, batch, factor, limit, None)
         found = (math.inf, factor)
         for _ in range(_MOST_LENGTHS):
-            length = min(math.ceil(_LENGTH_MARGIN * guess), self._script.max_steps)
+            length = min(math.ceil(_LENGTH_MARGIN * guess), self.script.max_steps)
             best = self._tune_rate(goal, batch, found[1], _LENGTH_MARGIN * length, length)
             found = best if best[0] < math.inf else found
             if 0.75 * guess <= best[0] <= 1.25 * guess:
@@ -222,7 +217,7 @@ class Pilot:
             nonlocal fewest
             scores: list[Score] = []
             for _, rate in pairs:
-                end = int(min(fewest - 1, limit, self._script.max_steps))
+                end = int(min(fewest - 1, limit, self.script.max_steps))
                 steps = self._train(goal, batch, rate, end, length)["steps"] or math.inf
                 scores.append((steps, 0.0))
                 fewest = min(fewest, steps)
@@ -234,17 +229,15 @@ class Pilot:
     def _train(
         self, goal: Goal, batch: int, factor: float, limit: int, length: int | None
     ) -> dict[str, Any]:
-        script = replace(self._script, lengths=((batch, length),) if length else ())
+        script = replace(self.script, lengths=((batch, length),) if length else ())
         key = repr((self._fingerprint, script.to_parameters(), goal, batch, factor))
         key = hashlib.sha256(key.encode()).hexdigest()[:16]
         known: Any = self._results.get(key)
         if known is not None and (known["steps"] or known["limit"] >= limit):
             return known if (known["steps"] or 0) <= limit else known | {"steps": None}
-        trial = ScriptTrial(
-            self._server, script, goal, global_batch=batch, lr_factor=factor, seed=0
-        )
+        trial = ScriptTrial(self.server, script, goal, global_batch=batch, lr_factor=factor, seed=0)
         with closing(trial):
-            steps = trial.train_to_goal(GRID.points(limit), self._check)
+            steps = trial.train_to_goal(GRID.points(limit), self.check)
         result = self._results[key] = {
             "key": key,
             "global_batch": batch,
@@ -255,14 +248,14 @@ class Pilot:
             "reported": sorted(trial.reported),
             "can_evaluate": trial.can_evaluate,
         }
-        self._journal.parent.mkdir(parents=True, exist_ok=True)
-        with closing(Journal(self._journal)) as journal:
+        self.journal.parent.mkdir(parents=True, exist_ok=True)
+        with closing(Journal(self.journal)) as journal:
             journal.append(result)
         outcome = f"{steps:,} steps" if steps else f"not reached in {trial.step:,} steps"
         span = f", schedule of {length:,} steps" if length else ""
-        self._log(f"Pilot: global batch {batch}{span}, lr factor {factor:g}: {outcome}")
+        self.log(f"Pilot: global batch {batch}{span}, lr factor {factor:g}: {outcome}")
         if trial.is_ambiguous and factor == 1:
-            self._log(
+            self.log(
                 f"Warning: more than one fleet.evaluate reports {goal.metric} at one step, and the study "
                 "takes the last. To choose another, give the calls different names with name=."
             )

@@ -155,6 +155,7 @@ class TrialServer:
         self._imports.close()
 
 
+@dataclass(eq=False)
 class TrialProcess:
     """A script that waits between two steps.
 
@@ -163,21 +164,13 @@ class TrialProcess:
         facts: Those of its first report.
     """
 
-    def __init__(
-        self,
-        server: TrialServer,
-        request: TrialRequest,
-        process: ChildProcess,
-        connection: Connection,
-        log: IO[bytes],
-    ) -> None:
-        self._server = server
-        self._request = request
-        self._process = process
-        self._connection = connection
-        self.log = log
-        self.step = 0
-        self.facts: Mapping[str, Any] = {}
+    server: TrialServer
+    request: TrialRequest
+    process: ChildProcess
+    connection: Connection
+    log: IO[bytes]
+    step: int = 0
+    facts: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
     def advance(
         self, step: int, *, evaluate: bool = False, save: Path | None = None, patience: int = 0
@@ -188,14 +181,14 @@ class TrialProcess:
             UsageError: The script failed or ended earlier. The message has the end of its output.
         """
         try:
-            self._connection.send(Command(step, evaluate, save, patience))
-            report: TrialReport = self._connection.recv()
+            self.connection.send(Command(step, evaluate, save, patience))
+            report: TrialReport = self.connection.recv()
         except (EOFError, ConnectionError):
             raise UsageError(self._explain_end(step)) from None
         self.step = step
         if report.facts:
             self.facts = report.facts
-            self._server.preload(report.facts)
+            self.server.preload(report.facts)
         return report
 
     def _explain_end(self, step: int) -> str:
@@ -203,7 +196,7 @@ class TrialProcess:
         self.log.seek(max(self.log.seek(0, os.SEEK_END) - 4000, 0))
         output = self.log.read().decode(errors="replace").strip() or "no output"
         *earlier, last = output.splitlines()[-_LOG_LINES:]
-        request = self._request
+        request = self.request
         batch = request.overrides.global_batch
         advice = (
             "It must train in fleet.epochs, fleet.steps or an adapter until shoal ends its loop."
@@ -221,6 +214,6 @@ class TrialProcess:
 
     def close(self) -> None:
         """End the script where it waits."""
-        self._server.end(self._process)
-        self._connection.close()
+        self.server.end(self.process)
+        self.connection.close()
         self.log.close()

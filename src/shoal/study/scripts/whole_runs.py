@@ -48,6 +48,7 @@ class WholeRun:
     schedule: dict[str, Any] | None = None
 
 
+@dataclass
 class WholeRuns:
     """Trains a script, and keeps the results in ``journal`` for a resume.
 
@@ -56,21 +57,16 @@ class WholeRuns:
         check: Receives the steps done and planned, between parts of a run. It may raise to interrupt.
     """
 
-    def __init__(
-        self,
-        server: TrialServer,
-        script: StudiedScript,
-        journal: Path,
-        metric: str,
-        check: Callable[[int, int], object] = lambda step, steps: None,
-    ) -> None:
-        self._server = server
-        self._script = script
-        self._journal = journal
-        self._metric = metric
-        self._check = check
-        self._identity = (script.fingerprint(), script.path, script.arguments, metric)
-        rows: list[Any] = read(journal) if journal.exists() else []
+    server: TrialServer
+    script: StudiedScript
+    journal: Path
+    metric: str
+    check: Callable[[int, int], object] = lambda step, steps: None
+
+    def __post_init__(self) -> None:
+        script = self.script
+        self._identity = (script.fingerprint(), script.path, script.arguments, self.metric)
+        rows: list[Any] = read(self.journal) if self.journal.exists() else []
         self._runs = {row.pop("key"): WholeRun(**row) for row in rows}
 
     def train_own(
@@ -105,26 +101,26 @@ class WholeRuns:
         key = hashlib.sha256(text.encode()).hexdigest()[:16]
         if key not in self._runs:
             self._runs[key] = self._run(overrides, batch, steps, patience)
-            with Journal(self._journal) as journal:
+            with Journal(self.journal) as journal:
                 journal.append({"key": key, **asdict(self._runs[key])})
         return self._runs[key]
 
     def _run(self, overrides: RunOverrides, batch: int, steps: int, patience: int) -> WholeRun:
-        script, is_own = self._script, overrides.schedule is None
+        script, is_own = self.script, overrides.schedule is None
         request = TrialRequest(
             directory=script.directory,
             command=(script.path, *script.arguments),
             start_seed=overrides.seed or 0,
             overrides=overrides,
-            metric=self._metric if is_own or patience else None,
+            metric=self.metric if is_own or patience else None,
             record_every=-(-steps // _RECORDED_STEPS) if is_own else 0,
         )
         reports = [TrialReport(loss=0.0)]
-        with closing(self._server.start(request)) as trial:
+        with closing(self.server.start(request)) as trial:
             while math.isfinite((last := reports[-1]).loss) and not last.has_ended:
                 if last.step >= steps and not is_own:
                     break
-                self._check(last.step, steps)
+                self.check(last.step, steps)
                 part = last.step * _PARTS // steps + 1
                 reports.append(trial.advance(-(-part * steps // _PARTS)))
             if patience and math.isfinite(last.loss):
@@ -155,7 +151,7 @@ class WholeRuns:
         rows: dict[int, Settings] = {s: row for r in reports for s, row in r.settings.items()}
         return replace(
             run,
-            value=values[self._metric] if reports[-1].metric_step >= steps else None,
+            value=values[self.metric] if reports[-1].metric_step >= steps else None,
             train_loss=sum(count * loss for count, loss in late) / sum(count for count, _ in late),
             schedule=RecordedSchedule.fit(rows, steps).to_dict() if is_own else None,
         )

@@ -22,9 +22,8 @@ from shoal.study.simulation.network import cost_messages, schedule_transfers
 from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.training import WorkerSteps
 from shoal.study.simulation.triggers import forecast_rule
-from shoal.sync.asynchronous import AsyncExchange, check_supports_async, sync_with_server
-from shoal.sync.base import Outcome, Signals, SyncRule
-from shoal.sync.conflicts import check_features, list_features
+from shoal.sync.asynchronous import AsyncExchange, sync_with_server
+from shoal.sync.base import Outcome, Signals
 from shoal.sync.policies import apply_policies, merge_momentum
 from shoal.sync.states import remap_rows
 from shoal.sync.traffic import SCORE_BYTES
@@ -219,9 +218,13 @@ class AsyncScheduler(Scheduler):
             if member.number != skip:
                 self._compute_pending([row])
 
-    def _stack_published(self) -> Tensor:
-        """Return the weights that workers last published, which are the ones to evaluate."""
-        return torch.stack([self.published[member.number] for member in self.cluster.members])
+    def _find_leader(self) -> int | None:
+        return None
+
+    def _get_output(self) -> tuple[Tensor, int | None, float]:
+        """The weights to evaluate are those that the workers last published."""
+        published = [self.published[member.number] for member in self.cluster.members]
+        return torch.stack(published), self._find_leader(), self.time
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -285,13 +288,6 @@ class SimulatedFetch(NamedTuple):
     signals: Signals
 
 
-def check_background(rule: SyncRule[Any]) -> None:
-    """Raise ``UsageError`` if the rule cannot be simulated with background rounds."""
-    check_supports_async(rule)
-    if rule.capabilities.follows_leader:
-        check_features(list_features(rule, "background"), f"{type(rule).__name__}: ")
-
-
 class AsyncLeaderScheduler(AsyncScheduler):
     """Background rounds of a rule that follows a leader.
 
@@ -301,17 +297,15 @@ class AsyncLeaderScheduler(AsyncScheduler):
     """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
-        check_background(cluster.setup.rule)
         super().__init__(cluster)
         self.snapshots: dict[int, SimulatedSnapshot] = {}
         self._fetches: dict[int, SimulatedFetch] = {}
         self._next_round: dict[int, int] = {}
 
-    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
+    def _find_leader(self) -> int | None:
         """The leader has the best published score. Without any, it is the first worker."""
         known = [(s.score, n) for n, s in self.snapshots.items() if not math.isnan(s.score)]
-        leader = self.cluster.rank(min(known)[1]) if known else 0
-        return self._stack_published(), leader, None, self.time
+        return self.cluster.rank(min(known)[1]) if known else 0
 
     def _schedule_next(self, member: SimulatedWorker) -> None:
         """Schedule steps until the next round or until a fetch completes."""
@@ -481,8 +475,8 @@ class ParameterServerScheduler(AsyncScheduler):
     Each worker pulls from and pushes to the server. Workers queue for the server's two ports.
     """
 
-    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
-        return self._stack_published(), None, self.exchange.server, self.time
+    def get_center(self) -> Tensor | None:
+        return self.exchange.server
 
     def _schedule_next(self, member: SimulatedWorker) -> None:
         row = self.cluster.members.index(member)

@@ -348,8 +348,12 @@ class Scheduler(ABC):
         """Simulate up to and including the next sync point."""
 
     @abstractmethod
-    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
-        """Return the weights to evaluate, the leader's row, the center and the virtual time."""
+    def _get_output(self) -> tuple[Tensor, int | None, float]:
+        """Return the weights to evaluate, the leader's row and the virtual time."""
+
+    def get_center(self) -> Tensor | None:
+        """Return the rule's center variable ``[1, d]``, if the workers share one."""
+        return None
 
     def run(self) -> SimulatedRun:
         """Run until the sample budget is used, no workers remain, or all have diverged."""
@@ -388,13 +392,13 @@ class Scheduler(ABC):
             return
         every = cluster.setup.evaluation_samples
         self._next_evaluation = (samples // every + 1) * every
-        x, leader, center, now = self._get_output()
+        x, leader, now = self._get_output()
         evaluation = SimulatedEvaluation(
             samples=samples,
             virtual_seconds=now,
             bytes=sum(cluster.links.counted_bytes.values()),
             steps=record.steps,
-            scores=cluster.judge.score_outputs(x, leader, center, cluster.probe),
+            scores=cluster.judge.score_outputs(x, leader, self.get_center(), cluster.probe),
         )
         record.add_evaluation(evaluation)
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from shoal.study.simulation.asynchronous import (
-    AsyncLeaderScheduler,
-    ParameterServerScheduler,
-    check_background,
-)
-from shoal.study.simulation.cluster import SimulatedCluster
+from shoal.study.simulation.asynchronous import AsyncLeaderScheduler, ParameterServerScheduler
+from shoal.study.simulation.cluster import Scheduler, SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.synchronous import SynchronousScheduler
+from shoal.sync.asynchronous import check_supports_async
+from shoal.sync.conflicts import check_features, list_features
 
 
 def simulate(setup: SimulationConfig) -> SimulatedRun:
@@ -24,13 +22,18 @@ def simulate(setup: SimulationConfig) -> SimulatedRun:
 
 def run_cluster(cluster: SimulatedCluster) -> SimulatedRun:
     """Like :func:`simulate`, for a new cluster that the caller wants to inspect afterwards."""
-    setup = cluster.setup
-    rule, trigger = setup.rule, setup.trigger
-    if trigger != "background":
-        return SynchronousScheduler(cluster).run()
-    check_background(rule)
-    if rule.center_at == "server":
-        return ParameterServerScheduler(cluster).run()
-    return (AsyncLeaderScheduler if rule.capabilities.follows_leader else SynchronousScheduler)(
-        cluster
-    ).run()
+    return create_scheduler(cluster).run()
+
+
+def create_scheduler(cluster: SimulatedCluster) -> Scheduler:
+    """Create the scheduler that the cluster's rule and trigger need."""
+    rule = cluster.setup.rule
+    if cluster.setup.trigger == "background":
+        check_supports_async(rule)
+        if rule.capabilities.follows_leader:
+            check_features(list_features(rule, "background"), f"{type(rule).__name__}: ")
+        if rule.center_at == "server":
+            return ParameterServerScheduler(cluster)
+        if rule.capabilities.follows_leader:
+            return AsyncLeaderScheduler(cluster)
+    return SynchronousScheduler(cluster)

@@ -42,13 +42,11 @@ class SynchronousScheduler(Scheduler):
         self._counts: Tensor | None = None
         self.leader = cluster.members[0].number
 
-    @property
-    def center(self) -> Tensor | None:
-        """The rule's center variable, if it has one."""
+    def get_center(self) -> Tensor | None:
         return self.exchange.server if self.exchange.has_server else self.rule.center(self.state)
 
-    def _get_output(self) -> tuple[Tensor, int | None, Tensor | None, float]:
-        return self.cluster.x, self.cluster.rank(self.leader), self.center, self.cluster.now
+    def _get_output(self) -> tuple[Tensor, int | None, float]:
+        return self.cluster.x, self.cluster.rank(self.leader), self.cluster.now
 
     def _advance(self) -> None:
         self._apply_events()
@@ -170,9 +168,9 @@ class SynchronousScheduler(Scheduler):
         self.state = outcome.state
 
     def _write(self, x: Tensor) -> None:
-        own_row = self.cluster.x
-        if x.data_ptr() != own_row.data_ptr() or x.shape != own_row.shape:
-            own_row.copy_(x)
+        own = self.cluster.x
+        if x.data_ptr() != own.data_ptr() or x.shape != own.shape:
+            own.copy_(x)
 
     def _exchange_of(self, rows: Sequence[int]) -> Stacked:
         """Create an ``Exchange`` over some rows, for hooks that send nothing."""

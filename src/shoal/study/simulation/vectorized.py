@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 import torch
@@ -101,9 +102,16 @@ class VectorizedTrainer:
         turns = 1 if self._program.shares_gradients else self._together
         self._gradients = torch.zeros((turns, stack.layout.numel), dtype=stack.layout.dtype)
         self._chunks: dict[tuple[bool, int, int], tuple[ParameterStack, StackedOptimizer]] = {}
-        self._scratch: ParameterStack | None = None
-        self._kept: Tensor | None = None
-        self._whole: StackedOptimizer | None = None
+
+    @cached_property
+    def _scratch(self) -> ParameterStack:
+        return ParameterStack(self._stack.layout, self._together, self._optimizer.slots)
+
+    @cached_property
+    def _whole(self) -> tuple[Tensor, StackedOptimizer]:
+        """A gradient for every row, and an optimizer that applies them all at once."""
+        gradients = torch.zeros_like(self._stack.parameters)
+        return gradients, self._create_optimizer(self._stack.view(0, len(gradients), gradients))
 
     @property
     def is_faster(self) -> bool:
@@ -134,10 +142,6 @@ class VectorizedTrainer:
     def _run_copied(
         self, rows: Sequence[int], left: dict[int, WorkerSteps], losses: Mapping[int, Floats]
     ) -> None:
-        if self._scratch is None:
-            self._scratch = ParameterStack(
-                self._stack.layout, self._together, self._optimizer.slots
-            )
         for index, row in enumerate(rows):
             self._scratch.copy_from(index, self._stack, row)
         self._run(rows, left, losses, self._chunk(range(len(rows)), self._scratch))
@@ -178,7 +182,7 @@ class VectorizedTrainer:
 
     @torch.no_grad()
     def gradients(self, work: Sequence[WorkerSteps]) -> tuple[Tensor, Mapping[int, Floats]]:
-        kept = self._all_gradients()[: len(work)]
+        kept = self._whole[0][: len(work)]
         losses: dict[int, Floats] = {}
         for first in range(0, len(work), self._together):
             rows = range(first, min(first + self._together, len(work)))
@@ -193,21 +197,13 @@ class VectorizedTrainer:
 
     @torch.no_grad()
     def update(self, work: Sequence[WorkerSteps], gradients: Tensor) -> None:
-        own_row = self._all_gradients()
-        if gradients.data_ptr() != own_row.data_ptr() or not gradients.is_contiguous():
-            own_row[: len(work)].copy_(gradients)
-        assert self._whole is not None
-        self._plan(self._whole, work, 1)
-        self._whole.apply(0, len(work))
+        kept, optimizer = self._whole
+        if gradients.data_ptr() != kept.data_ptr() or not gradients.is_contiguous():
+            kept[: len(work)].copy_(gradients)
+        self._plan(optimizer, work, 1)
+        optimizer.apply(0, len(work))
         for one in work:
             self._stack.steps[one.row] += 1
-
-    def _all_gradients(self) -> Tensor:
-        if self._kept is None:
-            stack = self._stack
-            self._kept = torch.zeros_like(stack.parameters)
-            self._whole = self._create_optimizer(stack.view(0, stack.capacity, self._kept))
-        return self._kept
 
     def _chunk(
         self, rows: Sequence[int], stack: ParameterStack | None = None

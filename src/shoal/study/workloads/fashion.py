@@ -16,6 +16,25 @@ SIDE = 28
 CLASSES = 10
 
 
+def create_cnn(first: int, second: int, hidden: int) -> nn.Sequential:
+    """Build two pooled 3x3 convolutions with these channels, and one hidden layer.
+
+    The weights have torch's default initialization. Studies depend on the layers and their order.
+    """
+    return nn.Sequential(
+        nn.Conv2d(1, first, 3, padding=1),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Conv2d(first, second, 3, padding=1),
+        nn.ReLU(),
+        nn.MaxPool2d(2),
+        nn.Flatten(),
+        nn.Linear(second * (SIDE // 4) ** 2, hidden),
+        nn.ReLU(),
+        nn.Linear(hidden, CLASSES),
+    )
+
+
 def fashion_cnn(
     *,
     channels: Sequence[int] = (8, 16),
@@ -38,18 +57,7 @@ def fashion_cnn(
 
     @versioned("fashion_cnn", version=1, first=first, second=second, hidden=hidden)
     def model() -> nn.Module:
-        net = nn.Sequential(
-            nn.Conv2d(1, first, 3, padding=1),
-            nn.ReLU(),
-            nn.MaxPool2d(2),
-            nn.Conv2d(first, second, 3, padding=1),
-            nn.ReLU(),
-            nn.MaxPool2d(2),
-            nn.Flatten(),
-            nn.Linear(second * (SIDE // 4) ** 2, hidden),
-            nn.ReLU(),
-            nn.Linear(hidden, CLASSES),
-        )
+        net = create_cnn(first, second, hidden)
         for layer in net:
             if isinstance(layer, nn.Conv2d | nn.Linear):
                 nn.init.kaiming_normal_(layer.weight, nonlinearity="relu")

@@ -9,7 +9,7 @@ from pathlib import Path
 from shoal._support.config import suggest
 from shoal._support.user_code import load_callable, wrap_user_errors
 from shoal.errors import UsageError
-from shoal.study.workloads.registry import REGISTRY, registered_factory
+from shoal.study.workloads.registry import REGISTRY
 from shoal.study.workloads.workload import Workload
 
 
@@ -34,9 +34,9 @@ def load_workload(
     """
     given = dict(parameters or {})
     if ":" in reference:
-        factory, preset = load_callable(reference, base, "workload"), {}
+        factory = load_callable(reference, base, "workload")
     elif reference in REGISTRY:
-        factory, preset = registered_factory(reference)
+        factory = REGISTRY[reference]
     else:
         hint = suggest(reference, sorted(REGISTRY))
         raise UsageError(
@@ -47,7 +47,6 @@ def load_workload(
     taken = signature.parameters
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in taken.values()):
         given = {key: value for key, value in given.items() if key in taken or key not in optional}
-    given = {**preset, **given}
     try:
         signature.bind(**given)
     except TypeError as error:
