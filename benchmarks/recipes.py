@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import DataLoader
 
 from benchmarks.pairing import paired
-from shoal.study.recipes.cifar10 import MEAN, STD
 from shoal.study.recipes.config import parse_command
+from shoal.study.recipes.data import MEAN, STD
 from shoal.study.recipes.libraries import require
 from shoal.study.recipes.models import cnn7
 from shoal.study.recipes.training import (

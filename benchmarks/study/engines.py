@@ -16,10 +16,9 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 
 from benchmarks.pairing import Row, paired, print_row
-from shoal.study.engines.autotuning import EngineChoice, autotune
+from shoal.study.engines.autotuning import EngineChoice, autotune, trials_of
 from shoal.study.engines.registry import EngineConfig, build_engine
 from shoal.study.engines.task import Task
-from shoal.study.engines.verification import trials_of
 from shoal.study.grid import Grid
 from shoal.study.trials.curve_spec import CurveSpec
 from shoal.study.trials.records import Trial

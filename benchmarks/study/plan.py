@@ -10,8 +10,8 @@ from pathlib import Path
 from benchmarks.pairing import Row, paired
 from shoal.cli.study import PILOT_SECONDS
 from shoal.study import load_spec, run_study
-from shoal.study.planning.pilot import run_pilots
 from shoal.study.planning.plan import plan
+from shoal.study.planning.probe import run_pilots
 
 EXAMPLES = {"quick": None, "digits": (2, 32, 256), "fashion": (16,)}
 """The batch sizes to run, in one repeat. None runs the whole study."""

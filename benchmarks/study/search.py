@@ -45,8 +45,7 @@ from shoal.study import (
 from shoal.study.directory import StudyDirectory
 from shoal.study.engines.autotuning import EngineChoice
 from shoal.study.engines.registry import EngineConfig
-from shoal.study.execution.engine_factory import EngineFactory
-from shoal.study.execution.runner import StudyRunner
+from shoal.study.execution.runner import EngineFactory, StudyRunner
 from shoal.study.run import begin
 from shoal.study.trials.records import SearchKey
 

@@ -12,9 +12,8 @@ from collections.abc import Mapping
 
 from benchmarks.pairing import Row, bounded, measured
 from shoal.study.simulation.clock import StepTimeModel
-from shoal.study.simulation.config import SimulationConfig
+from shoal.study.simulation.config import SimulationConfig, TriggerName
 from shoal.study.simulation.simulate import simulate
-from shoal.study.simulation.triggers import TriggerName
 from shoal.study.workloads.load import load_workload
 from shoal.sync import (
     EASGD,

@@ -9,7 +9,7 @@ import typer
 
 from shoal.cli import simulate
 from shoal.errors import UsageError
-from shoal.study.simulation.recipe import parse_recipe, read_recipe
+from shoal.study.simulation.config import parse_recipe, read_recipe
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

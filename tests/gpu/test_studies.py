@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 import torch
 
+from shoal.study.engines.autotuning import EngineRejection, trained, trials_of, verify_engine
 from shoal.study.engines.contract import Engine
 from shoal.study.engines.registry import EngineConfig, EngineName, build_engine
 from shoal.study.engines.task import Task
-from shoal.study.engines.verification import EngineRejection, trained, trials_of, verify_engine
 from shoal.study.execution.device import exact_arithmetic
 from shoal.study.execution.evaluation import TrialEvaluator
 from shoal.study.trials.records import Evaluation, Goal

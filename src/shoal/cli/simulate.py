@@ -36,7 +36,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     from shoal.launcher.rundir import check_writable
     from shoal.report.html import require_packages
     from shoal.study.pages.simulation import summarize_simulation, write_simulation
-    from shoal.study.simulation.recipe import read_recipe
+    from shoal.study.simulation.config import read_recipe
     from shoal.study.simulation.simulate import simulate as simulated
 
     recipe = read_recipe(path)

@@ -82,9 +82,9 @@ def plan(
 ) -> None:
     """Estimate a study's time and disk use, and check its design."""
     from shoal.study.execution.device import count_runner_slots
-    from shoal.study.planning.pilot import run_pilots
     from shoal.study.planning.plan import StudyMeasurements, format_plan, read_measurements
     from shoal.study.planning.plan import plan as planned
+    from shoal.study.planning.probe import run_pilots
 
     spec, there = _spec(study, full=full)
     known = StudyMeasurements() if there is None else read_measurements(there)
@@ -127,8 +127,7 @@ def run(
         from shoal.study.progress import StudyProgressDisplay
         from shoal.study.run import Running, run_study
         from shoal.study.scripts.originals import undoing_writes
-        from shoal.study.scripts.pilot import extend_batches
-        from shoal.study.scripts.run import CONFIRM_SEEDS, prepare_study
+        from shoal.study.scripts.pilot import CONFIRM_SEEDS, extend_batches, prepare_study
         from shoal.study.summary import summarize_study
 
         limit = math.inf if time_limit is None else parse_duration(time_limit, "--time-limit")

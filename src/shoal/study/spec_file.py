@@ -114,8 +114,9 @@ def _format_value(value: object) -> str:
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(_format_value, value)) + "]"
-    # TOML has no surrogate pairs, which JSON's ASCII form would use.
-    return json.dumps(value, ensure_ascii=False)
+    # ASCII is valid in any locale. JSON's own escapes use surrogate pairs, which TOML lacks.
+    text = json.dumps(value, ensure_ascii=False)
+    return "".join(c if c.isascii() else f"\\U{ord(c):08x}" for c in text)
 
 
 def _read_curve(name: str, table: ConfigTable, base: Path | None) -> CurveSpec:

@@ -18,10 +18,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from shoal.study.engines.contract import Engine, SavedTrial
-from shoal.study.engines.eager import EagerEngine
-from shoal.study.engines.task import Task
-from shoal.study.engines.verification import (
+from shoal.study.engines.autotuning import (
     TOLERANCE,
     copied,
     largest_difference,
@@ -29,6 +26,9 @@ from shoal.study.engines.verification import (
     trained,
     trials_of,
 )
+from shoal.study.engines.contract import Engine, SavedTrial
+from shoal.study.engines.eager import EagerEngine
+from shoal.study.engines.task import Task
 from shoal.study.trials.records import Trial
 
 MakeEngine = Callable[[Task], Engine]

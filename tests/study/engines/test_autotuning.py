@@ -10,21 +10,22 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
-from shoal.study.engines.autotuning import EngineChoice, autotune
-from shoal.study.engines.layers import LayersProgram
-from shoal.study.engines.registry import EngineConfig, build_engine
-from shoal.study.engines.stacked import StackedStep
-from shoal.study.engines.task import Task
-from shoal.study.engines.verification import (
+from shoal.study.engines.autotuning import (
+    EngineChoice,
     EngineRejection,
     ProbeTrials,
     _list_sizes,
+    autotune,
     largest_difference,
     same_bits,
     trained,
     trials_of,
     verify_engine,
 )
+from shoal.study.engines.layers import LayersProgram
+from shoal.study.engines.registry import EngineConfig, build_engine
+from shoal.study.engines.stacked import StackedStep
+from shoal.study.engines.task import Task
 from shoal.study.trials.curve_spec import CurveSpec
 from shoal.study.trials.space import Log, Space
 from shoal.study.workloads.workload import Workload, cross_entropy

@@ -14,16 +14,16 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from shoal.study.engines.contract import Engine
-from shoal.study.engines.registry import EngineConfig, build_engine
-from shoal.study.engines.task import Task
-from shoal.study.engines.verification import (
+from shoal.study.engines.autotuning import (
     EngineRejection,
     same_bits,
     trained,
     trials_of,
     verify_engine,
 )
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.registry import EngineConfig, build_engine
+from shoal.study.engines.task import Task
 from shoal.study.trials.curve_spec import OptimizerName
 from shoal.testing import engines as suite
 from tests.study.engines.tape import Tape
@@ -87,7 +87,7 @@ def test_failing_or_incorrect_capture_is_rejected(
             return lambda: None
 
     monkeypatch.setattr(
-        "shoal.study.engines.verification.build_engine",
+        "shoal.study.engines.autotuning.build_engine",
         lambda task, candidate: build_engine(task, candidate, recorder=Faulty()),
     )
     task = Task(workload=workload(mlp), curve=curve("sgd"), global_batch=6)

@@ -21,9 +21,8 @@ from shoal.study.engines.layers import (
     trace_layers,
 )
 from shoal.study.engines.parameter_stack import NotStackable, RowLayout
-from shoal.study.engines.stacked import StackedEngine
+from shoal.study.engines.stacked import StackedEngine, VmapProgram
 from shoal.study.engines.task import Task, TrialOrder
-from shoal.study.engines.vmap import VmapProgram
 from shoal.study.trials.curve_spec import CurveSpec, OptimizerName
 from shoal.study.trials.space import Integer, Log, ReverseLog, Scale, Space
 from shoal.study.workloads.workload import Workload, cross_entropy

@@ -21,7 +21,7 @@ from shoal.study.execution.device import (
     read_device,
     resolve_device,
 )
-from shoal.study.execution.engine_factory import EngineFactory
+from shoal.study.execution.runner import EngineFactory
 from shoal.study.execution.runner_pool import RunnerPool
 from shoal.study.run import begin, run_study
 from tests.study.test_run import spec
@@ -104,7 +104,7 @@ def test_engines_and_evaluations_are_on_the_device(
     directory.write_engine("sgd", 64, {**chosen, "refusals": {}, "seconds": 0.0})
     built: list[torch.device] = []
     monkeypatch.setattr(
-        "shoal.study.execution.engine_factory.build_engine",
+        "shoal.study.execution.runner.build_engine",
         lambda task, candidate: built.append(task.inputs.device),
     )
     device, key = torch.device("meta"), spec().searches()[0]

@@ -12,7 +12,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.engines.autotuning import EngineChoice, describe_platform
 from shoal.study.engines.registry import EngineConfig
 from shoal.study.engines.task import Task
-from shoal.study.execution.engine_factory import EngineFactory
+from shoal.study.execution.runner import EngineFactory
 
 X, Y = torch.rand(64, 3, generator=torch.Generator().manual_seed(0)), torch.arange(64) % 2
 HERE = describe_platform(torch.device("cpu"))
@@ -69,7 +69,7 @@ def test_engine_from_another_platform_is_verified_and_reused(
     first, here = (choice for _, choice in sorted(notes(tmp_path).items()))
     assert (first.made_with, here.made_with) == ("another torch", HERE)
     assert bool(here.candidate.sizes) is (engine == "layers"), "found by the check"
-    monkeypatch.setattr("shoal.study.execution.engine_factory.revalidate", None)
+    monkeypatch.setattr("shoal.study.execution.runner.revalidate", None)
     assert engine_of(tmp_path, study()) == engine, "and is not looked at again"
 
 
@@ -86,7 +86,7 @@ def test_concurrent_choice_from_another_platform_is_verified(
             made_with=HERE,
         )
 
-    monkeypatch.setattr("shoal.study.execution.engine_factory.autotune", slower)
+    monkeypatch.setattr("shoal.study.execution.runner.autotune", slower)
     assert engine_of(tmp_path, study(nn.Dropout(0.5))) == "pool"
     first, here = (choice for _, choice in sorted(notes(tmp_path).items()))
     assert (first.made_with, here.made_with) == ("another torch", HERE)

@@ -11,11 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from shoal.errors import UsageError
+from shoal.study.engines.autotuning import trials_of
 from shoal.study.engines.registry import EngineConfig, build_engine
 from shoal.study.engines.task import Task
-from shoal.study.engines.verification import trials_of
-from shoal.study.execution.evaluation import KEPT_POINTS, TrialEvaluator
-from shoal.study.execution.validation import BLOCK_SAMPLES
+from shoal.study.execution.evaluation import BLOCK_SAMPLES, KEPT_POINTS, TrialEvaluator
 from shoal.study.trials.curve_spec import CurveSpec
 from shoal.study.trials.records import Goal, Measured
 from shoal.study.trials.space import Log, Space

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn import functional
 
-from shoal.study.execution.validation import EvaluationModel
+from shoal.study.execution.evaluation import EvaluationModel
 from shoal.study.workloads.workload import Workload, cross_entropy
 
 SAMPLES = 20

@@ -33,16 +33,23 @@ from shoal.study import (
 from shoal.study.design import assumed_steps
 from shoal.study.directory import StudyDirectory
 from shoal.study.execution.evaluation import KEPT_POINTS
-from shoal.study.planning.pilot import PilotSearch, run_pilots
 from shoal.study.planning.plan import (
     StudyMeasurements,
     StudyPlan,
     format_plan,
+    needed_for_loss,
+    needed_val_samples,
     plan,
     read_measurements,
 )
-from shoal.study.planning.probe import InitialError, evaluation_seconds, initial_error, step_seconds
-from shoal.study.planning.warnings import needed_for_loss, needed_val_samples
+from shoal.study.planning.probe import (
+    InitialError,
+    PilotSearch,
+    evaluation_seconds,
+    initial_error,
+    run_pilots,
+    step_seconds,
+)
 from shoal.study.run import begin, run_study
 from shoal.study.storage.study_writer import StudyWriter, pack_samples
 from shoal.study.trials.records import Evaluation, Measured

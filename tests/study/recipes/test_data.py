@@ -9,8 +9,7 @@ import torch
 from PIL import Image
 
 from shoal.errors import UsageError
-from shoal.study.recipes.cifar10 import MEAN, STD
-from shoal.study.recipes.data import IGNORED, READERS
+from shoal.study.recipes.data import IGNORED, MEAN, READERS, STD
 from shoal.study.recipes.libraries import require
 from shoal.study.recipes.smoke_data import SAMPLES, write_smoke_data
 

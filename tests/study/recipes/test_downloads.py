@@ -13,7 +13,7 @@ import torch
 from PIL import Image
 
 from shoal.errors import UsageError
-from shoal.study.recipes import cifar10
+from shoal.study.recipes import data as readers
 from shoal.study.recipes.data import READERS
 from shoal.study.recipes.smoke_data import write_smoke_data
 
@@ -107,7 +107,7 @@ def test_cifar_versions_are_equal_and_verified_by_content(tmp_path, monkeypatch)
     for name, batch in read_batches(tmp_path / "python").items():
         raw = np.column_stack([np.uint8(batch["labels"]), batch["data"]]).tobytes()
         (binary / f"{name}.bin").write_bytes(raw)
-        monkeypatch.setitem(cifar10._SHA1, name, cifar10.hashlib.sha1(raw).hexdigest())
+        monkeypatch.setitem(readers._SHA1, name, readers.hashlib.sha1(raw).hexdigest())
         # The official files have this protocol, and NumPy 1's module names.
         old = pickle.dumps(batch, 2).replace(b"numpy._core", b"numpy.core")
         (tmp_path / "python/cifar-10-batches-py" / name).write_bytes(old)

@@ -7,8 +7,13 @@ from torch import nn
 
 from shoal.errors import UsageError
 from shoal.study.simulation.faults import FaultInjector, WorkerFault
-from shoal.study.simulation.training import EagerTrainer, OptimizerConfig, ReplicaStack, WorkerSteps
-from shoal.study.simulation.vectorized import VectorizedTrainer
+from shoal.study.simulation.training import (
+    EagerTrainer,
+    OptimizerConfig,
+    ReplicaStack,
+    VectorizedTrainer,
+    WorkerSteps,
+)
 from shoal.study.workloads.workload import Workload, cross_entropy
 
 WORKERS, BATCH = 7, 4

@@ -9,7 +9,7 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.study.simulation.clock import StepTimeModel, WorkerClock
-from shoal.study.simulation.triggers import PeriodStart, plan_fixed, plan_total_count
+from shoal.study.simulation.synchronous import PeriodStart, plan_fixed, plan_total_count
 
 
 def workers_of(slowdowns, *, pace, starts=None, kill_time=None):

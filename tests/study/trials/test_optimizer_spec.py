@@ -17,7 +17,7 @@ from shoal.study.engines.task import Task
 from shoal.study.recipes.config import Recipe
 from shoal.study.recipes.training import create_optimizer, train
 from shoal.study.simulation.cluster import SimulatedCluster
-from shoal.study.simulation.recipe import parse_recipe
+from shoal.study.simulation.config import parse_recipe
 from shoal.study.simulation.simulate import run_cluster
 from shoal.study.spec_file import spec_from, spec_from_canonical
 from shoal.study.workloads.load import load_workload

@@ -31,10 +31,9 @@ from shoal.study import (
     cross_entropy,
 )
 from shoal.study.engines import eager
-from shoal.study.engines.autotuning import autotune
+from shoal.study.engines.autotuning import autotune, trials_of
 from shoal.study.engines.eager import EagerEngine
 from shoal.study.engines.task import Task
-from shoal.study.engines.verification import trials_of
 from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator
 from shoal.study.execution.search_run import SearchCheckpoint, load_checkpoint, save_checkpoint
 from shoal.study.run import run_study

@@ -34,7 +34,7 @@ from shoal.reproduce.result import describe_environment
 from shoal.study.recipes.config import Recipe
 from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
-from shoal.study.simulation.recipe import parse_recipe
+from shoal.study.simulation.config import parse_recipe
 from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import format_toml, spec_from
 

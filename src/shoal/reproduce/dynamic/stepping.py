@@ -13,7 +13,7 @@ from shoal.reproduce.problems.digits_mlp import StackedMLP, losses
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate, StepRate
 from shoal.scaling.schedules import Schedule
-from shoal.study.engines.optimizers import StackedOptimizer
+from shoal.study.engines.parameter_stack import StackedOptimizer
 
 
 def create_sgd(model: nn.Module, settings: Settings) -> torch.optim.SGD:

@@ -13,8 +13,7 @@ from shoal.errors import DivergedError
 from shoal.reproduce.claims import Settings
 from shoal.reproduce.leader.methods import MODELS
 from shoal.study.simulation.cluster import SimulatedCluster
-from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.recipe import parse_recipe
+from shoal.study.simulation.config import SimulationConfig, parse_recipe
 from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.simulate import create_scheduler
 from shoal.study.workloads.workload import Workload

@@ -11,9 +11,8 @@ from shoal.study.engines.cuda_graphs import CudaGraphRecorder, GraphRecorder, Re
 from shoal.study.engines.eager import EagerEngine
 from shoal.study.engines.layers import LayersProgram
 from shoal.study.engines.parameter_stack import NotStackable, RowLayout
-from shoal.study.engines.stacked import StackedEngine, StackedProgram
+from shoal.study.engines.stacked import StackedEngine, StackedProgram, VmapProgram
 from shoal.study.engines.task import Task
-from shoal.study.engines.vmap import VmapProgram
 
 EngineName = Literal["pool", "vmap", "layers"]
 

@@ -1,29 +1,38 @@
-"""Schedule trials onto the rows of parameter stacks.
+"""Schedule trials onto the rows of parameter stacks, and train any model on them with vmap.
 
 A program call trains the first rows of one stack. Trials are swapped only to bring those with
 remaining steps together. The row count is rounded up, with zero rows as padding, to a size that was
 verified to give bit-identical results.
+
+In-place buffer updates, such as running statistics, are applied to the stack. Dropout and
+data-dependent branches raise. Silent differences, such as a buffer reassigned in ``forward``, are
+caught by verification against eager training.
 """
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch.func import functional_call, grad_and_value, vmap
 
+from shoal._support.torch_internals import copy_all
 from shoal.errors import UsageError
 from shoal.study.engines.contract import SavedTrial
-from shoal.study.engines.optimizers import (
+from shoal.study.engines.parameter_stack import (
     SLOTS,
     GradientConsumer,
+    ParameterStack,
     RowHyperparameters,
+    RowLayout,
     StackedOptimizer,
+    initial_tensors,
 )
-from shoal.study.engines.parameter_stack import ParameterStack, RowLayout, initial_tensors
-from shoal.study.engines.task import EngineBase, Task
+from shoal.study.engines.task import BatchTask, EngineBase, Task
 from shoal.study.trials.records import Trial
 
 _PLANNED_INDICES = 2**17
@@ -227,3 +236,42 @@ class StackedEngine(EngineBase):
         for row, column in enumerate(losses.T.tolist()):
             if row in progress:
                 progress[row].record(column)
+
+
+class VmapProgram:
+    """Computes the gradients of all rows with ``torch.func``."""
+
+    shares_gradients = False
+
+    def __init__(self, task: BatchTask, layout: RowLayout) -> None:
+        self._task = task
+        model = task.initial(0)
+        # Attention, for example, has no batching rule. The result is still correct.
+        warnings.filterwarnings("ignore", "There is a performance drop", UserWarning, r"torch\.")
+
+        def loss(
+            trained: dict[str, Tensor], others: dict[str, Tensor], x: Tensor, y: Tensor
+        ) -> Tensor:
+            return task.mean_loss(functional_call(model, (trained, others), (x,)), y)
+
+        self._each = vmap(grad_and_value(loss), in_dims=(0, 0, 0, 0), randomness="error")
+        self._names = list(layout.slices)
+
+    def step(self, call: StackedStep) -> None:
+        task, stack, rows = self._task, call.stack, call.rows
+        x = task.inputs.index_select(0, call.samples)
+        y = task.targets.index_select(0, call.samples)
+        gradients, values = self._each(
+            {n: v[:rows] for n, v in stack.parameter_views.items()},
+            {n: v[:rows] for n, v in stack.buffers.items()},
+            x.view(rows, task.global_batch, *x.shape[1:]),
+            y.view(rows, task.global_batch, *y.shape[1:]),
+        )
+        written = [stack.gradient_views[name][:rows] for name in self._names]
+        copy_all(written, [cast(dict[str, Tensor], gradients)[name] for name in self._names])
+        call.losses.copy_(values)
+        call.update.apply(call.number, rows)
+
+    def outputs(self, stack: ParameterStack, rows: int, inputs: Tensor) -> Tensor | None:
+        """Return None, because evaluating one model at a time is faster."""
+        return None

@@ -1,4 +1,4 @@
-"""Design the study of a script: find its length, batch sizes and ranges of learning rates."""
+"""Resume the study of a script, or design one: find its length, batch sizes and learning rates."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
 
 from shoal._support.journal import Journal, read
 from shoal.distributed.control.metric_names import name_metric
@@ -22,10 +23,11 @@ from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.analysis.results import StudyAnalysis
 from shoal.study.grid import Grid
 from shoal.study.rate_search import Score, tune
-from shoal.study.scripts.engine import ScriptTrial
+from shoal.study.scripts.engine import ScriptTrial, start_server
 from shoal.study.scripts.process import TrialRequest, TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
 from shoal.study.spec import StudySpec
+from shoal.study.spec_file import open_study
 from shoal.study.studied_script import StudiedScript, fingerprint_files
 from shoal.study.trials.curve_spec import SCRIPT, CurveSpec
 from shoal.study.trials.records import Budget, Goal
@@ -326,3 +328,56 @@ def extend_batches(spec: StudySpec, analysis: StudyAnalysis) -> StudySpec | None
         global_batches=tuple(sorted([*spec.global_batches, batch])),
         curves={SCRIPT: replace(curve, spaces={**curve.spaces, batch: space})},
     )
+
+
+CONFIRM_SEEDS = 5
+
+
+def prepare_study(
+    path: Path,
+    arguments: Sequence[str],
+    goal: str,
+    directory: Path,
+    *,
+    max_steps: int | None,
+    trials: int | None,
+    device: str,
+    log: Callable[[str], object],
+    check: Callable[[], object],
+) -> StudySpec:
+    """Return the study of this command in ``directory``, or else design one with a pilot.
+
+    Raises:
+        UsageError: The directory holds another study, or the script does not meet the goal.
+    """
+    goals = list_goals(goal)
+    if (directory / "study.json").exists():
+        _, spec = open_study(directory)
+        script = spec.script
+        if (
+            script is None
+            or (script.directory / script.path).resolve() != path.resolve()
+            or script.arguments != tuple(arguments)
+            or spec.goals[0] not in goals
+            or max_steps not in (None, script.max_steps)
+        ):
+            raise UsageError(
+                f"{directory} holds the study of another command or goal. Resume that with `shoal study "
+                f"run {directory}`, or choose another directory with --out."
+            )
+        return _set_trials(spec, trials)
+    with closing(start_server(torch.device(device))) as server:
+        script, facts = inspect_script(server, path, arguments, max_steps)
+        pilot = Pilot(server, script, directory / "pilot.jsonl", log=log, check=check)
+        pilot.record_schedule(goals[0], facts["global_batch"], facts["steps"])
+        return _set_trials(pilot.design(goals, facts["global_batch"]), trials)
+
+
+def _set_trials(spec: StudySpec, trials: int | None) -> StudySpec:
+    if trials is None:
+        return spec
+    if trials < spec.budget.feasible:
+        raise UsageError(
+            f"--trials must be at least {spec.budget.feasible} for this study, got {trials}."
+        )
+    return replace(spec, budget=replace(spec.budget, feasible=trials, draws=4 * trials))

@@ -16,12 +16,16 @@ import torch
 from torch import Tensor
 
 from shoal.study.simulation.clock import EventQueue, Floats
-from shoal.study.simulation.cluster import Scheduler, SimulatedCluster, SimulatedWorker
+from shoal.study.simulation.cluster import (
+    Scheduler,
+    SimulatedCluster,
+    SimulatedWorker,
+    forecast_rule,
+)
 from shoal.study.simulation.config import ClusterEvent
 from shoal.study.simulation.network import cost_messages, schedule_transfers
 from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.training import WorkerSteps
-from shoal.study.simulation.triggers import forecast_rule
 from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import Outcome, Signals
 from shoal.sync.policies import apply_policies, merge_momentum

@@ -4,31 +4,38 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
+from torch.func import functional_call
 
 from shoal.data import Order
 from shoal.data.order import Indices
 from shoal.errors import DivergedError, UsageError
+from shoal.study.engines.eager import load_weights
 from shoal.study.engines.parameter_stack import NotStackable
 from shoal.study.simulation.clock import Floats, WorkerClock
 from shoal.study.simulation.config import ClusterEvent, SimulationConfig
-from shoal.study.simulation.evaluation import ReplicaEvaluator
 from shoal.study.simulation.faults import FaultInjector
 from shoal.study.simulation.leases import ShardedSampler, SharedSampler
 from shoal.study.simulation.network import LINKS, NetworkState, TransferTiming
 from shoal.study.simulation.record import SimulatedEvaluation, SimulatedRun, SimulatedWorkerRecord
-from shoal.study.simulation.training import EagerTrainer, ReplicaStack, WorkerSteps
-from shoal.study.simulation.vectorized import VectorizedTrainer
-from shoal.sync.base import ScoreName
+from shoal.study.simulation.training import (
+    EagerTrainer,
+    ReplicaStack,
+    VectorizedTrainer,
+    WorkerSteps,
+)
+from shoal.sync.base import ScoreName, Signals, SyncRule
 from shoal.sync.groups import even_groups, rebalance_groups
+from shoal.sync.policies import recompute_statistics
 from shoal.sync.scoring import resolve_score
 from shoal.sync.stacked import Stacked
+from shoal.sync.states import Counters
 from shoal.sync.traffic import TransferRecord
 
 _PROBE_SEED = 20190527
@@ -412,3 +419,191 @@ class Scheduler(ABC):
         """Record a message that the rule does not send itself, and take the pending transfers."""
         self.exchange.traffic.add(TransferRecord(kind="send", workers=(source, target), size=size))
         return self.exchange.traffic.take()
+
+
+_BATCH = 1024
+_STATISTICS_BATCH = 64
+
+
+class ReplicaEvaluator:
+    """Computes losses and metrics for flat parameter vectors."""
+
+    def __init__(self, setup: SimulationConfig, stack: ReplicaStack) -> None:
+        self._setup = setup
+        self._workload = setup.workload
+        self._stack = stack
+        self._model = setup.workload.build(0).eval()
+
+    def metrics(
+        self, vector: Tensor, buffers: Mapping[str, Tensor], split: str
+    ) -> dict[str, float]:
+        """Return the mean of each metric over ``split``."""
+        if not self._workload.has_tensor_metrics:
+            # Many whole-set metrics reject the outputs of a diverged model.
+            if not bool(torch.isfinite(vector).all()):
+                return dict.fromkeys(self._workload.metrics, math.nan)
+            return self._workload.evaluate(self._load(vector, buffers), split)
+        return self._average(self._workload.metrics, vector, buffers, *self._workload.split(split))
+
+    def loss(
+        self, vector: Tensor, buffers: Mapping[str, Tensor], samples: Indices | None = None
+    ) -> float:
+        """Return the mean loss on the given training samples, or on the validation set if None."""
+        split = "val" if samples is None else "train"
+        if not self._workload.is_stackable:
+            return self._workload.mean_loss(self._load(vector, buffers), split, samples)
+        x, y = self._workload.split(split)
+        if samples is not None:
+            rows = torch.from_numpy(samples)
+            x, y = x.index_select(0, rows), y.index_select(0, rows)
+        return self._average({"loss": self._workload.loss}, vector, buffers, x, y)["loss"]
+
+    def recomputed(
+        self, vector: Tensor, buffers: Mapping[str, Tensor], samples: Indices
+    ) -> dict[str, Tensor]:
+        """Return the buffers with BatchNorm statistics recomputed on training samples."""
+        model, workload = self._load(vector, buffers), self._workload
+        batches = workload.batches("train", samples, size=_STATISTICS_BATCH)
+        return {**buffers, **recompute_statistics(model, batches, workload.predict)}
+
+    def _load(self, vector: Tensor, buffers: Mapping[str, Tensor]) -> nn.Module:
+        return load_weights(self._model, self._stack.named(vector, buffers))
+
+    def losses(self, vectors: Tensor, samples: Sequence[Indices | None]) -> list[float]:
+        """Return the loss of each row of ``vectors``, using that row's samples and buffers."""
+        return [
+            self.loss(vector, self._stack.row_buffers(row), chosen)
+            for row, (vector, chosen) in enumerate(zip(vectors, samples, strict=True))
+        ]
+
+    @torch.no_grad()
+    def _average(
+        self,
+        functions: Mapping[str, Any],
+        vector: Tensor,
+        buffers: Mapping[str, Tensor],
+        x: Tensor,
+        y: Tensor,
+    ) -> dict[str, float]:
+        """Return the means of per-sample functions of the model's outputs."""
+        weights = dict(self._stack.named(vector, buffers))
+        sums = dict.fromkeys(functions, 0.0)
+        for part, wanted in zip(x.split(_BATCH), y.split(_BATCH), strict=True):
+            output = functional_call(self._model, weights, (part,))
+            for name, function in functions.items():
+                sums[name] += float(function(output, wanted).double().sum())
+        return {name: total / len(x) for name, total in sums.items()}
+
+    def score_outputs(
+        self, x: Tensor, leader: int | None, center: Tensor | None, probe: Indices
+    ) -> dict[str, dict[str, float]]:
+        """Evaluate the configured output models: leader, mean, near_best, best and center.
+
+        Returns:
+            ``{model: {metric: value}}`` for weights ``[p, d]``, a leader row and a center ``[1, d]``.
+        """
+        setup = self._setup
+
+        def score(vector: Tensor, rows: list[int]) -> dict[str, float]:
+            # Floating-point buffers are averaged over the rows. Integer ones come from the first.
+            buffers = {
+                name: stacked[rows].mean(0) if stacked.is_floating_point() else stacked[rows][0]
+                for name, stacked in self._stack.buffers.items()
+            }
+            if buffers and setup.rule.statistics_policy == "recompute":
+                buffers = self.recomputed(vector, buffers, probe)
+            return self.metrics(vector, buffers, setup.split)
+
+        def score_mean(rows: list[int]) -> dict[str, float]:
+            return score(x[rows].double().mean(0).to(x.dtype), rows)
+
+        everyone = list(range(len(x)))
+        result: dict[str, dict[str, float]] = {}
+        if "leader" in setup.models and leader is not None:
+            result["leader"] = score(x[leader], [leader])
+        if "mean" in setup.models:
+            result["mean"] = score_mean(
+                [row for row in everyone if x[row].isfinite().all()] or everyone
+            )
+        if "near_best" in setup.models:
+            losses = self.losses(x, [probe] * len(x))
+            limit = min(filter(math.isfinite, losses), default=-math.inf) + setup.margin
+            result["near_best"] = score_mean(
+                [row for row in everyone if losses[row] <= limit] or everyone
+            )
+        if "best" in setup.models:
+            each = [score(x[row], [row]) for row in everyone]
+            key = setup.target[0] if setup.target else next(iter(each[0]))
+            sign = -1 if getattr(self._workload.metrics[key], "larger_is_better", False) else 1
+            finite = [scores for scores in each if math.isfinite(scores[key])]
+            result["best"] = min(finite, key=lambda scores: sign * scores[key], default=each[0])
+        if "center" in setup.models and center is not None:
+            result["center"] = score(center[0], everyone)
+        return result
+
+
+_COMMIT_STEPS = 64
+"""Steps between sample commits for a rule without rounds."""
+
+_MAX_STEPS = 1_000_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class RuleForecast:
+    """What a rule will do until its next round.
+
+    Attributes:
+        steps: Steps until the round.
+        passive_steps: How many leading steps the rule only observes.
+        reduces: The next step exchanges gradients. ``steps`` is then 1.
+        moves_before: ``before_step`` changes the weights.
+        updates_state: ``rest`` changes the state.
+    """
+
+    steps: int
+    passive_steps: int
+    reduces: bool = False
+    moves_before: bool = False
+    updates_state: bool = False
+
+
+def forecast_rule(
+    rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked
+) -> RuleForecast:
+    """Dry-run the rule until its next round, without side effects."""
+    if _reduces_next_step(rule, state, x, exchange):
+        return RuleForecast(steps=1, passive_steps=0, reduces=True)
+    passive_steps, moves_before, updates_state = 0, False, False
+    for step in range(1, _MAX_STEPS + 1):
+        prepared = rule.before_step(state, x)
+        is_passive = prepared[0] is x and prepared[1] is state
+        moves_before = moves_before or prepared[0] is not x
+        state = rule.observe(state, Signals())
+        is_due = rule.is_due(state) if rule.period is not None else step >= _COMMIT_STEPS
+        if not is_due and not updates_state and not moves_before:
+            rested = rule.rest(state, x, exchange)
+            is_passive = is_passive and rested.x is x
+            updates_state = rested.state is not state
+        if is_passive and not updates_state and passive_steps == step - 1:
+            passive_steps = step
+        if is_due:
+            return RuleForecast(
+                steps=step,
+                passive_steps=passive_steps,
+                moves_before=moves_before,
+                updates_state=updates_state,
+            )
+    raise UsageError(
+        f"Sync rule {rule.name} has no round within {_MAX_STEPS} steps. Lower sync_every."
+    )
+
+
+def _reduces_next_step(rule: SyncRule[Any], state: Counters, x: Tensor, exchange: Stacked) -> bool:
+    """Return whether the rule exchanges gradients in the next step."""
+    if not rule.reduces_gradients:
+        return False
+    if rule.period is None:
+        return True
+    # A periodic rule may reduce gradients during warmup. Afterwards it returns its input.
+    aside = Stacked(exchange.workers)
+    return rule.reduce_gradients(state, x, aside, Signals())[0] is not x

@@ -1,27 +1,30 @@
-"""Simulate synchronous rounds under the fixed or total-count trigger."""
+"""Simulate synchronous rounds under the fixed or total-count trigger.
+
+Under ``fixed``, the round starts when every worker has taken ``sync_every`` steps. Under
+``total-count``, steps are summed over workers. When the sum reaches its target, each worker
+finishes its current step, so no worker waits longer than one step.
+
+Source: Teng et al. 2019, Algorithm 1: p workers sync whenever p times the period divides the total
+step count.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.study.simulation.cluster import Scheduler, SimulatedCluster
+from shoal.errors import UsageError
+from shoal.study.simulation.clock import Floats, WorkerClock
+from shoal.study.simulation.cluster import RuleForecast, Scheduler, SimulatedCluster, forecast_rule
 from shoal.study.simulation.config import ClusterEvent
 from shoal.study.simulation.network import TransferTiming, schedule_transfers
 from shoal.study.simulation.training import WorkerSteps
-from shoal.study.simulation.triggers import (
-    PeriodResult,
-    PeriodStart,
-    RuleForecast,
-    forecast_rule,
-    plan_fixed,
-    plan_total_count,
-)
 from shoal.sync.base import Outcome, Signals
 from shoal.sync.conflicts import Feature, check_features
 from shoal.sync.policies import AuxiliaryState, apply_policies
@@ -386,3 +389,90 @@ class PeriodPlanner:
             return
         if forecast.reduces or forecast.moves_before or forecast.updates_state:
             check_features({Feature.LOCKSTEP_RULE, Feature.TOTAL_COUNT}, f"{setup.rule.name}: ")
+
+
+_FIRST_GUESS_STEPS = 8
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeriodStart:
+    """A worker at time ``start`` with ``done`` steps completed, to be killed at time ``kill_time``."""
+
+    clock: WorkerClock
+    start: float
+    done: int
+    kill_time: float = math.inf
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeriodResult:
+    """The steps a worker completed in a period, and the time at which it stopped or was killed."""
+
+    steps: int
+    stop: float
+    killed: bool = False
+
+
+def plan_fixed(workers: Mapping[int, PeriodStart], sync_every: int) -> dict[int, PeriodResult]:
+    """Run each worker for ``sync_every`` steps."""
+    result: dict[int, PeriodResult] = {}
+    for number, worker in workers.items():
+        ends = worker.clock.ends(worker.start, first=worker.done, steps=sync_every)
+        result[number] = _end_period(worker, ends)
+    return result
+
+
+def plan_total_count(workers: Mapping[int, PeriodStart], target: int) -> dict[int, PeriodResult]:
+    """Run workers until their steps sum to ``target``, then let each finish its current step.
+
+    A killed worker's completed steps still count, and the target does not shrink.
+
+    Raises:
+        UsageError: every worker is killed before the target is reached.
+    """
+    ends, due = _until_total(workers, target)
+    result: dict[int, PeriodResult] = {}
+    for number, worker in workers.items():
+        by_then = int(np.searchsorted(ends[number], due, side="right"))
+        at_rest = by_then > 0 and ends[number][by_then - 1] == due
+        wanted = by_then if at_rest else by_then + 1
+        if wanted > len(ends[number]):
+            ends[number] = worker.clock.ends(worker.start, first=worker.done, steps=wanted)
+        result[number] = _end_period(worker, ends[number][:wanted])
+    return result
+
+
+def _until_total(
+    workers: Mapping[int, PeriodStart], target: int
+) -> tuple[dict[int, Floats], float]:
+    """Return enough step end times to include the ``target``-th overall, and its time."""
+    steps = {n: max(_FIRST_GUESS_STEPS, 2 * target // len(workers) // 3) for n in workers}
+    while True:
+        ends = {
+            n: worker.clock.ends(worker.start, first=worker.done, steps=steps[n])
+            for n, worker in workers.items()
+        }
+        # These include every step that ends by ``known``. Killed workers take no more steps.
+        growing = {n: float(e[-1]) for n, e in ends.items() if e[-1] <= workers[n].kill_time}
+        known = min(growing.values(), default=math.inf)
+        counted = np.sort(
+            np.concatenate([e[e <= min(known, workers[n].kill_time)] for n, e in ends.items()])
+        )
+        if len(counted) >= target:
+            return ends, float(counted[target - 1])
+        if not growing:
+            raise UsageError(
+                f"All workers were killed after {len(counted)} of the {target} steps needed for "
+                "a total-count round. Remove a kill or lower sync_every."
+            )
+        for n, last in growing.items():
+            if last <= known:
+                steps[n] *= 2
+
+
+def _end_period(worker: PeriodStart, ends: Floats) -> PeriodResult:
+    stop = float(ends[-1]) if len(ends) else worker.start
+    if stop <= worker.kill_time:
+        return PeriodResult(steps=len(ends), stop=stop)
+    lived = int(np.searchsorted(ends, worker.kill_time, side="right"))
+    return PeriodResult(steps=lived, stop=worker.kill_time, killed=True)
