@@ -9,9 +9,8 @@ import pytest
 import torch
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.claims import Claim, resolve
 from shoal.reproduce.jobs import TrainingJob
-from shoal.reproduce.paper import Experiment, Paper, load_paper
+from shoal.reproduce.paper import Claim, Experiment, Paper, load_paper, resolve
 from tests.reproduce.support import run
 
 

@@ -6,8 +6,7 @@ import pytest
 
 from shoal.errors import ResumableStop
 from shoal.reproduce import runs
-from shoal.reproduce.claims import Claim
-from shoal.reproduce.paper import Experiment, Paper
+from shoal.reproduce.paper import Claim, Experiment, Paper
 from tests.reproduce.support import run
 
 

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from shoal.reproduce.progress import ProgressMeter
+from shoal.reproduce.context import ProgressMeter
 
 
 class Clock:

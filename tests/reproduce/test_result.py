@@ -7,8 +7,7 @@ import pytest
 
 from shoal._support.fs import write_json
 from shoal.report.panels import Chart, Panel
-from shoal.reproduce.claims import Claim
-from shoal.reproduce.paper import Experiment, Paper
+from shoal.reproduce.paper import Claim, Experiment, Paper
 from shoal.reproduce.result import (
     ReproductionResult,
     describe_environment,

@@ -10,10 +10,8 @@ from typing import TextIO
 import torch
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.claims import resolve
-from shoal.reproduce.context import ExperimentContext, ReproductionOptions
-from shoal.reproduce.paper import Experiment, Paper
-from shoal.reproduce.progress import ProgressMeter
+from shoal.reproduce.context import ExperimentContext, ProgressMeter, ReproductionOptions
+from shoal.reproduce.paper import Experiment, Paper, resolve
 from shoal.reproduce.result import ReproductionResult, describe_environment
 
 _EXTRAS = {"sklearn": "examples", "matplotlib": "report", "jinja2": "report"}

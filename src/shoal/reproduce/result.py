@@ -19,8 +19,7 @@ from shoal._support.fs import atomic_write, write_json
 from shoal.report.html import render_page
 from shoal.report.panels import Chart
 from shoal.report.tables import Table
-from shoal.reproduce.claims import ClaimResult, ClaimVerdict
-from shoal.reproduce.paper import Paper
+from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper
 
 # Okabe and Ito's colorblind-safe colors, and a neutral gray. Series take them in turn, or by the
 # names "C0" to "C5".

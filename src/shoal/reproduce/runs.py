@@ -11,9 +11,9 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from shoal.reproduce.claims import Measurement, Settings, resolve
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobPool, JobResult, TrainingJob
+from shoal.reproduce.paper import Measurement, Settings, resolve
 from shoal.reproduce.statistics import Array, estimate
 from shoal.study.rate_search import Score, TuningResult, tune
 

@@ -5,10 +5,9 @@ import math
 
 import pytest
 
-from shoal.reproduce.batch_size import budgets, quadratic, verdicts
+from shoal.reproduce.batch_size import quadratic, verdicts
 from shoal.reproduce.batch_size.studies import AnalyzedStudy, mean_steps, recenter_spec
-from shoal.reproduce.claims import ClaimResult, ClaimVerdict
-from shoal.reproduce.paper import load_paper
+from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
 from shoal.study import Budget, Grid, Log, Space, StudySpec
 from shoal.study.spec_file import spec_from
 from shoal.testing.synthetic_curves import SyntheticCurves
@@ -161,8 +160,8 @@ def test_the_quadratic_claims_on_the_reference_table() -> None:
     assert p1.value["S(2^20)/S(2^14)"] == pytest.approx(0.975, abs=1e-3)
 
 
-def spread(sd: float, **means: float) -> budgets.RepeatSummary:
-    return budgets.RepeatSummary(means={int(b[1:]): m for b, m in means.items()}, sd=sd)
+def spread(sd: float, **means: float) -> verdicts.RepeatSummary:
+    return verdicts.RepeatSummary(means={int(b[1:]): m for b, m in means.items()}, sd=sd)
 
 
 def test_budgets_may_move_the_wrong_way_by_one_sd() -> None:
@@ -193,11 +192,11 @@ def test_shares_are_judged_by_rank() -> None:
     assert judge("C7", shares).verdict is ClaimVerdict.SHOWN  # type: ignore[arg-type]
     turned = {"steps": shares["samples"], "samples": shares["steps"]}
     assert judge("C7", turned).verdict is ClaimVerdict.NOT_SHOWN  # type: ignore[arg-type]
-    assert math.isnan(budgets.rank_correlation({1: 0.5, 2: 0.5, 4: 0.5}))
+    assert math.isnan(verdicts.rank_correlation({1: 0.5, 2: 0.5, 4: 0.5}))
 
 
 def test_batches_with_missing_repeats_are_skipped() -> None:
-    found = budgets.summarize_repeats({1: [1.0, 1.2], 2: [math.nan, 1.0], 4: [3.0, 3.2]})
+    found = verdicts.summarize_repeats({1: [1.0, 1.2], 2: [math.nan, 1.0], 4: [3.0, 3.2]})
     assert list(found.means) == [1, 4]
     assert found.sd == pytest.approx(math.sqrt(0.02))
 

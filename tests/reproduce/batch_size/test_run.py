@@ -12,10 +12,11 @@ import numpy as np
 import pytest
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.batch_size import budgets, crosscheck, digits, long, rederive, studies
-from shoal.reproduce.claims import ClaimVerdict
+from shoal.reproduce.batch_size import crosscheck, rederive, studies, verdicts
+from shoal.reproduce.batch_size import run as experiments
 from shoal.reproduce.context import ReproductionOptions
 from shoal.reproduce.harness import run_paper
+from shoal.reproduce.paper import ClaimVerdict
 from shoal.reproduce.result import ReproductionResult
 from shoal.study import Budget, Log, ReverseLog, Space, StudySpec, load_workload
 from shoal.study.analysis.tables import MetricColumn, read_study
@@ -99,7 +100,7 @@ def test_crosscheck_agrees_with_the_analysis(request: pytest.FixtureRequest, kin
 
 def test_unspent_sample_budgets_are_skipped(whole: studies.AnalyzedStudy) -> None:
     # 500 steps: 4,000 samples are spent from B = 8 on, 8,000 from B = 16 on.
-    table = budgets.budget_table(whole)
+    table = verdicts.budget_table(whole)
     assert list(table["samples", 4_000].means) == list(table["samples", 8_000].means) == [16, 64]
     assert list(table["steps", 100].means) == [1, 4, 16, 64]
     values = list(table["steps", 300].means.values())
@@ -221,7 +222,7 @@ def test_default_run_judges_all_but_the_long_claims(
     assert again.to_dict()["claims"] == result.to_dict()["claims"]
     assert (out / "figures" / "steps.svg").exists()
     # An interrupted long experiment keeps those verdicts and reports its own progress.
-    monkeypatch.setattr(long, "run_studies", lambda context: {})
+    monkeypatch.setattr(experiments, "run_studies", lambda context: {})
     experiments = tuple(dataclasses.replace(e, check="") for e in PAPER.experiments)
     options = ReproductionOptions(directory=out, is_long=True)
     with pytest.raises(ResumableStop, match="0 of 108"):
@@ -249,6 +250,6 @@ def test_goal_is_ten_percent_above_the_best_pilot_error() -> None:
     column = MetricColumn(
         rows, rows, np.array([0.5, 0.2134, np.nan, 0.1]), np.array([True, True, True, False])
     )
-    tables = SimpleNamespace(metric=lambda key, metric: {long.METRIC: column}[metric])
+    tables = SimpleNamespace(metric=lambda key, metric: {experiments.METRIC: column}[metric])
     pilot = SimpleNamespace(spec=synthetic_spec(is_full=True), tables=tables)
-    assert long.derive_goal(pilot) == 0.23
+    assert experiments.derive_goal(pilot) == 0.23

@@ -3,9 +3,8 @@
 import numpy as np
 import pytest
 
-from shoal.reproduce.claims import ClaimVerdict
 from shoal.reproduce.dynamic.quadratic import LossResponse
-from shoal.reproduce.paper import load_paper
+from shoal.reproduce.paper import ClaimVerdict, load_paper
 from tests.reproduce.support import shown
 
 PAPER = load_paper("dynamic")

@@ -12,8 +12,8 @@ from torch import nn
 from shoal.data import Order
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.dynamic import long
+from shoal.reproduce.dynamic.long import build_cnn, evaluate
 from shoal.reproduce.paper import load_paper, merge
-from shoal.reproduce.problems.fashion_cnn import build_cnn, evaluate
 from shoal.reproduce.runs import train_method
 from tests.reproduce.support import run, select, shown
 

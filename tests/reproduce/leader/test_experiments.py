@@ -5,11 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.reproduce.claims import ClaimVerdict, resolve
 from shoal.reproduce.jobs import JobPool
-from shoal.reproduce.leader import cluster, digits, equivalence, theorems
+from shoal.reproduce.leader import cluster, equivalence, theorems
 from shoal.reproduce.leader import comparison as compare
-from shoal.reproduce.leader.methods import (
+from shoal.reproduce.leader.training import (
     CONTROL,
     LSGD,
     MODELS,
@@ -17,8 +16,10 @@ from shoal.reproduce.leader.methods import (
     SYNC,
     MethodConfig,
     PeriodicIndependent,
+    round_bytes,
+    train,
 )
-from shoal.reproduce.leader.training import round_bytes, train
+from shoal.reproduce.paper import ClaimVerdict, resolve
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.faults import WorkerFault
@@ -171,7 +172,7 @@ def test_cached_comparison_is_not_rerun(tmp_path: object, monkeypatch: pytest.Mo
 
 def test_training_loss_on_fixed_shards_triggers_the_lock_in_alarm() -> None:
     context = create_context("leader", "E7, E7m, E8, E9", seeds=[5], recipe={"samples": 240 * 128})
-    locked, alarms = digits.run_lock_in(context)
+    locked, alarms = compare.run_lock_in(context)
     assert alarms == 1 and locked[5] > 0.8
     shares = {(row[0], row[1]): row[-2] for row in context.result.tables[0].values}
     redrawn = shares["LSGD, own loss", "shared"]

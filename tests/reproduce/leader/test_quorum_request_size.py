@@ -12,7 +12,7 @@ import torch
 import shoal
 from shoal.distributed.elastic.quorum import QuorumRequest
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.reproduce.leader.digits import QUORUM_REQUEST_BYTES, coordinator_bytes
+from shoal.reproduce.leader.comparison import QUORUM_REQUEST_BYTES, coordinator_bytes
 from shoal.sync import Leader
 from shoal.testing.coordinator import Coordinator
 from shoal.testing.links import Board, BoardLink

@@ -7,11 +7,11 @@ from itertools import groupby
 import pytest
 import torch
 
-from shoal.reproduce.problems import sinc_landscape as rings
-from shoal.reproduce.problems.double_well import (
+from shoal.reproduce.leader import landscapes as rings
+from shoal.reproduce.leader.landscapes import (
     DoubleWell,
+    SincLandscape,
 )
-from shoal.reproduce.problems.sinc_landscape import SincLandscape
 from shoal.sync import EASGD, Independent, Leader
 from shoal.sync.descent import Objective, descend
 

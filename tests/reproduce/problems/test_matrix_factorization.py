@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from shoal.reproduce.problems.matrix_factorization import (
+from shoal.reproduce.leader.landscapes import (
     MatrixFactorization,
     elastic_floor,
 )

@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from shoal.reproduce.batch_size import rederive
-from shoal.reproduce.batch_size.budgets import list_best_errors
 from shoal.reproduce.batch_size.rederive import DerivedSearch, SearchId
 from shoal.reproduce.batch_size.studies import METRIC, AnalyzedStudy
-from shoal.reproduce.claims import Measurement
+from shoal.reproduce.batch_size.verdicts import list_best_errors
+from shoal.reproduce.paper import Measurement
 from shoal.study.analysis.fit import TradeoffFit
 from shoal.study.analysis.results import GoalAnalysis
 

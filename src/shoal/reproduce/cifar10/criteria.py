@@ -11,8 +11,8 @@ from itertools import pairwise
 
 import numpy as np
 
-from shoal.reproduce.claims import Measurement
 from shoal.reproduce.jobs import JobResult
+from shoal.reproduce.paper import Measurement
 from shoal.reproduce.runs import Runs, describe_difference, measure_slopes
 from shoal.reproduce.statistics import Array, estimate
 

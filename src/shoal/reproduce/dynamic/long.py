@@ -1,4 +1,8 @@
-"""L1-L4: a small CNN on Fashion-MNIST with random and trace-driven worker counts."""
+"""L1-L4: a small CNN on Fashion-MNIST with random and trace-driven worker counts.
+
+Without BatchNorm a step over the whole global batch equals the weighted mean over any split of it
+into workers, so virtual workers need no loop of their own.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +10,38 @@ from functools import cache, partial
 
 import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from shoal.data import Order, image_task
 from shoal.data.image_tasks import ImageTask
-from shoal.reproduce.claims import Settings
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.dynamic.spikes import spikes
-from shoal.reproduce.dynamic.stepping import RateScheduler, create_sgd
+from shoal.reproduce.dynamic.stepping import RateScheduler, create_sgd, spikes
 from shoal.reproduce.jobs import JobResult
+from shoal.reproduce.paper import Settings
 from shoal.reproduce.problems.counter_rng import keyed_integers
-from shoal.reproduce.problems.fashion_cnn import build_cnn, evaluate
 from shoal.reproduce.runs import RunTable, collect, time_run, train_method
 from shoal.scaling import schedules
 from shoal.scaling.registry import by_name
+from shoal.study.workloads.fashion import create_cnn
+
+
+def build_cnn(seed: int) -> nn.Module:
+    """Build the CNN of the workload ``fashion_cnn``, but with torch's default initialization."""
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(seed)
+        return create_cnn(8, 16, 24)
+
+
+@torch.no_grad()
+def evaluate(model: nn.Module, images: Tensor, labels: Tensor) -> tuple[float, float]:
+    """Return the accuracy in percent and the mean cross entropy."""
+    right, loss = 0, 0.0
+    for part, wanted in zip(images.split(1_000), labels.split(1_000), strict=True):
+        logits = model(part)
+        right += int((logits.argmax(1) == wanted).sum())
+        loss += float(nn.functional.cross_entropy(logits, wanted, reduction="sum"))
+    return 100 * right / len(labels), loss / len(labels)
+
 
 MAX_WORKERS = 16
 _WORKERS_STREAM = 7

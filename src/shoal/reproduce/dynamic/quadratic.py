@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from shoal.reproduce.claims import Measurement, Settings
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.dynamic.stepping import RateScheduler
+from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
 from shoal.scaling import schedules
 from shoal.scaling.registry import by_name

@@ -12,13 +12,14 @@ from typing import Any
 
 import numpy as np
 
-from shoal.reproduce.claims import Measurement, Settings
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobResult
-from shoal.reproduce.leader.methods import CONTROL, LSGD, MODELS
 from shoal.reproduce.leader.training import (
+    CONTROL,
     ERROR,
     LOSS,
+    LSGD,
+    MODELS,
     TrainedFleet,
     collect_errors,
     configure,
@@ -26,6 +27,7 @@ from shoal.reproduce.leader.training import (
     reseed,
     train,
 )
+from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.runs import Runs, RunTable, collect
 from shoal.reproduce.statistics import estimate
 from shoal.study.simulation.config import SimulationConfig

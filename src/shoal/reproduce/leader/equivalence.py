@@ -11,10 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.reproduce.claims import Measurement, Settings
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.leader.methods import PeriodicIndependent
-from shoal.reproduce.leader.training import configure
+from shoal.reproduce.leader.training import PeriodicIndependent, configure
+from shoal.reproduce.paper import Measurement, Settings
 from shoal.study.engines.task import TrialOrder
 from shoal.study.simulation.cluster import SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig

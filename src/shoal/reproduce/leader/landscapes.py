@@ -1,24 +1,215 @@
-"""E1-E3: deterministic descent on problems with known solutions."""
+"""E1-E3: deterministic descent on problems with known solutions.
+
+They are a double well, low-rank matrix factorization and a landscape of rings. In the last, the
+minima are rings around the origin, less deep the farther out. Workers far out are caught by shallow rings
+unless something carries them over the crests between.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from itertools import groupby
+from math import pi
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from shoal.reproduce.claims import Measurement, Settings
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.leader.methods import CONTROL
-from shoal.reproduce.problems import sinc_landscape as rings
-from shoal.reproduce.problems.double_well import DoubleWell
-from shoal.reproduce.problems.matrix_factorization import MatrixFactorization, elastic_floor
-from shoal.reproduce.problems.sinc_landscape import SincLandscape
+from shoal.reproduce.leader.training import CONTROL
+from shoal.reproduce.paper import Measurement, Settings
 from shoal.sync.descent import DescentResult, Objective, descend
 from shoal.sync.registry import by_name
+
+
+@dataclass(frozen=True, kw_only=True)
+class DoubleWell:
+    """f(x) = (x^2 - 1)^2 / 4, summed over coordinates: minima at -1 and 1, a maximum between them at 0.
+
+    With one worker per well and the center at 0, EASGD with the penalty weight rho rests where
+    x^3 - x + rho x = 0, at |x| = sqrt(1 - rho). A follower in the well at 1 whose leader is at -1
+    rests where x (x - 1) = -lambda. Neither is a stationary point of f. Above lambda = 0.25 the far
+    well holds no follower.
+
+    Source: our example for theorem 1 of Teng et al. 2019.
+
+    Example:
+        >>> import torch
+        >>> DoubleWell().losses(torch.tensor([[0.0], [1.0]])).tolist()
+        [0.25, 0.0]
+    """
+
+    def losses(self, points: Tensor) -> Tensor:
+        """f at ``[..., d]`` points, of shape ``[...]``."""
+        return ((points.square() - 1).square() / 4).sum(dim=-1)
+
+    def gradients(self, points: Tensor) -> Tensor:
+        """x^3 - x."""
+        return points * (points.square() - 1)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class MatrixFactorization:
+    """F(X) = |X X^T - U U^T|^2 / 4 (Frobenius) for a factor X of ``size`` rows and ``rank`` columns.
+
+    Args:
+        factor: U, ``[size, rank]``.
+
+    Source: Teng et al. 2019, reconstructed from figure 3 of the poster: size 1000, U
+        and all starts drawn from N(0, 1), lr 5e-4, penalty weight 0.2, 8 workers, 50 iterations.
+
+    Example:
+        >>> task = MatrixFactorization(factor=torch.eye(3, 2, dtype=torch.float64))
+        >>> exact = -task.factor.reshape(1, -1)        # the sign does not matter
+        >>> task.losses(exact).item(), task.gradients(exact).abs().max().item()
+        (0.0, 0.0)
+    """
+
+    factor: Tensor
+
+    @classmethod
+    def random(cls, *, size: int = 1000, rank: int, seed: int = 0) -> MatrixFactorization:
+        """An instance with U drawn from N(0, 1)."""
+        return cls(factor=_normal((size, rank), seed))
+
+    def starts(self, workers: int, *, seed: int = 0) -> Tensor:
+        """Draw ``[workers, size * rank]`` starting points from N(0, 1), independent of the instance."""
+        return _normal((workers, self.factor.numel()), seed + 1_000_003)
+
+    def losses(self, x: Tensor) -> Tensor:
+        """F of each row of ``[rows, size * rank]``, without the cancellation of the two products.
+
+        With [X U] = Q [R S], Q orthonormal, the norm is that of the small R R^T - S S^T.
+        """
+        own = x.reshape(-1, *self.factor.shape)
+        both = torch.cat([own, self.factor.expand_as(own)], dim=2)
+        triangle = torch.linalg.qr(both, mode="r").R
+        rank = self.factor.shape[1]
+        left, right = triangle[:, :, :rank], triangle[:, :, rank:]
+        core = left @ left.mT - right @ right.mT
+        return core.square().sum(dim=(1, 2)) / 4
+
+    def gradients(self, x: Tensor) -> Tensor:
+        """X (X^T X) - U (U^T X) of each row."""
+        own = x.reshape(-1, *self.factor.shape)
+        slope = own @ (own.mT @ own) - self.factor @ (self.factor.mT @ own)
+        return slope.reshape(x.shape)
+
+
+def elastic_floor(rank: int, penalty: float = 0.2) -> float:
+    """Return EASGD's loss floor, r lambda^2 (1/4 + 1/16), where lambda is ``penalty``.
+
+    It holds while the center stays near the mean of the starting points.
+
+    Example:
+        >>> f"{elastic_floor(10):.3f}"
+        '0.125'
+    """
+    return rank * penalty**2 * 5 / 16
+
+
+def _normal(shape: tuple[int, ...], seed: int) -> Tensor:
+    generator = torch.Generator().manual_seed(seed)
+    return torch.randn(shape, generator=generator, dtype=torch.float64)
+
+
+GLOBAL_RADIUS, GLOBAL_VALUE = 1.430296653124203, -0.21723362821122166
+"""The deepest ring: tan(pi r) = pi r, first positive solution."""
+
+STARTS: tuple[tuple[float, float], ...] = ((-6.0, -4.0), (-15.0, -18.0), (20.0, 11.0), (17.0, 8.0))
+"""Where the four workers of the paper's figure begin."""
+RING_LR = 0.1
+RING_PULL = 0.1
+
+
+@dataclass(frozen=True, kw_only=True)
+class SincLandscape:
+    """f(x, y) = sin(pi r) / (pi r), r the distance from the origin; 1 at the origin, its maximum.
+
+    Source: Teng et al. 2019, reconstructed from figures 1 and 2 of the poster.
+
+    Example:
+        >>> task = SincLandscape()
+        >>> f"{task.losses(torch.tensor([[GLOBAL_RADIUS, 0.0]], dtype=torch.float64)).item():.5f}"
+        '-0.21723'
+    """
+
+    def losses(self, points: Tensor) -> Tensor:
+        """f at ``[..., 2]`` points, of shape ``[...]``."""
+        # torch's sinc(r) is sin(pi r) / (pi r), and 1 at 0.
+        return torch.sinc(torch.linalg.vector_norm(points, dim=-1))
+
+    def gradients(self, points: Tensor) -> Tensor:
+        """The gradient at ``[..., 2]`` points; 0 at the origin.
+
+        df/dr = (cos(pi r) - f) / r, along the point's direction.
+        """
+        radius = torch.linalg.vector_norm(points, dim=-1, keepdim=True)
+        slope = torch.cos(pi * radius) - torch.sinc(radius)
+        safe = torch.where(radius > 0, radius, 1.0)
+        return torch.where(radius > 0, slope / safe**2, 0.0) * points
+
+    def starts(self) -> Tensor:
+        """The figure's four starting points, ``[4, 2]``."""
+        return torch.tensor(STARTS, dtype=torch.float64)
+
+    def random_starts(self, *, trials: int, workers: int, seed: int = 0) -> Tensor:
+        """Draw ``[trials, workers, 2]`` starting points uniformly from [-20, 20]^2."""
+        generator = torch.Generator().manual_seed(seed)
+        return torch.rand(trials, workers, 2, generator=generator, dtype=torch.float64) * 40 - 20
+
+
+def descend_alone(points: Tensor, *, steps: int = 300) -> Tensor:
+    """Run independent gradient descent from ``[trials, workers, 2]`` points."""
+    task = SincLandscape()
+    for _ in range(steps):
+        points = points - task.gradients(points) * RING_LR
+    return points
+
+
+def descend_to_leader(points: Tensor, *, steps: int = 300, coupled: bool = False) -> Tensor:
+    """Run leader gradient descent from ``[trials, workers, 2]`` points.
+
+    This is :class:`shoal.sync.Leader` with ``sync_every=1``, vectorized over trials for speed. The
+    pull follows the step, as in the paper's algorithm. With ``coupled`` it uses the points from
+    before the step, as in the paper's figure.
+    """
+    task = SincLandscape()
+    runs = torch.arange(len(points))
+    for _ in range(steps):
+        stepped = points - task.gradients(points) * RING_LR
+        seen = points if coupled else stepped
+        leader = seen[runs, task.losses(seen).argmin(dim=1)].unsqueeze(1)
+        points = stepped + (leader - seen) * RING_PULL
+    return points
+
+
+def descend_elastically(
+    points: Tensor, *, beta: float = 0.43, steps: int = 300
+) -> tuple[Tensor, Tensor]:
+    """Run elastic averaging from ``[trials, workers, 2]`` points and return (workers, centers).
+
+    This is synchronous :class:`shoal.sync.EASGD` with ``sync_every=1``, vectorized over trials.
+    """
+    task = SincLandscape()
+    center = points.mean(dim=1, keepdim=True)
+    alpha = beta / points.shape[1]
+    for _ in range(steps):
+        mean = points.mean(dim=1, keepdim=True)
+        points = points - task.gradients(points) * RING_LR - (points - center) * alpha
+        center = center + (mean - center) * beta
+    return points, center
+
+
+def reached(points: Tensor, *, within: float = 0.005) -> Tensor:
+    """Return whether each trial's best worker is within ``within`` of the global minimum value.
+
+    The tolerance matters only for elastic averaging, which holds workers on a ring's slopes. With
+    16 workers and beta 0.43, 63 % of its runs pass at 0.1 and 12 % at the default.
+    """
+    return SincLandscape().losses(points).amin(dim=1) < GLOBAL_VALUE + within
 
 
 class Descent(NamedTuple):
@@ -71,7 +262,7 @@ def run_rings(context: ExperimentContext) -> None:
     sequence = tuple(who for who, _ in groupby(led.leaders))
     context.table("E2", [(name, *one.models) for name, one in found.items()], sequence=sequence)
     # This is LGD with the pull computed before the step, as in the paper's figure.
-    coupled = rings.descend_to_leader(task.starts()[None], steps=settings["steps"], coupled=True)[0]
+    coupled = descend_to_leader(task.starts()[None], steps=settings["steps"], coupled=True)[0]
     points = {"leader": led.x, "coupled": coupled, "easgd": elastic.x}
     shares = {p: _share_reaching(p, settings) for p in settings["workers"]}
     rows = [(p, name, *models) for p, own in shares.items() for name, models in own.items()]
@@ -96,14 +287,14 @@ def _share_reaching(workers: int, settings: Settings) -> dict[str, tuple[float |
 
     def measure(points: Tensor, centers: Tensor | None = None) -> tuple[float | None, ...]:
         models = (centers, points.mean(dim=1, keepdim=True), points, points)
-        shares = (None if x is None else float(rings.reached(x).double().mean()) for x in models)
+        shares = (None if x is None else float(reached(x).double().mean()) for x in models)
         return tuple(share and round(share, 4) for share in shares)
 
-    found = {"LGD": measure(rings.descend_to_leader(starts, steps=steps))}
+    found = {"LGD": measure(descend_to_leader(starts, steps=steps))}
     for beta in settings["betas"]:
-        ends = rings.descend_elastically(starts, beta=beta, steps=steps)
+        ends = descend_elastically(starts, beta=beta, steps=steps)
         found[f"EAGD, beta {beta:g}"] = measure(*ends)
-    return found | {CONTROL: measure(rings.descend_alone(starts, steps=steps))}
+    return found | {CONTROL: measure(descend_alone(starts, steps=steps))}
 
 
 def measure_rings(found: Settings) -> Measurement:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from shoal._support.fs import write_json
 from shoal.fleet.init import init
-from shoal.reproduce.loop.virtual_training import has_reached_goal, load_study
+from shoal.reproduce.loop.run import has_reached_goal, load_study
 from shoal.scaling import Measured
 from shoal.study.recipes.training import create_optimizer
 
