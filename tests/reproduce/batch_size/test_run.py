@@ -13,7 +13,7 @@ import pytest
 
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.batch_size import crosscheck, rederive, studies, verdicts
-from shoal.reproduce.batch_size import run as experiments
+from shoal.reproduce.batch_size import run as runs
 from shoal.reproduce.context import ReproductionOptions
 from shoal.reproduce.harness import run_paper
 from shoal.reproduce.paper import ClaimVerdict
@@ -182,7 +182,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"digits": (400, 5), "digits-full": (60, 3), "digits-quick": (400, 4)}
     monkeypatch.setattr(studies, "available_cpus", lambda: 1)
     monkeypatch.setattr(
-        digits, "spec_from", lambda table: shrunk(spec_from(table), *sizes[table["name"]])
+        runs, "spec_from", lambda table: shrunk(spec_from(table), *sizes[table["name"]])
     )
 
 
@@ -222,7 +222,7 @@ def test_default_run_judges_all_but_the_long_claims(
     assert again.to_dict()["claims"] == result.to_dict()["claims"]
     assert (out / "figures" / "steps.svg").exists()
     # An interrupted long experiment keeps those verdicts and reports its own progress.
-    monkeypatch.setattr(experiments, "run_studies", lambda context: {})
+    monkeypatch.setattr(runs, "run_studies", lambda context: {})
     experiments = tuple(dataclasses.replace(e, check="") for e in PAPER.experiments)
     options = ReproductionOptions(directory=out, is_long=True)
     with pytest.raises(ResumableStop, match="0 of 108"):
@@ -250,6 +250,6 @@ def test_goal_is_ten_percent_above_the_best_pilot_error() -> None:
     column = MetricColumn(
         rows, rows, np.array([0.5, 0.2134, np.nan, 0.1]), np.array([True, True, True, False])
     )
-    tables = SimpleNamespace(metric=lambda key, metric: {experiments.METRIC: column}[metric])
+    tables = SimpleNamespace(metric=lambda key, metric: {runs.FASHION_METRIC: column}[metric])
     pilot = SimpleNamespace(spec=synthetic_spec(is_full=True), tables=tables)
-    assert experiments.derive_goal(pilot) == 0.23
+    assert runs.derive_goal(pilot) == 0.23

@@ -9,17 +9,11 @@ import numpy as np
 import pytest
 import torch
 
-from shoal.reproduce.leader import comparison, equivalence
+from shoal.reproduce.leader import comparison as compare
+from shoal.reproduce.leader import equivalence
 from shoal.reproduce.leader.comparison import ComparisonSettings, MethodComparison, RunMetrics
-from shoal.reproduce.leader.training import (
-    CONTROL,
-    ELASTIC,
-    LOCAL,
-    LSGD,
-    SYNC,
-    make_case,
-    round_bytes,
-)
+from shoal.reproduce.leader.methods import CONTROL, ELASTIC, LOCAL, LSGD, SYNC, make_case
+from shoal.reproduce.leader.training import round_bytes
 from shoal.reproduce.paper import ClaimVerdict, load_paper
 from shoal.reproduce.statistics import estimate, format_mean_error
 from shoal.study.rate_search import TuningResult, tune
@@ -202,8 +196,8 @@ def test_e8_fails_on_a_tie(times: dict[str, float]) -> None:
 
 def test_a_target_never_reached_counts_as_the_end_of_the_run() -> None:
     run = outcome(LSGD, 4, 3.0, 50.0)
-    assert comparison.time_to_target(run) == (50.0, 2.5)
-    assert comparison.time_to_target(replace(run, reached={"mean": None})) == (STEPS, STEPS * 0.05)
+    assert compare.time_to_target(run) == (50.0, 2.5)
+    assert compare.time_to_target(replace(run, reached={"mean": None})) == (STEPS, STEPS * 0.05)
 
 
 def test_e9_needs_leaders_that_alternate_and_an_alarm_on_every_seed() -> None:
@@ -213,7 +207,7 @@ def test_e9_needs_leaders_that_alternate_and_an_alarm_on_every_seed() -> None:
 
 def test_the_tables_show_every_model_and_the_control() -> None:
     context = create_context("leader", "E7, E7m, E8, E9")
-    comparison.report_comparison(context, comparison(share=0.25))
+    compare.report_comparison(context, comparison(share=0.25))
     part = context.result
     # Of four leaders that lead equally often, the entropy is ln 4.
     assert part.tables[3].values[0][-1] == 1

@@ -8,7 +8,7 @@ import torch
 from shoal.reproduce.jobs import JobPool
 from shoal.reproduce.leader import cluster, equivalence, theorems
 from shoal.reproduce.leader import comparison as compare
-from shoal.reproduce.leader.training import (
+from shoal.reproduce.leader.methods import (
     CONTROL,
     LSGD,
     MODELS,
@@ -16,9 +16,8 @@ from shoal.reproduce.leader.training import (
     SYNC,
     MethodConfig,
     PeriodicIndependent,
-    round_bytes,
-    train,
 )
+from shoal.reproduce.leader.training import round_bytes, train
 from shoal.reproduce.paper import ClaimVerdict, resolve
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
 from shoal.study.simulation.config import SimulationConfig

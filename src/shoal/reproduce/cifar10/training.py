@@ -27,7 +27,7 @@ from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.errors import DivergedError, ResumableStop, ShoalError
 from shoal.report.run import load_run
 from shoal.reproduce.batch_size.studies import analyze
-from shoal.reproduce.dynamic.stepping import spikes
+from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.result import describe_environment

@@ -11,14 +11,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from shoal.reproduce.context import ExperimentContext, ReproductionOptions
-from shoal.reproduce.dynamic.stepping import (
-    BEFORE_STEPS,
-    NoiseMeasuringStepper,
-    RateScheduler,
-    around_scale_outs,
-    create_sgd,
-    spikes,
-)
+from shoal.reproduce.dynamic.spikes import BEFORE_STEPS, around_scale_outs, spikes
+from shoal.reproduce.dynamic.stepping import NoiseMeasuringStepper, RateScheduler, create_sgd
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.problems.digits_mlp import (
     DigitsTask,

@@ -15,7 +15,8 @@ from torch import Tensor, nn
 from shoal.data import Order, image_task
 from shoal.data.image_tasks import ImageTask
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.dynamic.stepping import RateScheduler, create_sgd, spikes
+from shoal.reproduce.dynamic.spikes import spikes
+from shoal.reproduce.dynamic.stepping import RateScheduler, create_sgd
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.problems.counter_rng import keyed_integers

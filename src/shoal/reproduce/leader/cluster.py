@@ -14,12 +14,10 @@ import numpy as np
 
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobResult
+from shoal.reproduce.leader.methods import CONTROL, LSGD, MODELS
 from shoal.reproduce.leader.training import (
-    CONTROL,
     ERROR,
     LOSS,
-    LSGD,
-    MODELS,
     TrainedFleet,
     collect_errors,
     configure,

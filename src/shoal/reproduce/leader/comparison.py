@@ -20,10 +20,8 @@ from shoal.report.panels import Panel
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobPool, JobResult, ResultCache
 from shoal.reproduce.leader.cluster import train_scenarios
-from shoal.reproduce.leader.training import (
+from shoal.reproduce.leader.methods import (
     CONTROL,
-    ERROR,
-    LOSS,
     LSGD,
     MODELS,
     OUTPUT_MODEL,
@@ -31,10 +29,14 @@ from shoal.reproduce.leader.training import (
     SYNC,
     MethodConfig,
     choose_trigger,
-    collect_errors,
-    count_model_bytes,
     make_case,
     make_rule,
+)
+from shoal.reproduce.leader.training import (
+    ERROR,
+    LOSS,
+    collect_errors,
+    count_model_bytes,
     round_bytes,
     train,
 )

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.leader.training import PeriodicIndependent, configure
+from shoal.reproduce.leader.methods import PeriodicIndependent
+from shoal.reproduce.leader.training import configure
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.study.engines.task import TrialOrder
 from shoal.study.simulation.cluster import SimulatedCluster

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.leader.training import CONTROL
+from shoal.reproduce.leader.methods import CONTROL
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.sync.descent import DescentResult, Objective, descend
 from shoal.sync.registry import by_name

@@ -11,17 +11,15 @@ from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.leader import comparison
 from shoal.reproduce.leader.comparison import ComparisonSettings, MethodComparison, RunMetrics
-from shoal.reproduce.leader.training import (
+from shoal.reproduce.leader.methods import (
     CONTROL,
     LOCAL,
     LSGD,
     OUTPUT_MODEL,
     MethodConfig,
-    collect_errors,
-    count_model_bytes,
-    evaluate_model,
     make_case,
 )
+from shoal.reproduce.leader.training import collect_errors, count_model_bytes, evaluate_model
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.runs import Runs, RunTable, collect, time_run
 from shoal.reproduce.statistics import estimate

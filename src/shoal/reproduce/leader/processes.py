@@ -23,7 +23,7 @@ from shoal.errors import UsageError
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.leader import process_worker as worker
 from shoal.reproduce.leader.equivalence import PlainFleet, relative_difference
-from shoal.reproduce.leader.training import CONTROL
+from shoal.reproduce.leader.methods import CONTROL
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.study.workloads.load import load_workload
 from shoal.study.workloads.workload import classification_error

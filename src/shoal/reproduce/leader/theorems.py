@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.leader.training import CONTROL, MODELS
+from shoal.reproduce.leader.methods import CONTROL, MODELS
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.sync import Independent, Leader
 from shoal.sync.descent import descend

@@ -14,9 +14,11 @@ import torch
 from torch import nn
 
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.dynamic.stepping import RateScheduler, spikes
+from shoal.reproduce.dynamic.spikes import spikes
+from shoal.reproduce.dynamic.stepping import RateScheduler
 from shoal.reproduce.jobs import JobResult
-from shoal.reproduce.leader.training import ERROR, LOSS, choose_trigger, evaluate_model, make_rule
+from shoal.reproduce.leader.methods import choose_trigger, make_rule
+from shoal.reproduce.leader.training import ERROR, LOSS, evaluate_model
 from shoal.reproduce.models.workloads import build_workload
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.runs import Runs, collect, describe_difference, measure_slopes

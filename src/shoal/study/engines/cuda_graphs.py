@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from shoal._support.torch_internals import copy_all
-from shoal.study.engines.parameter_stack import ParameterStack, StackedOptimizer
+from shoal.study.engines.optimizers import StackedOptimizer
+from shoal.study.engines.parameter_stack import ParameterStack
 from shoal.study.engines.stacked import StackedProgram, StackedStep
 
 Work = Callable[[], None]

@@ -18,7 +18,8 @@ from torch import Tensor, nn
 
 from shoal.data.randomness import SampleRandomness, sample_seed
 from shoal.study.engines.contract import SavedTrial, TunedWeights
-from shoal.study.engines.parameter_stack import SLOTS, RowHyperparameters, initial_tensors
+from shoal.study.engines.optimizers import SLOTS, RowHyperparameters
+from shoal.study.engines.parameter_stack import initial_tensors
 from shoal.study.engines.task import EngineBase, Task, TrialProgress, has_diverged
 from shoal.study.trials.curve_spec import OptimizerName
 from shoal.study.trials.records import Trial

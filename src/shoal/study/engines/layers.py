@@ -17,7 +17,8 @@ import torch
 from torch import Tensor, fx, nn
 from torch.nn import functional
 
-from shoal.study.engines.parameter_stack import NotStackable, ParameterStack, RowLayout, is_long
+from shoal.study.engines.optimizers import is_long
+from shoal.study.engines.parameter_stack import NotStackable, ParameterStack, RowLayout
 from shoal.study.engines.stacked import StackedStep
 from shoal.study.engines.task import BatchTask
 from shoal.study.workloads.workload import cross_entropy

@@ -23,15 +23,13 @@ from torch.func import functional_call, grad_and_value, vmap
 from shoal._support.torch_internals import copy_all
 from shoal.errors import UsageError
 from shoal.study.engines.contract import SavedTrial
-from shoal.study.engines.parameter_stack import (
+from shoal.study.engines.optimizers import (
     SLOTS,
     GradientConsumer,
-    ParameterStack,
     RowHyperparameters,
-    RowLayout,
     StackedOptimizer,
-    initial_tensors,
 )
+from shoal.study.engines.parameter_stack import ParameterStack, RowLayout, initial_tensors
 from shoal.study.engines.task import BatchTask, EngineBase, Task
 from shoal.study.trials.records import Trial
 

@@ -17,7 +17,7 @@ from shoal.data import Order
 from shoal.errors import UsageError
 from shoal.scaling import schedules
 from shoal.study.engines.contract import SavedTrial
-from shoal.study.engines.parameter_stack import Floats, RowHyperparameters
+from shoal.study.engines.optimizers import Floats, RowHyperparameters
 from shoal.study.trials.curve_spec import CurveSpec, OptimizerName, ScheduleName, lr_factor
 from shoal.study.trials.records import Trial
 from shoal.study.workloads.workload import Workload

@@ -33,16 +33,18 @@ from shoal.study.engines.eager import (
     seed_step,
 )
 from shoal.study.engines.layers import LayersProgram
-from shoal.study.engines.parameter_stack import (
+from shoal.study.engines.optimizers import (
     LONG_ROW,
     SLOTS,
     Floats,
     GradientConsumer,
+    RowHyperparameters,
+    StackedOptimizer,
+)
+from shoal.study.engines.parameter_stack import (
     NotStackable,
     ParameterStack,
-    RowHyperparameters,
     RowLayout,
-    StackedOptimizer,
     initial_tensors,
 )
 from shoal.study.engines.stacked import StackedProgram, StackedStep, VmapProgram
