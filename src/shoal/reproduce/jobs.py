@@ -107,22 +107,18 @@ def resolve_processes(processes: int | None) -> int:
     return processes
 
 
+@dataclass(eq=False)
 class JobPool:
     """Runs uncached jobs in single-threaded child processes, or in this process if ``processes`` is 1."""
 
-    def __init__(
-        self,
-        processes: int = 1,
-        cache: ResultCache | None = None,
-        *,
-        limit: int | None = None,
-        on_result: Callable[[TrainingJob, bool], None] = lambda job, is_new: None,
-    ) -> None:
+    processes: int = 1
+    cache: ResultCache | None = None
+    limit: int | None = None
+    on_result: Callable[[TrainingJob, bool], None] = lambda job, is_new: None
+
+    def __post_init__(self) -> None:
         self.finished: dict[str, JobResult] = {}
-        self.remaining = limit
-        self._processes = processes
-        self._cache = cache
-        self._on_result = on_result
+        self.remaining = self.limit
         self._pool: ProcessPoolExecutor | None = None
         self._other_children = set(multiprocessing.active_children())
 
@@ -142,23 +138,23 @@ class JobPool:
         """
         pending: list[TrainingJob] = []
         for job in jobs:
-            values = None if self._cache is None else self._cache.read(job.file)
+            values = None if self.cache is None else self.cache.read(job.file)
             if values is None:
                 pending.append(job)
             else:
                 self.finished[job.name] = values
-                self._on_result(job, False)
+                self.on_result(job, False)
         allowed = pending[: self.remaining]
         if self.remaining is not None:
             self.remaining -= len(allowed)
         try:
             for job, values in self._execute(allowed):
-                if self._cache is not None:
+                if self.cache is not None:
                     # Read it back, so that new and resumed runs see the same JSON types.
-                    self._cache.write(job.file, values)
-                    values = self._cache.read(job.file) or {}
+                    self.cache.write(job.file, values)
+                    values = self.cache.read(job.file) or {}
                 self.finished[job.name] = values
-                self._on_result(job, True)
+                self.on_result(job, True)
         except BaseException:
             self._kill()
             raise
@@ -176,12 +172,12 @@ class JobPool:
 
     def _execute(self, jobs: Sequence[TrainingJob]) -> Iterator[tuple[TrainingJob, JobResult]]:
         """Yield jobs with their results in order of completion."""
-        if self._processes == 1:
+        if self.processes == 1:
             yield from ((job, job.run()) for job in jobs)
             return
         if self._pool is None:
             self._pool = ProcessPoolExecutor(
-                self._processes,
+                self.processes,
                 mp_context=multiprocessing.get_context("spawn"),
                 initializer=_init_worker,
                 initargs=(os.getpid(),),

@@ -151,11 +151,10 @@ def check_company(make: MakeEngine, task: Task, trials: Sequence[Trial]) -> None
     for number, weights in together.items():
         assert same_bits(backwards[number], weights), f"trial {number} depends on its slot"
     for count in range(1, len(trials)):
-        fewer = trained(make(task), trials[:count], STEPS)
-        for number, weights in fewer.items():
-            assert same_bits(weights, together[number]), (
-                f"trial {number} differs between runs with {count} and {len(trials)} trials"
-            )
+        engine = make(task)
+        fewer = {number: together[number] for number in trained(engine, trials[:count], STEPS)}
+        fault = f"trial {{}} differs between runs with {count} and {len(trials)} trials"
+        _assert_weights(engine, fewer, fault)
     one_by_one = _admit(make(task), trials)
     for trial in reversed(trials):
         one_by_one.advance({trial.id: STEPS})
@@ -232,11 +231,7 @@ def check_uneven_lengths(make: MakeEngine, task: Task, trials: Sequence[Trial]) 
     expected = {t.id: trained(make(task), [t], lengths[t.id])[t.id] for t in trials}
     engine = _admit(make(task), trials)
     engine.advance(lengths)
-    for trial in trials:
-        assert same_bits(engine.weights(trial.id), expected[trial.id]), (
-            f"trial {trial.id} ({lengths[trial.id]} steps) differs when trained with trials of "
-            "other lengths"
-        )
+    _assert_weights(engine, expected, "trial {} differs when trained with trials of other lengths")
     late = trials_of(task, len(trials), first=100)
     engine = _admit(make(task), trials)
     for number, (old, new) in enumerate(zip(trials, late, strict=True)):

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import math
+import tomllib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from importlib.resources import files
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -90,32 +90,15 @@ def small_archive(*, seed: int = 0, trials: int = 60, rows: int = 60) -> Synthet
     """Create eight workloads at eight batch sizes that cover all special cases (230,000 rows)."""
     batches = [2**i for i in range(1, 16, 2)]
 
-    def counts(infeasible: float) -> dict[int, tuple[int, int, int]]:
-        bad, cut = int(trials * infeasible), trials // 10
-        return dict.fromkeys(batches, (trials - bad - cut, cut, bad))
-
-    def workload(path: str, steps_min: float, critical: float, **options: Any) -> SyntheticWorkload:
-        given = {"counts": counts(0.2), "rows": rows, **options}
-        return SyntheticWorkload(
-            path=path, steps_min=steps_min, samples_min=steps_min * critical, **given
-        )
-
-    language: dict[str, Any] = {"metric": "cross_entropy_error", "goal": 3.9}
-    return SyntheticArchive(
-        seed=seed,
-        workloads=[
-            workload("mnist/simple_cnn_base/sgd", 400, 64, goal=0.03, counts=counts(0)),
-            workload("mnist/simple_cnn_base/momentum", 300, 256, goal=0.03, tie=512),
-            workload("mnist/simple_cnn_base/nesterov_momentum", 300, 256, goal=0.01, at_edge=2),
-            workload("mnist_subsets/mnist_6875/fc_1024/sgd", 350, 128, time_budget=True),
-            workload("imagenet/resnet_50/nesterov_momentum", 900, 2048, goal=0.25, samples=50_000),
-            workload(
-                "open_images_v4/resnet_50/sgd", 500, 512, metric="average_precision", goal=0.31
-            ),
-            workload("lm1b/lstm/nesterov_momentum", 600, 128, never_reaches=2**15, **language),
-            workload("lm1b/transformer_base/sgd", 500, 1024, tie=8, **language),
-        ],
-    )
+    workloads: list[SyntheticWorkload] = []
+    text = files("shoal.testing").joinpath("small_archive.toml").read_text()
+    for path, given in tomllib.loads(text).items():
+        bad = int(trials * given.pop("infeasible", 0.2))
+        cut = trials // 10
+        given["counts"] = dict.fromkeys(batches, (trials - bad - cut, cut, bad))
+        given["samples_min"] = given["steps_min"] * given.pop("critical_batch")
+        workloads.append(SyntheticWorkload(path=path, rows=rows, **given))
+    return SyntheticArchive(seed=seed, workloads=workloads)
 
 
 def released_archive(*, seed: int = 0, values: int = RELEASED_VALUES) -> SyntheticArchive:

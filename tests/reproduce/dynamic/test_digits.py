@@ -10,7 +10,7 @@ from torch import nn
 from shoal.reproduce.dynamic import digits
 from shoal.reproduce.dynamic.stepping import RateScheduler
 from shoal.reproduce.paper import load_paper
-from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, load_digits_task
+from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP
 from shoal.scaling import Legw, schedules
 from shoal.scaling.base import GradientNoise, Rule
 from shoal.scaling.registry import by_name
@@ -37,7 +37,7 @@ def train(task, rule, tick=lambda work: None, **changes):
 
 @pytest.fixture(scope="module")
 def task() -> DigitsTask:
-    return load_digits_task()
+    return DigitsTask()
 
 
 def workers(epoch: int) -> int:

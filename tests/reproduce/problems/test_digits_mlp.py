@@ -9,14 +9,13 @@ from shoal.reproduce.problems.digits_mlp import (
     DigitsTask,
     StackedMLP,
     evaluate,
-    load_digits_task,
     losses,
 )
 
 
 @pytest.fixture(scope="module")
 def task() -> DigitsTask:
-    return load_digits_task()
+    return DigitsTask()
 
 
 def unstack(model: StackedMLP, row: int) -> torch.nn.Sequential:

@@ -14,13 +14,7 @@ from shoal.reproduce.context import ExperimentContext, ReproductionOptions
 from shoal.reproduce.dynamic.spikes import BEFORE_STEPS, around_scale_outs, spikes
 from shoal.reproduce.dynamic.stepping import NoiseMeasuringStepper, RateScheduler, create_sgd
 from shoal.reproduce.paper import Measurement, Settings
-from shoal.reproduce.problems.digits_mlp import (
-    DigitsTask,
-    StackedMLP,
-    evaluate,
-    load_digits_task,
-    losses,
-)
+from shoal.reproduce.problems.digits_mlp import DigitsTask, StackedMLP, evaluate, losses
 from shoal.reproduce.statistics import Array, standard_deviation
 from shoal.scaling import schedules
 from shoal.scaling.base import At, Rule
@@ -121,7 +115,7 @@ def run_digits(context: ExperimentContext) -> None:
     runs = {name: {**settings, **method, "seeds": seeds} for name, method in methods.items()}
     costs = [estimate_work(run, batch) for run in runs.values() for batch in list_batches(run)]
     context.progress.total = sum(costs)
-    task = load_digits_task()
+    task = DigitsTask()
     results = {name: _measure(context, task, f"digits, {name}", run) for name, run in runs.items()}
     if len(seeds) >= settings["seeds_needed"]:
         context.judge(results, seeds=seeds)

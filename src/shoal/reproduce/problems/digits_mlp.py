@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cached_property
 
 import numpy as np
@@ -30,21 +29,34 @@ SPLIT_SEED = 0
 _SHIFT_DOWN, _SHIFT_RIGHT = 0, 1
 
 
-@dataclass(frozen=True, kw_only=True)
 class DigitsTask:
-    """The digits, split once for all seeds.
+    """scikit-learn's digits, scaled to [0, 1], with one stratified split for all seeds.
 
-    Args:
+    Attributes:
         train_images: float32 in [0, 1], shape (1437, 8, 8).
         train_labels: int64, shape (1437,).
         test_images: float32 in [0, 1], shape (360, 8, 8).
         test_labels: int64, shape (360,).
+
+    Raises:
+        UsageError: scikit-learn is not installed.
     """
 
-    train_images: Tensor
-    train_labels: Tensor
-    test_images: Tensor
-    test_labels: Tensor
+    def __init__(self) -> None:
+        data = load_digits()
+        from sklearn.model_selection import train_test_split
+
+        train, test = train_test_split(
+            np.arange(len(data.labels)),
+            test_size=TEST_SAMPLES,
+            stratify=data.labels.numpy(),
+            random_state=SPLIT_SEED,
+        )
+        images = data.images.float() / LARGEST_VALUE
+        self.train_images = images[train]
+        self.train_labels = data.labels[train]
+        self.test_images = images[test]
+        self.test_labels = data.labels[test]
 
     @cached_property
     def shifted(self) -> Tensor:
@@ -76,30 +88,6 @@ class DigitsTask:
         samples_at = torch.from_numpy(rows)
         inputs = self.shifted[torch.from_numpy(shifts), samples_at]
         return inputs, self.train_labels[samples_at]
-
-
-def load_digits_task() -> DigitsTask:
-    """Load scikit-learn's digits, scaled to [0, 1], with a stratified 1,437 / 360 split.
-
-    Raises:
-        UsageError: scikit-learn is not installed.
-    """
-    data = load_digits()
-    from sklearn.model_selection import train_test_split
-
-    train, test = train_test_split(
-        np.arange(len(data.labels)),
-        test_size=TEST_SAMPLES,
-        stratify=data.labels.numpy(),
-        random_state=SPLIT_SEED,
-    )
-    images = data.images.float() / LARGEST_VALUE
-    return DigitsTask(
-        train_images=images[train],
-        train_labels=data.labels[train],
-        test_images=images[test],
-        test_labels=data.labels[test],
-    )
 
 
 class StackedMLP(nn.Module):

@@ -221,14 +221,9 @@ class MetricComputer:
             goal = losses if is_loss else _stacked(metric, outputs, target)
             means = losses.double().mean(1).tolist()
         values = self.checked(self.metric, goal)
-        rows = zip(
-            outputs.unbind(0),
-            means,
-            values,
-            values.sum(1).tolist(),
-            values.max(1).tolist(),
-            strict=True,
-        )
+        totals = values.sum(1).tolist()
+        largest = values.max(1).tolist()
+        rows = zip(outputs.unbind(0), means, values, totals, largest, strict=True)
         return [ValidationBlock(output, target, *summary) for output, *summary in rows]
 
 
@@ -275,10 +270,9 @@ class TrialEvaluationState:
 
     def state_dict(self) -> dict[str, Any]:
         """Convert to JSON values."""
+        loss = self.block_loss
         return vars(self) | {
-            "block_loss": self.block_loss
-            if math.isfinite(self.block_loss)
-            else str(self.block_loss),
+            "block_loss": loss if math.isfinite(loss) else str(loss),
             "heavy": base64.b64encode(np.packbits(self.heavy).tobytes()).decode(),
             "met": sorted(self.met),
         }
@@ -319,15 +313,18 @@ def proves_bound(total: float, largest: float, threshold: float) -> bool:
 
 
 class ValidationPass:
-    """The rest of a validation pass after the first block. The weights must be bound."""
+    """The rest of a validation pass after the first block. The weights must be bound.
+
+    Attributes:
+        values: Every metric for each sample, once :meth:`whole` has run.
+    """
 
     def __init__(self, meter: MetricComputer, block: ValidationBlock) -> None:
         self._meter = meter
         self._block = block
         self.values: dict[str, Values] = {}
-        count = meter.samples
-        self._seen = np.zeros(count, dtype=bool)
-        self._goal_values = np.zeros(count)
+        self._seen = np.zeros(meter.samples, dtype=bool)
+        self._goal_values = np.zeros(meter.samples)
         self._record_values(np.arange(len(block.values)), block.values)
 
     def try_early_exit(self, memory: TrialEvaluationState, threshold: float) -> float | None:
@@ -335,7 +332,6 @@ class ValidationPass:
 
         The previously worst samples go first if enough are known. Otherwise dataset order is used.
         """
-        of = self._meter
         total, largest = self._block.total, self._block.largest
         if not math.isfinite(threshold) or not math.isfinite(total):
             return None
@@ -348,7 +344,7 @@ class ValidationPass:
             return None
         while rows.size:
             part, rows = rows[:count], rows[count:]
-            values = of.goal_values(part)
+            values = self._meter.goal_values(part)
             self._record_values(part, values)
             total, largest = total + float(values.sum()), max(largest, float(values.max()))
             if proves_bound(total, largest, threshold):
@@ -358,8 +354,8 @@ class ValidationPass:
 
     def _is_near(self, memory: TrialEvaluationState, missing: float, known: int) -> bool:
         """Predict whether an early exit would fail, making a complete pass necessary anyway."""
-        of, block = self._meter, self._block
-        rest = of.samples - len(block.values)
+        block = self._block
+        rest = self._meter.samples - len(block.values)
         expected = max(block.total / len(block.values) * rest, known * memory.heavy_mean)
         return expected < 1.5 * missing
 
@@ -561,8 +557,10 @@ class TrialEvaluator(EvaluatorBase):
         super().__init__(workload, goals, **options)
         self._forward = EvaluationModel(workload, device=self._device)
         self._meter = MetricComputer(workload, self._metric, self._forward)
-        self._test = None if workload.test is None else self._forward.prepared("test")
-        self._train = self._forward.prepared("train", self._train_rows)
+        self._other_splits = (
+            {} if workload.test is None else {"test": self._forward.prepared("test")}
+        )
+        self._other_splits["train"] = self._forward.prepared("train", self._train_rows)
 
     @property
     def block_inputs(self) -> Tensor:
@@ -643,8 +641,8 @@ class TrialEvaluator(EvaluatorBase):
             metrics = run.whole()
         run.remember(memory, self._easiest)
         if self._record(trial, metrics, run.values):
-            metrics |= self._meter.means("test", self._test) if self._test is not None else {}
-            metrics |= self._meter.means("train", self._train)
+            for split, data in self._other_splits.items():
+                metrics |= self._meter.means(split, data)
         return Evaluation(step=step, metrics=metrics, diverged=diverged)
 
     def measure(self, weights: Mapping[str, Tensor], split: str) -> dict[str, Measured]:

@@ -124,9 +124,9 @@ class StudyRunner:
         self._spec = spec
         self._name = name
         if factory is None and spec.script is not None:
-            from shoal.study.scripts.engine import ScriptBackend
+            from shoal.study.scripts.engine import start_engine
 
-            factory = ScriptBackend(spec.script, spec.goals[0], device)
+            factory = start_engine(spec.script, spec.goals[0], device)
         self._factory: SearchBackend = factory or EngineFactory(directory, spec, device)
         self._device = device
         self._stopped = stopped

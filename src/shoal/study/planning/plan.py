@@ -330,23 +330,14 @@ def _describe_assumptions(
     reach = (
         f"to all {spec.steps} steps" if budget.full else f"to {budget.kappa:g} times those steps"
     )
-    method = (
-        f"the autotuned engine and the evaluations were timed in {len(pilots)} short pilot searches. "
-        "The ms/step column is for the plain loop."
-        if pilots
-        else "training steps and a complete validation pass were timed on one core with the plain "
-        "loop. The autotuned engine is never slower, and most evaluations end early."
-    )
-    lines = [f"Method: {method} Every search trains its {budget.feasible} trials {reach}."]
+    method = "method_pilots" if pilots else "method_plain"
+    lines = [_say(method, pilots=len(pilots), trials=budget.feasible, reach=reach)]
     if not measured and any(pilot.steps for pilot in pilots):
-        lines.append("Steps marked ~ are estimated from the pilot searches.")
+        lines.append(_say("steps_from_pilots"))
     elif not measured:
-        lines.append(
-            f"Steps marked ~ are assumed, not measured: {spec.steps / budget.kappa:.0f} "
-            f"(max_steps / kappa) at batch {spec.global_batches[0]}, falling as 1/B + "
-            f"1/{ASSUMED_B_CRIT}. The time may be wrong by a factor of 10. Raise --pilot-seconds "
-            "to measure them."
-        )
+        steps = spec.steps / budget.kappa
+        smallest = spec.global_batches[0]
+        lines.append(_say("steps_assumed", steps=steps, batch=smallest, critical=ASSUMED_B_CRIT))
     return tuple(lines)
 
 

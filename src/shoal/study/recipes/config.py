@@ -230,11 +230,8 @@ _LINEAR_HEAD = re.compile(rb'("|model\.)2\.weight"')
 def match_checkpoint(recipe: Recipe, run_dir: Path) -> Recipe:
     """Keep the one-layer VGG-16 head of shoal 0.2.0 if the run's checkpoints have it."""
     parameters = recipe.settings.get("workload_parameters", {})
-    if (
-        not recipe.is_built_in
-        or parameters.get("model") != "vgg16"
-        or "hidden_layers" in parameters
-    ):
+    is_vgg = recipe.is_built_in and parameters.get("model") == "vgg16"
+    if not is_vgg or "hidden_layers" in parameters:
         return recipe
     states = run_dir.glob("checkpoints/**/step-*/state.json")
     if any(_LINEAR_HEAD.search(path.read_bytes()) for path in states):

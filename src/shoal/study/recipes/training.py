@@ -135,9 +135,8 @@ def train(recipe: Recipe, workload: Workload, model: nn.Module, **options: Any) 
         if workload.test is not None:
             report("test")
         run_dir = options.get("run_dir") or os.environ.get("SHOAL_RUN_DIR")
-        if (
-            run_dir and "evaluate_model" in settings
-        ):  # The fleet has saved the rule's default model.
+        if run_dir and "evaluate_model" in settings:
+            # The fleet has saved the rule's default model.
             fleet.save(Path(run_dir, "model.safetensors"), which=settings["evaluate_model"])
         return scores
 

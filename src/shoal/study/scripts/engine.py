@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -24,6 +24,7 @@ _NEAR_GAP = 1.2
 _NEAR_SHARE = 0.15
 
 
+@dataclass(eq=False)
 class ScriptTrial:
     """One training of a script, with its metric at the steps that matter for a goal.
 
@@ -32,27 +33,23 @@ class ScriptTrial:
         reported: The names of all metrics so far.
     """
 
-    def __init__(
-        self,
-        server: TrialServer,
-        script: StudiedScript,
-        goal: Goal,
-        *,
-        global_batch: int,
-        lr_factor: float,
-        seed: int,
-    ) -> None:
-        overrides = script.build_overrides(global_batch, lr_factor)
+    server: TrialServer
+    script: StudiedScript
+    goal: Goal
+    global_batch: int
+    lr_factor: float
+    seed: int
+
+    def __post_init__(self) -> None:
+        overrides = self.script.build_overrides(self.global_batch, self.lr_factor)
         self._request = TrialRequest(
-            directory=script.directory,
-            command=(script.path, *script.arguments),
-            start_seed=seed,
-            overrides=replace(overrides, seed=seed, is_trial=True),
-            metric=goal.metric,
+            directory=self.script.directory,
+            command=(self.script.path, *self.script.arguments),
+            start_seed=self.seed,
+            overrides=replace(overrides, seed=self.seed, is_trial=True),
+            metric=self.goal.metric,
         )
-        self._server = server
-        self._goal = goal
-        self._schedule_steps = script.count_schedule_steps(global_batch)
+        self._schedule_steps = self.script.count_schedule_steps(self.global_batch)
         self._process: TrialProcess | None = None
         self.step = 0
         self.values: list[tuple[int, float]] = []
@@ -66,15 +63,15 @@ class ScriptTrial:
         if step == 0:
             return Evaluation(step=0, metrics={STEP_LOSS: Measured(0.0, ">=")})
         if self._process is None:
-            self._process = self._server.start(self._request)
+            self._process = self.server.start(self._request)
         report = self._process.advance(step, evaluate=self._is_due(step))
         self.reported |= report.values.keys()
         self.can_evaluate = report.can_evaluate
         self.is_ambiguous |= report.is_ambiguous
         metrics = {STEP_LOSS: Measured(report.loss)}
-        if (value := report.values.get(self._goal.metric)) is not None:
+        if (value := report.values.get(self.goal.metric)) is not None:
             self.values.append((step, value))
-            metrics[self._goal.metric] = Measured(value)
+            metrics[self.goal.metric] = Measured(value)
         # A small batch's loss is too noisy for the rule that a tenfold loss has diverged.
         return Evaluation(step=step, metrics=metrics, diverged=not math.isfinite(report.loss))
 
@@ -87,8 +84,8 @@ class ScriptTrial:
             evaluation = self.advance(step)
             if evaluation.diverged:
                 break
-            value = evaluation.metrics.get(self._goal.metric)
-            if value is not None and self._goal.is_met_by(value):
+            value = evaluation.metrics.get(self.goal.metric)
+            if value is not None and self.goal.is_met_by(value):
                 return step
         return None
 
@@ -101,7 +98,7 @@ class ScriptTrial:
             return True
         (before, old), (last, value) = self.values[-2:]
         slope = (value - old) / math.log(last / before)
-        left, whole = (abs(self._goal.value - v) for v in (value, self.values[0][1]))
+        left, whole = (abs(self.goal.value - v) for v in (value, self.values[0][1]))
         gap = _NEAR_GAP if left <= _NEAR_SHARE * whole else _FAR_GAP
         # A curve that stalls or turns away may be noise around the goal.
         distance = abs(left / slope) if slope and math.isfinite(slope) else math.inf
@@ -114,7 +111,7 @@ class ScriptTrial:
 
 
 class ScriptEngine:
-    """The engine and evaluator of one search. Each trial waits in its own process."""
+    """The engine and evaluator of one search at a time. Each trial waits in its own process."""
 
     name = "script"
 
@@ -172,6 +169,16 @@ class ScriptEngine:
         for number in list(self._trials):
             self.release(number)
 
+    # The backend's part
+
+    def engine(self, key: SearchKey) -> ScriptEngine:
+        """End the last search's trials, and return this engine, now empty."""
+        self.close()
+        return self
+
+    def measuring(self, key: SearchKey) -> ScriptEngine:
+        return self
+
     # The evaluator's part
 
     def evaluate_portion(
@@ -203,19 +210,8 @@ def start_server(device: torch.device) -> TrialServer:
     return TrialServer({"CUDA_VISIBLE_DEVICES": ""})
 
 
-class ScriptBackend:
-    """Creates a runner's engines, one at a time. Its processes end with the runner."""
-
-    def __init__(self, script: StudiedScript, goal: Goal, device: torch.device) -> None:
-        server = start_server(device)
-        atexit.register(server.close)
-        self._engine = ScriptEngine(server, script, goal)
-
-    def engine(self, key: SearchKey) -> ScriptEngine:
-        """End the last search's trials, and return an empty engine."""
-        self._engine.close()
-        return self._engine
-
-    def measuring(self, key: SearchKey) -> ScriptEngine:
-        """Return the engine, which also evaluates."""
-        return self._engine
+def start_engine(script: StudiedScript, goal: Goal, device: torch.device) -> ScriptEngine:
+    """Start a runner's engine, whose processes end with the runner."""
+    server = start_server(device)
+    atexit.register(server.close)
+    return ScriptEngine(server, script, goal)

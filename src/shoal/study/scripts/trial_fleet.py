@@ -271,12 +271,8 @@ class TrialFleet(Fleet):
         epoch = self._session.epochs.current
         is_over = epoch is not None and self._progress.epoch > epoch
         is_last = self._session.wants_stop  # The script would go on to its saving code.
-        return (
-            bool(self._request.metric)
-            and self._goal_metric.repeat is None
-            and is_over
-            and not is_last
-        )
+        is_needed = bool(self._request.metric) and self._goal_metric.repeat is None
+        return is_needed and is_over and not is_last
 
     def _begin(self) -> None:
         if self._trainer is not None:

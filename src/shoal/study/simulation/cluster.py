@@ -391,11 +391,8 @@ class Scheduler(ABC):
         record = cluster.record
         samples = cluster.leases.used
         last = record.evaluations[-1].samples if record.evaluations else -1
-        if (
-            not cluster.members
-            or samples == last
-            or (samples < self._next_evaluation and not force)
-        ):
+        is_due = force or samples >= self._next_evaluation
+        if not cluster.members or samples == last or not is_due:
             return
         every = cluster.setup.evaluation_samples
         self._next_evaluation = (samples // every + 1) * every
