@@ -15,15 +15,8 @@ from shoal.launcher.ray.cluster import connect, parse_resources
 from shoal.launcher.ray.pool import POLL_SECONDS, ActorPool, RayProcess
 from shoal.launcher.rundir import check_writable
 from shoal.study.directory import StudyDirectory
+from shoal.study.execution import runner_pool
 from shoal.study.execution.device import resolve_device
-from shoal.study.execution.runner_pool import (
-    RUNNER_ENVIRONMENT,
-    RUNNER_MODULE,
-    STOP_TIMEOUT_SECONDS,
-    RunnerExitPolicy,
-    RunnerLaunch,
-    RunnersStopped,
-)
 from shoal.study.run import Look, Running, begin, interruptible
 from shoal.study.scripts.originals import SHARED_ORIGINALS_VARIABLE, keeping_originals
 from shoal.study.spec import StudySpec
@@ -56,7 +49,7 @@ def run_study_on_ray(
         arguments = [str(cluster.directory), f"--base={base}"]
         arguments += ["--device", "cuda:0" if device == "cuda" else device]
         files += [base / name for name in (spec.script.files if spec.script else ())]
-        environment = dict(RUNNER_ENVIRONMENT)
+        environment = dict(runner_pool.RUNNER_ENVIRONMENT)
         with (
             contextlib.ExitStack() as after_runners,
             contextlib.closing(ActorPool(cluster, request, files)) as pool,
@@ -85,13 +78,13 @@ def _run_runners(
     show: Callable[[], None],
 ) -> None:
     """Keep a runner in every actor until one finds the study finished."""
-    runners: dict[RunnerLaunch, RayProcess] = {}
-    policy = RunnerExitPolicy(out)
+    runners: dict[runner_pool.RunnerLaunch, RayProcess] = {}
+    policy = runner_pool.RunnerExitPolicy(out)
     with interruptible() as interrupted:
         try:
             while count or runners:
                 if interrupted():
-                    raise RunnersStopped(
+                    raise runner_pool.RunnersStopped(
                         "The study was interrupted. Run the same command to resume."
                     )
                 pool.update(count, logger.warning)
@@ -101,15 +94,15 @@ def _run_runners(
                         if not policy.should_replace(launch, process.code):
                             count = 0
                 while len(runners) < min(count, pool.capacity):
-                    launch = RunnerLaunch.create(out)
-                    command = [RUNNER_MODULE, *arguments, "--runner", launch.name]
+                    launch = runner_pool.RunnerLaunch.create(out)
+                    command = [runner_pool.RUNNER_MODULE, *arguments, "--runner", launch.name]
                     runners[launch] = pool.start("-m", command, environment, launch.log)
                 show()
                 time.sleep(POLL_SECONDS)
         finally:
             for process in runners.values():
                 process.send(signal.SIGTERM)
-            deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
+            deadline = time.monotonic() + runner_pool.STOP_TIMEOUT_SECONDS
             while pool.capacity and time.monotonic() < deadline:
                 pool.update(0, logger.warning)
                 time.sleep(POLL_SECONDS)

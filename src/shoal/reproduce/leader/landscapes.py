@@ -1,8 +1,8 @@
 """E1-E3: deterministic descent on problems with known solutions.
 
 They are a double well, low-rank matrix factorization and a landscape of rings. In the last, the
-minima are rings around the origin, less deep the farther out. Workers far out are caught by shallow rings
-unless something carries them over the crests between.
+minima are rings around the origin, less deep the farther out. Workers far out are caught by shallow
+rings unless something carries them over the crests between.
 """
 
 from __future__ import annotations

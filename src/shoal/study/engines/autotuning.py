@@ -4,7 +4,7 @@ Tuning takes up to 2 seconds, or 2 % of the search if that is longer. Only a cle
 eager engine, because timings vary by about 10 % and stacks lose efficiency as trials end. The
 choice is stored with the study and verified again if the machine or the versions change.
 
-Parameters and buffers must match within 1e-5 after a few steps. Longer comparisons are meaningless,
+To pass, parameters and buffers must match within 1e-5 after a few steps. More would be meaningless,
 because training amplifies rounding errors. A trial's weights and outputs must also be bit-identical
 in different rows, and only stack sizes that preserve this are used.
 """

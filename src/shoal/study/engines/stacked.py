@@ -1,10 +1,10 @@
-"""Schedule trials onto the rows of parameter stacks, and train any model on them with vmap.
+"""Schedule trials onto the rows of parameter stacks, and train any model on them with ``vmap``.
 
 A program call trains the first rows of one stack. Trials are swapped only to bring those with
 remaining steps together. The row count is rounded up, with zero rows as padding, to a size that was
 verified to give bit-identical results.
 
-In-place buffer updates, such as running statistics, are applied to the stack. Dropout and
+Under ``vmap``, in-place buffer updates, such as running statistics, reach the stack. Dropout and
 data-dependent branches raise. Silent differences, such as a buffer reassigned in ``forward``, are
 caught by verification against eager training.
 """

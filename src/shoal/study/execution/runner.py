@@ -102,6 +102,7 @@ class EngineFactory:
 _POLL_SECONDS = 0.5
 
 
+@dataclass
 class StudyRunner:
     """Run the searches of an initialized study directory.
 
@@ -110,29 +111,22 @@ class StudyRunner:
         stopped: Polled often. When it returns True, the runner saves a checkpoint and exits.
     """
 
-    def __init__(
-        self,
-        directory: StudyDirectory,
-        spec: StudySpec,
-        *,
-        name: str,
-        device: torch.device = CPU,
-        factory: SearchBackend | None = None,
-        stopped: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._directory = directory
-        self._spec = spec
-        self._name = name
-        if factory is None and spec.script is not None:
+    directory: StudyDirectory
+    spec: StudySpec
+    name: str
+    device: torch.device = CPU
+    factory: SearchBackend | None = None
+    stopped: Callable[[], bool] = lambda: False
+
+    def __post_init__(self) -> None:
+        if self.factory is None and self.spec.script is not None:
             from shoal.study.scripts.engine import start_engine
 
-            factory = start_engine(spec.script, spec.goals[0], device)
-        self._factory: SearchBackend = factory or EngineFactory(directory, spec, device)
-        self._device = device
-        self._stopped = stopped
-        self._claims = ClaimStore(directory.claims, runner=name)
-        self._seeds = confirm_seeds(directory)
-        self._finished = FinishedSearches(directory, spec)
+            self.factory = start_engine(self.spec.script, self.spec.goals[0], self.device)
+        self._backend = self.factory or EngineFactory(self.directory, self.spec, self.device)
+        self._claims = ClaimStore(self.directory.claims, runner=self.name)
+        self._seeds = confirm_seeds(self.directory)
+        self._finished = FinishedSearches(self.directory, self.spec)
 
     def work(self) -> bool:
         """Run searches. Return True when the study is finished, or False when stopped.
@@ -143,14 +137,14 @@ class StudyRunner:
             OSError: The disk is full. Earlier measurements are kept.
         """
         with (
-            StudyWriter(self._directory.rows(self._name)) as rows,
+            StudyWriter(self.directory.rows(self.name)) as rows,
             flushed_denormals(),
             # A script's trials set up the device themselves.
             contextlib.nullcontext()
-            if self._spec.script
-            else exact_arithmetic(self._device, setup=lambda: self._spec.resolved),
+            if self.spec.script
+            else exact_arithmetic(self.device, setup=lambda: self.spec.resolved),
         ):
-            while not self._stopped():
+            while not self.stopped():
                 open_keys = self._open()
                 if not open_keys:
                     return True
@@ -170,7 +164,7 @@ class StudyRunner:
 
     def _open(self) -> list[SearchKey]:
         """List the unfinished searches, then the confirmations that are ready to run."""
-        searches = self._spec.searches()
+        searches = self.spec.searches()
         left = [key for key in searches if self._finished.end_of(key) is None]
         unfinished = {(key.curve, key.global_batch) for key in left}
         points = dict.fromkeys((key.curve, key.global_batch) for key in searches)
@@ -185,7 +179,7 @@ class StudyRunner:
         winners = self._winners(key)
         if not winners:
             return False
-        end: Any = self._directory.end_of(key)
+        end: Any = self.directory.end_of(key)
         if end is None or end["seeds"] < self._seeds:
             return True
         # Older results store a single setting for all goals.
@@ -198,7 +192,7 @@ class StudyRunner:
 
     def _seeds_grid(self, winners: Sequence[WinningTrial]) -> Sequence[int]:
         most = round(MAX_STEPS_FACTOR * max(winner.steps for winner in winners))
-        return self._spec.grid.points(min(self._spec.steps, max(1, most)))
+        return self.spec.grid.points(min(self.spec.steps, max(1, most)))
 
     def _claim(self, keys: Sequence[SearchKey]) -> tuple[SearchClaim, SearchKey] | None:
         for key in keys:
@@ -213,34 +207,34 @@ class StudyRunner:
 
     def _check_spec(self) -> None:
         """Detect an extension. Hold a claim first, so no newer checkpoint can appear afterwards."""
-        content: Any = self._directory.spec()
+        content: Any = self.directory.spec()
         # Normalize the spec, since another version may have omitted defaults.
         there = spec_from_canonical(content["spec"]).canonical()
-        if there != self._spec.canonical() or confirm_seeds(self._directory) != self._seeds:
+        if there != self.spec.canonical() or confirm_seeds(self.directory) != self._seeds:
             raise StudyExtended(
-                f"The study in {self._directory.path} was extended after this run began. Run it "
+                f"The study in {self.directory.path} was extended after this run began. Run it "
                 "again with the current spec."
             )
 
     def _run_search(self, key: SearchKey, claim: SearchClaim, rows: StudyWriter) -> None:
         scheduler, trials = self._task(key)
-        grid = self._spec.grid.points(self._spec.steps)
+        grid = self.spec.grid.points(self.spec.steps)
         SearchRun(
             key=key,
             claim=claim,
             trials=trials,
             scheduler=scheduler,
-            engine=self._factory.engine(key),
-            evaluator=self._factory.measuring(key),
+            engine=self._backend.engine(key),
+            evaluator=self._backend.measuring(key),
             rows=rows,
-            directory=self._directory,
+            directory=self.directory,
             stored=self._finished.load_previous(key, trials, grid),
-            void=None if key.repeat == CONFIRM else partial(find_invalid_goals, self._spec, key),
-            stopped=self._stopped,
+            void=None if key.repeat == CONFIRM else partial(find_invalid_goals, self.spec, key),
+            stopped=self.stopped,
         ).run()
 
     def _task(self, key: SearchKey) -> tuple[TrialScheduler, Callable[[int], Trial]]:
-        spec = self._spec
+        spec = self.spec
         if key.repeat != CONFIRM:
             grid = spec.grid.points(spec.steps)
             return SearchScheduler(spec.goals, spec.budget, grid), self._make_trial_sampler(key)
@@ -257,7 +251,7 @@ class StudyRunner:
 
         def trial(number: int) -> Trial:
             while len(known) <= number:
-                known.extend(draw_trials(self._spec, key, len(known), max(2 * len(known), 16)))
+                known.extend(draw_trials(self.spec, key, len(known), max(2 * len(known), 16)))
             return known[number]
 
         return trial
@@ -265,11 +259,11 @@ class StudyRunner:
     def _winners(self, key: SearchKey) -> list[WinningTrial]:
         """Return the best setting per goal over a point's repeats, hardest goal first."""
         point = (key.curve, key.global_batch)
-        searches = [s for s in self._spec.searches() if (s.curve, s.global_batch) == point]
+        searches = [s for s in self.spec.searches() if (s.curve, s.global_batch) == point]
         ends: list[tuple[SearchKey, Any]] = [(s, self._finished.end_of(s)) for s in searches]
         # Key by setting: in a discrete space several trials can share one.
         won: dict[tuple[tuple[str, float], ...], WinningTrial] = {}
-        for place, goal in reversed(list(enumerate(easiest_first(self._spec.goals)))):
+        for place, goal in reversed(list(enumerate(easiest_first(self.spec.goals)))):
             reached: list[tuple[int, int, SearchKey, int]] = []
             for search, end in ends:
                 found = end["goals"][place] if end else {}
@@ -277,7 +271,7 @@ class StudyRunner:
                     reached.append((found["steps"], search.repeat, search, found["winner"]))
             if reached:
                 steps, _, search, number = min(reached, key=lambda entry: entry[:2])
-                (trial,) = draw_trials(self._spec, search, number, number + 1)
+                (trial,) = draw_trials(self.spec, search, number, number + 1)
                 setting = tuple(sorted(trial.parameters.items()))
                 winner = won.setdefault(setting, WinningTrial(trial=trial, steps=steps, goals=()))
                 won[setting] = replace(winner, goals=(*winner.goals, goal))

@@ -90,11 +90,6 @@ class RunnerPool:
     def __exit__(self, *_: object) -> None:
         self.stop()
 
-    @property
-    def alive(self) -> int:
-        """The number of running processes."""
-        return sum(runner.process.poll() is None for runner in self._runners)
-
     def wait(self, look: Callable[[], None]) -> None:
         """Wait for the study to finish, calling ``look`` several times per second.
 

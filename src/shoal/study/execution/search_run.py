@@ -23,11 +23,13 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from shoal._support.fs import atomic_path
+from shoal.study.confirmation import ConfirmationScheduler
 from shoal.study.directory import StudyDirectory, list_numbered
 from shoal.study.engines.contract import Engine, SavedTrial
 from shoal.study.execution.claims import SearchClaim
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.extension import PreviousSearch
+from shoal.study.execution.search import SearchScheduler
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import (
     CONFIRM,
@@ -94,33 +96,11 @@ def delete_checkpoints(directory: Path) -> None:
             path.unlink()
 
 
-class TrialScheduler(Protocol):
-    """Decides how far each trial trains, for a search or a confirmation."""
+TrialScheduler = SearchScheduler | ConfirmationScheduler
+"""Decides how far each trial trains.
 
-    @property
-    def finished(self) -> bool:
-        """Whether no trial needs further training."""
-        ...
-
-    def wanted(self) -> Mapping[int, int]:
-        """Return the next grid point of each unfinished trial."""
-        ...
-
-    def add(self, trial: int, evaluation: Evaluation) -> None:
-        """Record a trial's next evaluation."""
-        ...
-
-    def forget(self, trial: int) -> None:
-        """Restart a trial from step 0."""
-        ...
-
-    def outcome(self, trial: int) -> Outcome:
-        """Return a trial's final outcome."""
-        ...
-
-    def summary(self) -> dict[str, Any]:
-        """Return the result as JSON values."""
-        ...
+Both have ``finished``, ``wanted``, ``add``, ``forget``, ``outcome`` and ``summary``.
+"""
 
 
 class SearchEvaluator(Protocol):

@@ -1,4 +1,7 @@
-"""Estimate the time, disk use and limitations of a study before it runs."""
+"""Estimate the time, disk use and limitations of a study before it runs.
+
+The thresholds of the warnings were measured on digits. Their text is in ``warnings.toml``.
+"""
 
 from __future__ import annotations
 

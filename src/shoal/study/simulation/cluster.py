@@ -1,4 +1,4 @@
-"""The state of a simulated cluster that all schedulers share."""
+"""A simulated cluster, the evaluation of its models, and what all schedulers share."""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 Workers are independent between rounds, so their steps can be computed in any order. The eager and
 vectorized trainers work on the same rows and agree up to rounding.
 
-Adjacent rows are trained in place. Rows with steps left over are copied into a scratch stack while
-that is faster, and the remainder is trained one row at a time.
+The vectorized one trains adjacent rows in place. It copies rows with steps left to a scratch stack while
+that is faster, and trains the remainder one row at a time.
 """
 
 from __future__ import annotations
@@ -23,15 +23,8 @@ from torch import Size, Tensor, nn
 from shoal._support.torch_internals import own_buffers
 from shoal.data.order import Indices
 from shoal.errors import UsageError
+from shoal.study.engines import eager
 from shoal.study.engines.autotuning import summarize_error
-from shoal.study.engines.eager import (
-    TORCH_SLOTS,
-    apply_gradients,
-    create_torch_optimizer,
-    get_trained,
-    get_weights,
-    seed_step,
-)
 from shoal.study.engines.layers import LayersProgram
 from shoal.study.engines.optimizers import (
     LONG_ROW,
@@ -248,7 +241,7 @@ class ReplicaStack(ParameterStack):
     def load_model(self, row: int, model: nn.Module) -> None:
         """Load a model's weights into a row and reset its optimizer state."""
         self.clear(row)
-        weights = get_weights(model)
+        weights = eager.get_weights(model)
         for name, view in self.weights(row).items():
             view.copy_(weights[name])
         self.steps[row] = 0
@@ -344,7 +337,7 @@ class EagerTrainer:
             weights.append(weight)
             losses[one.row] = np.array([loss.item()])
             views = list(layout.views(result[one.row]).values())
-            for view, parameter in zip(views, get_trained(model).values(), strict=True):
+            for view, parameter in zip(views, eager.get_trained(model).values(), strict=True):
                 if parameter.grad is not None:
                     view.copy_(parameter.grad)
             one.faults.corrupt(views, one.first)
@@ -361,7 +354,9 @@ class EagerTrainer:
             views = self._stack.layout.views(
                 row.clone() if self._optimizer.clip else row.contiguous()
             )
-            for parameter, view in zip(get_trained(model).values(), views.values(), strict=True):
+            for parameter, view in zip(
+                eager.get_trained(model).values(), views.values(), strict=True
+            ):
                 parameter.grad = view
             self._step(one.row, optimizer, float(one.lr[0]))
 
@@ -372,7 +367,7 @@ class EagerTrainer:
         if self._tensors is None:
             epochs = 0 if work.epochs is None else work.epochs[step]
             batches = workload.batches("train", samples, seed=self._seed, epochs=epochs)
-            with seed_step(
+            with eager.seed_step(
                 self._seed, work.first + step, self._stack.layout.device, work.faults.worker
             ):
                 return workload.backward(model, batches)
@@ -385,9 +380,9 @@ class EagerTrainer:
     def _step(self, row: int, optimizer: torch.optim.Optimizer, lr: float) -> None:
         stack, config = self._stack, self._optimizer
         if config.stacked_kind:
-            apply_gradients(optimizer, lr, config.clip)
+            eager.apply_gradients(optimizer, lr, config.clip)
         else:
-            named = get_trained(self._at[row][0])
+            named = eager.get_trained(self._at[row][0])
             # A new or reset row is all zeros, but an optimizer's initial state need not be.
             if any(slot[row].any() for slot in stack.slots.values()) or (
                 stack.steps[row] and not stack.slots
@@ -395,7 +390,7 @@ class EagerTrainer:
                 optimizer.state.update({named[n]: s for n, s in stack.get_torch_state(row).items()})
             else:
                 optimizer = config.spec.build(named.items())
-            apply_gradients(optimizer, lr, config.clip)
+            eager.apply_gradients(optimizer, lr, config.clip)
             stack.set_torch_state(row, {name: optimizer.state[p] for name, p in named.items()})
         stack.steps[row] += 1
 
@@ -431,13 +426,13 @@ class EagerTrainer:
             owner, _, leaf = name.rpartition(".")
             own_buffers(model.get_submodule(owner))[leaf] = rows[row]
         if (kind := self._optimizer.stacked_kind) is None:
-            return model, self._optimizer.spec.build(get_trained(model).items())
+            return model, self._optimizer.spec.build(eager.get_trained(model).items())
         settings = to_hyperparameters(self._optimizer, np.zeros(1))
-        optimizer = create_torch_optimizer(kind, settings, model)
-        for name, parameter in get_trained(model).items():
+        optimizer = eager.create_torch_optimizer(kind, settings, model)
+        for name, parameter in eager.get_trained(model).items():
             state = optimizer.state[parameter]
             for slot, rows in stack.slots.items():
-                state[TORCH_SLOTS[slot]] = stack.layout.views(rows[row])[name]
+                state[eager.TORCH_SLOTS[slot]] = stack.layout.views(rows[row])[name]
             if kind == "adamw":
                 state["step"] = torch.zeros(())
         return model, optimizer
