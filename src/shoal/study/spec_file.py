@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import json
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -100,6 +101,22 @@ def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
     base = directory.path / content["base"] if "base" in content else None
     spec = spec_from_canonical(content["spec"], base=base)
     return directory, replace(spec, migrated_fingerprint=content.get("migrated_fingerprint"))
+
+
+def format_toml(values: Mapping[str, object]) -> str:
+    """Format one line of TOML per key. Scalars use JSON syntax and tables are inline."""
+    return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
+
+
+def _format_value(value: object) -> str:
+    if isinstance(value, Mapping):
+        pairs = (f"{json.dumps(str(k))} = {_format_value(v)}" for k, v in value.items())
+        return "{" + ", ".join(pairs) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_format_value, value)) + "]"
+    # ASCII is valid in any locale. JSON's own escapes use surrogate pairs, which TOML lacks.
+    text = json.dumps(value, ensure_ascii=False)
+    return "".join(c if c.isascii() else f"\\U{ord(c):08x}" for c in text)
 
 
 def _read_curve(name: str, table: ConfigTable, base: Path | None) -> CurveSpec:

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal.reproduce.claims import Settings
+from shoal.reproduce.paper import Settings
 from shoal.reproduce.problems.digits_mlp import StackedMLP, losses
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate, StepRate

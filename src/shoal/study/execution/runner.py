@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import hashlib
 import os
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,28 +30,79 @@ from shoal.study.confirmation import (
     ConfirmationScheduler,
     WinningTrial,
 )
-from shoal.study.design import draw_confirmations, draw_trials
+from shoal.study.design import assumed_steps, draw_confirmations, draw_trials
 from shoal.study.directory import StudyDirectory
+from shoal.study.engines.autotuning import EngineChoice, autotune, describe_platform, revalidate
+from shoal.study.engines.contract import Engine
+from shoal.study.engines.registry import build_engine
+from shoal.study.engines.task import Task
 from shoal.study.execution.claims import ClaimLost, ClaimStore, SearchClaim
-from shoal.study.execution.device import exact_arithmetic, flushed_denormals
-from shoal.study.execution.engine_factory import EngineFactory
+from shoal.study.execution.device import CPU, exact_arithmetic, flushed_denormals
+from shoal.study.execution.evaluation import StreamingEvaluator, TrialEvaluator, create_evaluator
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.execution.runner_pool import FULL_DISK, STOPPED, StudyExtended, is_full_disk
 from shoal.study.execution.search import SearchScheduler
-from shoal.study.execution.search_run import (
-    SearchBackend,
-    SearchComponents,
-    SearchRun,
-    TrialScheduler,
-)
+from shoal.study.execution.search_run import SearchBackend, SearchRun, TrialScheduler
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study, spec_from_canonical
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import CONFIRM, SearchKey, Trial, easiest_first
 
+
+@dataclass(frozen=True)
+class EngineFactory:
+    """Create engines and evaluators, and record the autotuned choices in the study directory."""
+
+    directory: StudyDirectory
+    spec: StudySpec
+    device: torch.device = CPU
+
+    def engine(self, key: SearchKey) -> Engine:
+        """Build the recorded engine for the curve and batch size, autotuning it on first use."""
+        task = Task(
+            workload=self.spec.resolved,
+            curve=self.spec.curves[key.curve],
+            global_batch=key.global_batch,
+            device=self.device,
+        )
+        return build_engine(task, self._choice(key, task).candidate)
+
+    def measuring(self, key: SearchKey) -> TrialEvaluator | StreamingEvaluator:
+        """Build an evaluator for a search."""
+        return create_evaluator(self.spec, key, self.device)
+
+    def _choice(self, key: SearchKey, task: Task) -> EngineChoice:
+        """Reuse the first recorded choice; on another kind of machine, verify it first."""
+        curve, batch, here = key.curve, key.global_batch, describe_platform(self.device)
+        first = self.directory.engine_of(curve, batch)
+        elsewhere = None if first is None else EngineChoice.from_json(first)
+        if elsewhere is not None and elsewhere.made_with == here:
+            return elsewhere
+        place = "" if first is None else hashlib.sha256(here.encode()).hexdigest()[:8]
+        noted = self.directory.engine_of(curve, batch, place)
+        if noted is None:
+            choice = None if elsewhere is None else revalidate(task, elsewhere)
+            choice = choice or autotune(
+                task, search_steps=self._expected_steps(key), trials=self.spec.budget.feasible
+            )
+            values = {"engine": choice.candidate.engine, **choice.as_json()}
+            # If another runner recorded a choice first, use that one.
+            noted = self.directory.write_engine(curve, batch, values, place)
+        choice = EngineChoice.from_json(noted)
+        # A choice just recorded by another kind of machine still needs verifying here.
+        return choice if place or choice.made_with == here else self._choice(key, task)
+
+    def _expected_steps(self, key: SearchKey) -> float:
+        """Estimate the total steps of all trials in a search."""
+        spec = self.spec
+        steps = min(spec.steps, spec.budget.kappa * assumed_steps(spec, key.global_batch))
+        return spec.budget.feasible * steps
+
+
 _POLL_SECONDS = 0.5
 
 
+@dataclass
 class StudyRunner:
     """Run the searches of an initialized study directory.
 
@@ -59,29 +111,22 @@ class StudyRunner:
         stopped: Polled often. When it returns True, the runner saves a checkpoint and exits.
     """
 
-    def __init__(
-        self,
-        directory: StudyDirectory,
-        spec: StudySpec,
-        *,
-        name: str,
-        device: torch.device = torch.device("cpu"),  # noqa: B008  (a value)
-        factory: SearchBackend | None = None,
-        stopped: Callable[[], bool] = lambda: False,
-    ) -> None:
-        self._directory = directory
-        self._spec = spec
-        self._name = name
-        if factory is None and spec.script is not None:
-            from shoal.study.scripts.engine import ScriptBackend
+    directory: StudyDirectory
+    spec: StudySpec
+    name: str
+    device: torch.device = CPU
+    factory: SearchBackend | None = None
+    stopped: Callable[[], bool] = lambda: False
 
-            factory = ScriptBackend(spec.script, spec.goals[0], device)
-        self._factory: SearchBackend = factory or EngineFactory(directory, spec, device)
-        self._device = device
-        self._stopped = stopped
-        self._claims = ClaimStore(directory.claims, runner=name)
-        self._seeds = confirm_seeds(directory)
-        self._finished = FinishedSearches(directory, spec)
+    def __post_init__(self) -> None:
+        if self.factory is None and self.spec.script is not None:
+            from shoal.study.scripts.engine import start_engine
+
+            self.factory = start_engine(self.spec.script, self.spec.goals[0], self.device)
+        self._backend = self.factory or EngineFactory(self.directory, self.spec, self.device)
+        self._claims = ClaimStore(self.directory.claims, runner=self.name)
+        self._seeds = confirm_seeds(self.directory)
+        self._finished = FinishedSearches(self.directory, self.spec)
 
     def work(self) -> bool:
         """Run searches. Return True when the study is finished, or False when stopped.
@@ -92,14 +137,14 @@ class StudyRunner:
             OSError: The disk is full. Earlier measurements are kept.
         """
         with (
-            StudyWriter(self._directory.rows(self._name)) as rows,
+            StudyWriter(self.directory.rows(self.name)) as rows,
             flushed_denormals(),
             # A script's trials set up the device themselves.
             contextlib.nullcontext()
-            if self._spec.script
-            else exact_arithmetic(self._device, setup=lambda: self._spec.resolved),
+            if self.spec.script
+            else exact_arithmetic(self.device, setup=lambda: self.spec.resolved),
         ):
-            while not self._stopped():
+            while not self.stopped():
                 open_keys = self._open()
                 if not open_keys:
                     return True
@@ -119,7 +164,7 @@ class StudyRunner:
 
     def _open(self) -> list[SearchKey]:
         """List the unfinished searches, then the confirmations that are ready to run."""
-        searches = self._spec.searches()
+        searches = self.spec.searches()
         left = [key for key in searches if self._finished.end_of(key) is None]
         unfinished = {(key.curve, key.global_batch) for key in left}
         points = dict.fromkeys((key.curve, key.global_batch) for key in searches)
@@ -134,7 +179,7 @@ class StudyRunner:
         winners = self._winners(key)
         if not winners:
             return False
-        end: Any = self._directory.end_of(key)
+        end: Any = self.directory.end_of(key)
         if end is None or end["seeds"] < self._seeds:
             return True
         # Older results store a single setting for all goals.
@@ -147,7 +192,7 @@ class StudyRunner:
 
     def _seeds_grid(self, winners: Sequence[WinningTrial]) -> Sequence[int]:
         most = round(MAX_STEPS_FACTOR * max(winner.steps for winner in winners))
-        return self._spec.grid.points(min(self._spec.steps, max(1, most)))
+        return self.spec.grid.points(min(self.spec.steps, max(1, most)))
 
     def _claim(self, keys: Sequence[SearchKey]) -> tuple[SearchClaim, SearchKey] | None:
         for key in keys:
@@ -162,34 +207,34 @@ class StudyRunner:
 
     def _check_spec(self) -> None:
         """Detect an extension. Hold a claim first, so no newer checkpoint can appear afterwards."""
-        content: Any = self._directory.spec()
+        content: Any = self.directory.spec()
         # Normalize the spec, since another version may have omitted defaults.
         there = spec_from_canonical(content["spec"]).canonical()
-        if there != self._spec.canonical() or confirm_seeds(self._directory) != self._seeds:
+        if there != self.spec.canonical() or confirm_seeds(self.directory) != self._seeds:
             raise StudyExtended(
-                f"The study in {self._directory.path} was extended after this run began. Run it "
+                f"The study in {self.directory.path} was extended after this run began. Run it "
                 "again with the current spec."
             )
 
     def _run_search(self, key: SearchKey, claim: SearchClaim, rows: StudyWriter) -> None:
         scheduler, trials = self._task(key)
-        grid = self._spec.grid.points(self._spec.steps)
-        tools = SearchComponents(
+        grid = self.spec.grid.points(self.spec.steps)
+        SearchRun(
+            key=key,
+            claim=claim,
             trials=trials,
             scheduler=scheduler,
-            engine=self._factory.engine(key),
-            evaluator=self._factory.measuring(key),
+            engine=self._backend.engine(key),
+            evaluator=self._backend.measuring(key),
             rows=rows,
-            directory=self._directory,
+            directory=self.directory,
             stored=self._finished.load_previous(key, trials, grid),
-            void=partial(find_invalid_goals, self._spec, key)
-            if key.repeat != CONFIRM
-            else lambda *_: (),
-        )
-        SearchRun(key, tools, claim=claim, stopped=self._stopped).run()
+            void=None if key.repeat == CONFIRM else partial(find_invalid_goals, self.spec, key),
+            stopped=self.stopped,
+        ).run()
 
     def _task(self, key: SearchKey) -> tuple[TrialScheduler, Callable[[int], Trial]]:
-        spec = self._spec
+        spec = self.spec
         if key.repeat != CONFIRM:
             grid = spec.grid.points(spec.steps)
             return SearchScheduler(spec.goals, spec.budget, grid), self._make_trial_sampler(key)
@@ -206,7 +251,7 @@ class StudyRunner:
 
         def trial(number: int) -> Trial:
             while len(known) <= number:
-                known.extend(draw_trials(self._spec, key, len(known), max(2 * len(known), 16)))
+                known.extend(draw_trials(self.spec, key, len(known), max(2 * len(known), 16)))
             return known[number]
 
         return trial
@@ -214,11 +259,11 @@ class StudyRunner:
     def _winners(self, key: SearchKey) -> list[WinningTrial]:
         """Return the best setting per goal over a point's repeats, hardest goal first."""
         point = (key.curve, key.global_batch)
-        searches = [s for s in self._spec.searches() if (s.curve, s.global_batch) == point]
+        searches = [s for s in self.spec.searches() if (s.curve, s.global_batch) == point]
         ends: list[tuple[SearchKey, Any]] = [(s, self._finished.end_of(s)) for s in searches]
         # Key by setting: in a discrete space several trials can share one.
         won: dict[tuple[tuple[str, float], ...], WinningTrial] = {}
-        for place, goal in reversed(list(enumerate(easiest_first(self._spec.goals)))):
+        for place, goal in reversed(list(enumerate(easiest_first(self.spec.goals)))):
             reached: list[tuple[int, int, SearchKey, int]] = []
             for search, end in ends:
                 found = end["goals"][place] if end else {}
@@ -226,7 +271,7 @@ class StudyRunner:
                     reached.append((found["steps"], search.repeat, search, found["winner"]))
             if reached:
                 steps, _, search, number = min(reached, key=lambda entry: entry[:2])
-                (trial,) = draw_trials(self._spec, search, number, number + 1)
+                (trial,) = draw_trials(self.spec, search, number, number + 1)
                 setting = tuple(sorted(trial.parameters.items()))
                 winner = won.setdefault(setting, WinningTrial(trial=trial, steps=steps, goals=()))
                 won[setting] = replace(winner, goals=(*winner.goals, goal))
