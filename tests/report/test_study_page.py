@@ -74,7 +74,6 @@ def study() -> StudyAnalysis:
         planted.settings,
         name="planted <study>",
         parameters=planted.parameters,
-        resamples=0,
     )
 
 
@@ -86,9 +85,7 @@ def full() -> StudyAnalysis:
         repeats=1,
         budget=Budget(feasible=8, draws=30, steps=1000, full=True),
     )
-    return analyse(
-        planted.tables(), planted.settings, name="full", parameters=planted.parameters, resamples=0
-    )
+    return analyse(planted.tables(), planted.settings, name="full", parameters=planted.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -397,7 +394,7 @@ def test_a_study_without_any_result_still_has_its_page(tmp_path: Path):
         repeats=1,
         budget=Budget(feasible=6, draws=20, steps=60),
     )
-    found = analyse(planted.tables(), planted.settings, parameters=planted.parameters, resamples=0)
+    found = analyse(planted.tables(), planted.settings, parameters=planted.parameters)
     text = write_study_report(found, tmp_path).read_text()
     assert "No search reached the goal within" in text
 

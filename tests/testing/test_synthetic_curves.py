@@ -148,7 +148,7 @@ def test_search_finds_the_exact_steps() -> None:
 
 
 def fitted(rows: list[SearchSummary]) -> TradeoffFit:
-    fit = fit_curve(rows, resamples=0)
+    fit = fit_curve(rows)
     assert fit is not None and fit.is_usable
     return fit
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import RangeLocation
-from shoal.study.analysis.fit import RESAMPLES, TradeoffFit
+from shoal.study.analysis.fit import TradeoffFit
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.regimes import ScalingRegimes
 from shoal.study.analysis.results import (
@@ -47,7 +47,7 @@ class StudySummary:
     @property
     def not_to_be_used(self) -> bool:
         """Whether an optimum is at a boundary, which makes the result unreliable."""
-        return self.analysis.exit_status != 0
+        return bool(self.analysis.main.at_boundary)
 
     def lines(self, report: Path) -> list[str]:
         """Format the findings, the warnings and the report's path as lines of text."""
@@ -337,7 +337,6 @@ def load_for_comparison(
     studies: Sequence[str] = (),
     trials: int | None = None,
     train_samples: Sequence[int] = (),
-    resamples: int = RESAMPLES,
 ) -> dict[str, StudyAnalysis]:
     """Analyze several studies and archives for comparison.
 
@@ -367,9 +366,9 @@ def load_for_comparison(
         )
     found = [(path, load_analysis(path, goals=goals)[2]) for path in paths if not is_archive(path)]
     if trials is None and imported:
-        counted = [study for _, study in found] + [load(resamples=0) for _, load in imported]
+        counted = [study for _, study in found] + [load() for _, load in imported]
         trials = min(study.settings.budget.feasible for study in counted)
-    found += [(path, load(trials=trials, resamples=resamples)) for path, load in imported]
+    found += [(path, load(trials=trials)) for path, load in imported]
     found.sort(key=lambda entry: paths.index(entry[0]))
     names = [study.name for _, study in found]
     return {

@@ -88,7 +88,6 @@ def test_late_divergence_excludes_only_that_trial(tables):
         StudyTables.of([changed, *others]),
         FULL.settings,
         parameters=FULL.parameters,
-        resamples=0,
     )
     values = {e.key: e.value for e in found.best_errors if e.unit == "steps"}
     assert values.keys() == {data.key for data in tables} and None not in values.values()

@@ -150,7 +150,7 @@ def test_single_searches_have_a_ratio_and_no_verdict():
 
 def test_fits_compare_and_normalise():
     one, two = pair(3.0, 0.05)
-    first, second = fit_curve(one, resamples=0), fit_curve(two, resamples=0)
+    first, second = fit_curve(one), fit_curve(two)
     assert first is not None and second is not None
     found = {c.what: c for c in compare_fits(first, second)}
     assert set(found) == {"E_min", "S_min", "B_crit"}
@@ -159,6 +159,6 @@ def test_fits_compare_and_normalise():
     assert found["B_crit"].verdict in (RatioVerdict.EQUIVALENT, RatioVerdict.NOT_RESOLVED)
     # After normalising, the small batches of both curves lie on 1/B.
     assert first.steps(1) / first.e_min.value == pytest.approx(1 + 1 / first.b_crit.value)
-    refused = fit_curve(curve([1, 2, 4, 8]), resamples=0)
+    refused = fit_curve(curve([1, 2, 4, 8]))
     assert refused is not None
     assert [c.what for c in compare_fits(first, refused)] == ["E_min"]

@@ -35,9 +35,7 @@ BASE = Planted(
 
 
 def analysed(study: Planted) -> StudyAnalysis:
-    return analyse(
-        study.tables(), study.settings, name="planted", parameters=study.parameters, resamples=0
-    )
+    return analyse(study.tables(), study.settings, name="planted", parameters=study.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +144,6 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
         StudyTables.of([*searches, *again]),
         planted.settings,
         parameters={name: ["decay_steps"] for name in planted.truths},
-        resamples=0,
     )
     assert {(key.curve, key.global_batch) for key in study.main.void} == {("one", 1), ("two", 1)}
     assert {entry.global_batch for entry in study.main.optima} == {512}

@@ -32,7 +32,7 @@ def test_fresh_seeds_take_longer_than_the_winner():
         assert entry.search_steps == row.steps
         assert entry.steps == np.median(entry.steps_of_seeds)
         assert entry.ratio > 1.1
-    table = analyse(StudyTables.of([*again, *tables]), STUDY.settings, resamples=0).main.rows
+    table = analyse(StudyTables.of([*again, *tables]), STUDY.settings).main.rows
     with_confirmation = {(r.global_batch, r.repeat) for r in table if r.steps_confirmed is not None}
     assert with_confirmation == {(b, best[b].key.repeat) for b in (8, 64)}
 

@@ -44,7 +44,7 @@ def tables() -> StudyTables:
 
 @pytest.fixture(scope="module")
 def analysis(tables):
-    return analyse(tables, STUDY.settings, name="planted", parameters=STUDY.parameters, resamples=0)
+    return analyse(tables, STUDY.settings, name="planted", parameters=STUDY.parameters)
 
 
 def test_every_search_has_its_row_and_the_csv_holds_them(analysis):
@@ -206,11 +206,11 @@ def test_boundary_checks_need_unit_coordinates(tables):
         for d in tables
         if d.key.curve == "sgd"
     ]
-    found = analyse(StudyTables.of(bare), STUDY.settings, parameters={"sgd": ["lr"]}, resamples=0)
+    found = analyse(StudyTables.of(bare), STUDY.settings, parameters={"sgd": ["lr"]})
     assert {e.place for edges in found.main.edges.values() for e in edges} == {
         RangeLocation.UNKNOWN
     }
-    none = analyse(StudyTables.of(bare), STUDY.settings, resamples=0)
+    none = analyse(StudyTables.of(bare), STUDY.settings)
     assert all(edges == [] for edges in none.main.edges.values())
     assert none.exit_status == 0
 

@@ -73,7 +73,7 @@ def test_planted_values_are_recovered_without_noise():
     assert fit.s_min.value == pytest.approx(200, rel=0.05)
     assert fit.e_min.value == pytest.approx(64 * 200, rel=0.05)
     assert fit.e_min.value == pytest.approx(fit.s_min.value * fit.b_crit.value)
-    assert fit.b_crit.profile.holds(64)
+    assert fit.b_crit.profile.low <= 64 <= fit.b_crit.profile.high
     assert fit.b_crit.bootstrap is None, "one search per batch cannot be drawn again"
     assert fit.lack_of_fit is None
     assert fit.steps(64) == pytest.approx(400, rel=0.05)
@@ -96,10 +96,10 @@ def test_profile_intervals_have_nominal_coverage():
     hits, studies = {"b_crit": 0, "s_min": 0, "e_min": 0}, 30
     truth = {"b_crit": 64.0, "s_min": 200.0, "e_min": 12_800.0}
     for seed in range(studies):
-        fit = fit_curve(curve(batches, repeats=3, sd=0.25, seed=50_000 + seed), resamples=0)
+        fit = fit_curve(curve(batches, repeats=3, sd=0.25, seed=50_000 + seed))
         assert fit is not None
         for name, value in truth.items():
-            hits[name] += getattr(fit, name).profile.holds(value)
+            hits[name] += getattr(fit, name).profile.low <= value <= getattr(fit, name).profile.high
     # Coverage over 500 studies was 95.8, 94.4 and 95.4 %. Under 25 of 30 has probability 1/300.
     assert all(count >= 25 for count in hits.values()), hits
     assert sum(hits.values()) < 3 * studies, "intervals that never miss are too wide"
@@ -123,8 +123,8 @@ def test_censored_searches_pull_the_fit_up():
     censored = [r for r in rows if r.is_censored]
     assert censored and all(r.key.global_batch == 1 for r in censored)
     assert any(not r.is_censored for r in rows if r.key.global_batch == 1)
-    whole = fit_curve(rows, resamples=0)
-    kept_only = fit_curve([r for r in rows if not r.is_censored], resamples=0)
+    whole = fit_curve(rows)
+    kept_only = fit_curve([r for r in rows if not r.is_censored])
     assert whole is not None and kept_only is not None
     assert whole.censored == len(censored)
     assert whole.e_min.value > kept_only.e_min.value
@@ -135,8 +135,8 @@ def test_a_wholly_censored_batch_is_a_bound():
     rows = curve(POWERS, repeats=2, sd=0.05, seed=2)
     bound = made(1, 0, 10**6, end=60_000)
     cut = [r for r in rows if r.key.global_batch > 1]
-    fit = fit_curve([*cut, bound], resamples=0)
-    free = fit_curve(cut, resamples=0)
+    fit = fit_curve([*cut, bound])
+    free = fit_curve(cut)
     assert fit is not None and free is not None
     assert fit.steps(1) > free.steps(1), "censored at 60,000 where the fit says 13,000"
 
@@ -159,19 +159,19 @@ def test_short_and_edge_limited_searches_are_left_out_by_name():
     key = SearchKey(curve="sgd", global_batch=8, repeat=2)
     rows.append(SearchSummary(key=key, result=short, feasible=20, end=10, trials=()))
     edge = rows[0].key
-    fit = fit_curve(rows, edge_limited={edge: "boundary: lr at its lower side"}, resamples=0)
+    fit = fit_curve(rows, edge_limited={edge: "boundary: lr at its lower side"})
     assert fit is not None
     assert fit.left_out == {
         "sgd-b8-r2": "short: 7 feasible trials in 60 draws",
         str(edge): "boundary: lr at its lower side",
     }
     assert fit.searches == 21 and fit.censored == 0
-    without = fit_curve([r for r in rows[:-1] if r.key != edge], resamples=0)
+    without = fit_curve([r for r in rows[:-1] if r.key != edge])
     assert without is not None and without.b_crit.value == fit.b_crit.value
 
 
 def test_lack_of_fit_detects_a_wrong_model():
-    straight = fit_curve(curve(POWERS, repeats=5, sd=0.1, seed=4), resamples=0)
+    straight = fit_curve(curve(POWERS, repeats=5, sd=0.1, seed=4))
     assert straight is not None and straight.lack_of_fit is not None
     assert not straight.lack_of_fit.is_evident
     random = np.random.default_rng(0)
@@ -180,7 +180,7 @@ def test_lack_of_fit_detects_a_wrong_model():
         for b in POWERS
         for r in range(5)
     ]
-    bent = fit_curve(root, resamples=0)
+    bent = fit_curve(root)
     assert bent is not None and bent.lack_of_fit is not None and bent.lack_of_fit.is_evident
 
 
@@ -232,6 +232,6 @@ def test_a_planted_study_is_recovered_through_the_whole_search():
     planted = Planted(truths={"sgd": Truth(luck=0.05, width=2.5)}, repeats=3)
     settings = planted.settings
     summaries = [summarise(d, GOAL, settings) for d in planted.tables()]
-    fit = fit_curve(summaries, resamples=0)
+    fit = fit_curve(summaries)
     assert fit is not None and fit.is_usable
     assert fit.b_crit.value == pytest.approx(32, rel=0.1)

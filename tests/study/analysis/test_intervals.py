@@ -25,7 +25,7 @@ def test_t_interval_has_nominal_coverage():
     for _ in range(studies):
         interval = mean_interval(math.log(100) + 0.25 * random.standard_normal(5))
         assert interval is not None
-        hits += interval.holds(100)
+        hits += interval.low <= 100 <= interval.high
     assert abs(hits / studies - 0.95) < 0.015
 
 

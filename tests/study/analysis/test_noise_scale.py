@@ -66,7 +66,7 @@ def test_the_planted_scale_is_recovered():
     rows = measured(400, norm=1.0, trace=26.5)
     found = noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=None)
     assert found.value == pytest.approx(26.5, rel=0.05)
-    assert found.interval.holds(26.5)
+    assert found.interval.low <= 26.5 <= found.interval.high
     assert len(found.bins) == 5 and found.measurements == 400
     assert all(scale == pytest.approx(26.5, rel=0.15) for _, _, scale in found.bins)
 

@@ -45,7 +45,9 @@ def test_planted_optima_and_exponents_are_recovered(summaries):
     for rows in fit_exponents(summaries).values():
         slope = {e.parameter: e for e in rows}["effective_lr"]
         assert slope.value == pytest.approx(1.0, abs=0.15)
-        assert slope.interval is not None and slope.interval.holds(slope.value)
+        assert (
+            slope.interval is not None and slope.interval.low <= slope.value <= slope.interval.high
+        )
         assert (slope.smallest, slope.largest, slope.winners) == (4, 64, 9)
 
 

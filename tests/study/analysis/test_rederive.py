@@ -347,7 +347,7 @@ def test_best_errors_of_a_full_study(tmp_path):
         budget=Budget(feasible=TRIALS, draws=50, steps=400, full=True),
     )
     full.write(tmp_path)
-    found = analyse(read_study(tmp_path), full.settings, parameters=full.parameters, resamples=0)
+    found = analyse(read_study(tmp_path), full.settings, parameters=full.parameters)
     raw = rederive.Raw(rederive.journal_rows(tmp_path))
     assert found.best_errors
     for entry in found.best_errors:
@@ -388,7 +388,7 @@ def test_validation_noise(tmp_path, of_losses):
                 rows.samples(
                     key, o.trial, o.step, o.metric, o.values, attempt=f"new-{o.trial}", segment=2
                 )
-    found = analyse(read_study(tmp_path), small.settings, parameters=small.parameters, resamples=0)
+    found = analyse(read_study(tmp_path), small.settings, parameters=small.parameters)
     assert len(found.validation) == 4
     written = rederive.journal_rows(tmp_path)
     raw = rederive.Raw(written)

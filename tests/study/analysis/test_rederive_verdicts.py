@@ -174,7 +174,7 @@ def test_fit_of_batches_drawn_without_replacement(analysis, terms):
     samples = 300
     rows = [s for s in analysis.main.summaries if s.key.curve == "heavy"]
     limited = analysis.main.edge_limited
-    found = fit_curve(rows, edge_limited=limited, train_samples=samples, resamples=0)
+    found = fit_curve(rows, edge_limited=limited, train_samples=samples)
     best = rederive_fits.fit(terms["heavy"], samples)
     for name in QUANTITIES:
         estimate = getattr(found, name)

@@ -16,14 +16,14 @@ from tests.study.analysis.test_fit import POWERS, curve, made
 
 
 def found(rows):
-    fit, cells = fit_curve(rows, resamples=0), repeated_steps(rows)
+    fit, cells = fit_curve(rows), repeated_steps(rows)
     borders = find_regimes(fit, cells)
     return borders, describe_regimes(borders, fit, cells)
 
 
 def test_borders_follow_the_fit():
     rows = curve(POWERS, repeats=3, sd=0.02)
-    fit = fit_curve(rows, resamples=0)
+    fit = fit_curve(rows)
     borders, _ = found(rows)
     assert fit is not None and borders.perfect_to is not None
     assert borders.perfect_to.value == pytest.approx(1.2 * 1 + 0.2 * fit.b_crit.value)

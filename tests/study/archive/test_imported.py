@@ -60,7 +60,7 @@ def imported(tmp_path_factory: pytest.TempPathFactory):
 
 @pytest.fixture(scope="module")
 def cnn(imported):
-    return analyse_archive(imported, "mnist/cnn", goals=[CNN], trials=20, resamples=0)
+    return analyse_archive(imported, "mnist/cnn", goals=[CNN], trials=20)
 
 
 def test_planted_steps_and_winners(cnn):
@@ -108,7 +108,7 @@ def test_studies_of_an_archive_are_compared(imported, tmp_path, capsys):
 
 def test_each_study_has_training_samples_of_its_own(imported):
     both = {"goals": [CNN], "studies": ["mnist/cnn", "mnist/fc"]}
-    found = load_for_comparison([imported], **both, train_samples=[55_000, 8_192], resamples=0)
+    found = load_for_comparison([imported], **both, train_samples=[55_000, 8_192])
     settings = [study.settings for study in found.values()]
     assert [s.train_samples for s in settings] == [55_000, 8_192]
     assert [s.budget.feasible for s in settings] == [20, 20], "as many as both have"
@@ -122,7 +122,7 @@ def test_curve_takes_the_training_samples_of_an_import(imported, capsys):
 
 
 def test_larger_may_be_better(imported):
-    found = analyse_archive(imported, "imagenet/resnet_50", goals=[PRECISION], resamples=0)
+    found = analyse_archive(imported, "imagenet/resnet_50", goals=[PRECISION])
     assert found.settings.budget.feasible == 30
     planted = {s.global_batch: s.result(30) for s in ARCHIVE.searches() if "resnet" in s.path}
     for row in found.main.rows:
@@ -142,7 +142,6 @@ def test_slices_are_curves_of_their_own(imported):
         "imagenet/resnet_50",
         goals=[PRECISION],
         split_by="label_smoothing",
-        resamples=0,
     )
     curves = [f"nesterov_momentum_label_smoothing={v}" for v in ("0", "0.01", "0.1")]
     assert split.main.curves == curves
@@ -208,7 +207,7 @@ def test_a_search_without_enough_complete_trials_is_short_and_blocks_nothing(tmp
         "Change that with --trials.",
     )
     # A higher trial count is allowed if some searches have enough.
-    more = analyse_archive(out, goals=[CNN], trials=12, resamples=0)
+    more = analyse_archive(out, goals=[CNN], trials=12)
     assert [r.global_batch for r in more.main.rows if r.reach == "short"] == [64, 256]
     with pytest.raises(UsageError, match=r"13 trials: .* has 12 complete ones"):
         analyse_archive(out, goals=[CNN], trials=13)

@@ -116,7 +116,7 @@ def test_export_includes_study_metadata(tmp_path):
         "max_value": 0.99,
     }
     assert import_archive(tmp_path / "out", tmp_path / "again").problems == []
-    again = analyse_archive(tmp_path / "again", goals=spec.goals, resamples=0)
+    again = analyse_archive(tmp_path / "again", goals=spec.goals)
     assert again.parameters == {"heavy": ("lr", "momentum")}
     assert again.settings.budget.feasible == 2
     assert (

@@ -40,5 +40,4 @@ def analysed(study: StudySpec, truths: Mapping[str, SyntheticCurves]) -> StudyAn
         settings_of(study, train_samples=None),
         name=study.name,
         parameters=searched_parameters(study),
-        resamples=0,
     )

@@ -71,7 +71,7 @@ def analyze(spec: StudySpec, directory: Path, tables: StudyTables | None = None)
     tables = read_study(directory) if tables is None else tables
     settings = settings_of(spec, train_samples=spec.resolved.samples("train"))
     parameters = searched_parameters(spec)
-    analysis = analyse(tables, settings, name=spec.name, parameters=parameters, resamples=0)
+    analysis = analyse(tables, settings, name=spec.name, parameters=parameters)
     return AnalyzedStudy(spec, directory, tables, analysis)
 
 

@@ -90,7 +90,6 @@ def explain_unusable_curve(study: StudyAnalysis, curve: str) -> str:
             _select_searches(goal, curve),
             edge_limited=goal.edge_limited,
             train_samples=study.settings.train_samples,
-            resamples=0,
         )
         if fit is not None and fit.is_usable:
             return ""

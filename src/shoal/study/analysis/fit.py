@@ -9,7 +9,7 @@ with mean mu = ln S(B) and standard deviation sigma. A search contributes
     ln[1 - Phi((ln h - mu)/sigma)]                                if it is censored at h
 
 Short searches and searches with an optimum at a boundary do not bound S and are excluded. Intervals
-come from the profile likelihood and from a bootstrap of searches within each batch size.
+come from the profile likelihood.
 
 Source: McCandlish et al. 2018, section 2.3, with a finite-population term for sampling without
 replacement.
@@ -21,9 +21,9 @@ Deviates: Studies have few searches, so the profile threshold for m searches is 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,6 +38,7 @@ from shoal.study.analysis.search_summary import SearchSummary
 from shoal.study.trials.records import TABLE_GOAL, SearchKey
 
 Floats = NDArray[np.float64]
+Quantity = Literal["s_min", "b_crit", "e_min"]
 HALF_LOG_TAU = 0.5 * math.log(2 * math.pi)
 LOG_SEARCH_MARGIN = 7.0
 """B_crit is bounded to within a factor e^7 of the measured batch sizes."""
@@ -79,15 +80,12 @@ class LikelihoodOptimum(NamedTuple):
 
 
 class CensoredLikelihood:
-    """The likelihood of a set of searches, with ``least_sigma`` as the lower bound on sigma.
+    """The likelihood of a set of searches. The grid's spacing bounds sigma from below.
 
-    By default that bound follows from the grid. ``train_samples`` is n, or None for sampling with
-    replacement.
+    ``train_samples`` is n, or None for sampling with replacement.
     """
 
-    def __init__(
-        self, points: Sequence[FitPoint], *, train_samples: int | None, least_sigma: float = 0.0
-    ) -> None:
+    def __init__(self, points: Sequence[FitPoint], *, train_samples: int | None) -> None:
         self.batches: Floats = np.array([p.global_batch for p in points], dtype=np.float64)
         inverse = 0.0 if train_samples is None else 1.0 / train_samples
         self._per_crit: Floats = np.maximum(1.0 / self.batches - inverse, 0.0)
@@ -95,86 +93,54 @@ class CensoredLikelihood:
             self._low: Floats = np.log(np.array([p.above for p in points], dtype=np.float64))
             self._high: Floats = np.log(np.array([p.upto for p in points], dtype=np.float64))
         self._middle: Floats = np.array([p.log_steps for p in points])
-        self._least = math.log(least_sigma or find_least_sigma(points))
+        self._least = math.log(find_least_sigma(points))
 
     def mean(self, log_s_min: float, log_b_crit: float) -> Floats:
         """Return mu for every point."""
         return log_s_min + np.log1p(math.exp(log_b_crit) * self._per_crit)
 
-    def value(self, log_s_min: float, log_b_crit: float, log_sigma: float) -> float:
-        """Return the log-likelihood."""
-        terms, _, _ = interval_terms(
-            self._low, self._high, self.mean(log_s_min, log_b_crit), math.exp(log_sigma)
-        )
-        return float(terms.sum())
-
-    def maximise(
-        self,
-        *,
-        start: LikelihoodOptimum | None = None,
-        s_min: float | None = None,
-        b_crit: float | None = None,
-        e_min: float | None = None,
-    ) -> LikelihoodOptimum:
-        """Maximize the likelihood with at most one quantity fixed at a positive value.
-
-        Without ``start``, several starting points across the batch sizes are tried.
-        """
-        held = [None if value is None else math.log(value) for value in (s_min, b_crit, e_min)]
-        starts = self._starts() if start is None else [start]
-        return max((self._run_lbfgs(s, held) for s in starts), key=lambda found: found.value)
-
-    def _starts(self) -> list[LikelihoodOptimum]:
+    def maximise(self) -> LikelihoodOptimum:
+        """Maximize the likelihood from several starting points across the batch sizes."""
         low, high = math.log(self.batches.min()), math.log(self.batches.max())
-        found: list[LikelihoodOptimum] = []
-        for log_b_crit in np.linspace(low - 1.0, high + 1.0, 4):
-            shape = self.mean(0.0, float(log_b_crit))
-            log_s_min = float(np.median(self._middle - shape))
-            spread = max(float(np.std(self._middle - shape)), math.exp(self._least))
-            found.append(
-                LikelihoodOptimum(log_s_min, float(log_b_crit), math.log(spread), -math.inf)
-            )
-        return found
+        optima: list[LikelihoodOptimum] = []
+        for log_b_crit in np.linspace(low - 1.0, high + 1.0, 4).tolist():
+            levels = self._middle - self.mean(0.0, log_b_crit)
+            log_sigma = math.log(max(float(np.std(levels)), math.exp(self._least)))
+            start = LikelihoodOptimum(float(np.median(levels)), log_b_crit, log_sigma, -math.inf)
+            optima.append(self.refine(start))
+        return max(optima, key=lambda optimum: optimum.value)
 
-    def _run_lbfgs(
-        self, start: LikelihoodOptimum, held: Sequence[float | None]
+    def refine(
+        self, start: LikelihoodOptimum, held: Quantity | None = None, log_value: float = 0.0
     ) -> LikelihoodOptimum:
-        """Run L-BFGS-B over the free parameters."""
-        log_s_min, log_b_crit, log_e_min = held
+        """Run L-BFGS-B from ``start``, with the log of the quantity ``held`` fixed at ``log_value``.
+
+        The free parameters x give (ln S_min, ln B_crit) = offset + x @ jacobian. The last one is
+        always ln sigma.
+        """
         low = math.log(self.batches.min()) - LOG_SEARCH_MARGIN
         high = math.log(self.batches.max()) + LOG_SEARCH_MARGIN
-
-        def placed(x: Floats) -> tuple[float, float, Floats]:
-            # Returns a = ln S_min, b = ln B_crit and the Jacobian d(a, b)/dx.
-            if log_b_crit is not None:
-                return float(x[0]), log_b_crit, np.array([[1.0, 0.0]])
-            if log_s_min is not None:
-                return log_s_min, float(x[0]), np.array([[0.0, 1.0]])
-            if log_e_min is not None:
-                return log_e_min - float(x[0]), float(x[0]), np.array([[-1.0, 1.0]])
-            return float(x[0]), float(x[1]), np.eye(2)
+        if held is None:
+            offset, jacobian = (0.0, 0.0), np.eye(2)
+            free = [(start.log_s_min, None, None), (start.log_b_crit, low, high)]
+        elif held == "b_crit":
+            offset, jacobian = (0.0, log_value), np.array([[1.0, 0.0]])
+            free = [(float(np.median(self._middle - self.mean(0.0, log_value))), None, None)]
+        else:
+            offset, jacobian = (log_value, 0.0), np.array([[-1.0 if held == "e_min" else 0.0, 1.0]])
+            free = [(start.log_b_crit, low, high)]
+        most = math.log(MAX_SIGMA)
+        free = [*free, (min(max(start.log_sigma, self._least), most), self._least, most)]
 
         def cost(x: Floats) -> tuple[float, Floats]:
-            a, b, chain = placed(x)
+            a, b = offset + x[:-1] @ jacobian
             value, gradient = self._slope(a, b, float(x[-1]))
-            return -value, -np.append(chain @ gradient[:2], gradient[2])
+            return -value, -np.append(jacobian @ gradient[:2], gradient[2])
 
-        sigma_box = (self._least, math.log(MAX_SIGMA))
-        begin = [min(max(start.log_sigma, sigma_box[0]), sigma_box[1])]
-        box: list[tuple[float | None, float | None]] = [sigma_box]
-        if log_s_min is not None or log_e_min is not None:
-            begin, box = [start.log_b_crit, *begin], [(low, high), *box]
-        elif log_b_crit is not None:
-            begin, box = [self._best_level(log_b_crit), *begin], [(None, None), *box]
-        else:
-            begin = [start.log_s_min, start.log_b_crit, *begin]
-            box = [(None, None), (low, high), *box]
-        found = minimize(cost, np.array(begin), jac=True, method="L-BFGS-B", bounds=box)
-        a, b, _ = placed(found.x)
+        begin = np.array([value for value, _, _ in free])
+        found = minimize(cost, begin, jac=True, method="L-BFGS-B", bounds=[f[1:] for f in free])
+        a, b = (offset + found.x[:-1] @ jacobian).tolist()
         return LikelihoodOptimum(a, b, float(found.x[-1]), -float(found.fun))
-
-    def _best_level(self, log_b_crit: float) -> float:
-        return float(np.median(self._middle - self.mean(0.0, log_b_crit)))
 
     def _slope(self, a: float, b: float, log_sigma: float) -> tuple[float, Floats]:
         """Return the log-likelihood and its gradient in (ln S_min, ln B_crit, ln sigma)."""
@@ -211,21 +177,14 @@ def interval_terms(
 
 
 LEVEL = 0.95
-RESAMPLES = 200
 
 
 @dataclass(frozen=True, kw_only=True)
 class FitEstimate:
-    """A fitted value with 95 % intervals.
-
-    Attributes:
-        profile: Profile-likelihood interval. Its ends may be 0 or infinite.
-        bootstrap: None if any batch size has only one search.
-    """
+    """A fitted value and its 95 % profile-likelihood interval, whose ends may be 0 or infinite."""
 
     value: float
     profile: ConfidenceInterval
-    bootstrap: ConfidenceInterval | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -288,15 +247,12 @@ def fit_curve(
     *,
     edge_limited: Mapping[SearchKey, str] | None = None,
     train_samples: int | None = None,
-    resamples: int = RESAMPLES,
-    seed: int = 0,
 ) -> TradeoffFit | None:
     """Fit the searches of one curve and goal.
 
     Args:
         edge_limited: Searches to exclude, with reasons.
         train_samples: n, if samples are drawn without replacement.
-        resamples: Bootstrap resamples; 0 disables the bootstrap.
 
     Returns:
         None if fewer than three batch sizes reached the goal. The fit has a ``refusal`` unless one
@@ -319,22 +275,15 @@ def fit_curve(
         )
     likelihood = CensoredLikelihood(points, train_samples=train_samples)
     best = likelihood.maximise()
-    drawn = _bootstrap(points, best, train_samples, resamples, seed)
-
-    def estimate(name: str) -> FitEstimate:
-        value = math.exp(getattr(best, f"log_{name}"))
-        profile = _profile(likelihood, best, name, value)
-        return FitEstimate(value=value, profile=profile, bootstrap=_percentiles(drawn, name))
-
     reached = [p for p in points if not p.is_censored]
     mean = {p.global_batch: m for p, m in zip(points, likelihood.mean(*best[:2]), strict=True)}
     residuals = np.array([p.log_steps - mean[p.global_batch] for p in reached])
     return TradeoffFit(
         curve=rows[0].key.curve,
         refusal=refusal(math.exp(best.log_b_crit), batches),
-        s_min=estimate("s_min"),
-        e_min=estimate("e_min"),
-        b_crit=estimate("b_crit"),
+        s_min=_estimate(likelihood, best, "s_min"),
+        e_min=_estimate(likelihood, best, "e_min"),
+        b_crit=_estimate(likelihood, best, "b_crit"),
         sigma=math.exp(best.log_sigma),
         rms=float(np.sqrt(np.mean(residuals**2))),
         lack_of_fit=_lack_of_fit(points, mean),
@@ -400,70 +349,29 @@ def profile_threshold(count: int, level: float = LEVEL) -> float:
     return count * math.log1p(quantile**2 / freedom)
 
 
-def _profile(
-    likelihood: CensoredLikelihood, best: LikelihoodOptimum, name: str, value: float
-) -> ConfidenceInterval:
+def _estimate(
+    likelihood: CensoredLikelihood, best: LikelihoodOptimum, name: Quantity
+) -> FitEstimate:
+    """Return a quantity's value at the optimum, and its profile interval."""
     threshold = profile_threshold(len(likelihood.batches))
+    centre: float = getattr(best, f"log_{name}")
 
-    def likelihood_drop(log_value: float) -> float:
-        held = likelihood.maximise(start=best, **{name: math.exp(log_value)})
-        return 2 * (best.value - held.value) - threshold
+    def excess_drop(log_value: float) -> float:
+        return 2 * (best.value - likelihood.refine(best, name, log_value).value) - threshold
 
-    centre = math.log(value)
-    return ConfidenceInterval(
-        _crossing(likelihood_drop, centre, -1, default=0.0),
-        _crossing(likelihood_drop, centre, 1, default=math.inf),
-    )
+    def find_end(side: int) -> float:
+        """Find the root on one side of the optimum. The interval is open if it is over e^8 away."""
+        inside, stride = centre, 0.05
+        while abs(inside - centre) < 8.0:
+            outside = inside + side * stride
+            if excess_drop(outside) > 0:
+                low, high = sorted((inside, outside))
+                return math.exp(float(brentq(excess_drop, low, high, xtol=1e-4)))  # type: ignore[arg-type]
+            inside, stride = outside, stride * 2
+        return math.inf if side > 0 else 0.0
 
-
-def _crossing(
-    likelihood_drop: Callable[[float], float], centre: float, side: int, *, default: float
-) -> float:
-    """Find the root on one side of the optimum; return ``default`` if it is over e^8 away."""
-    inside, stride = centre, 0.05
-    while abs(inside - centre) < 8.0:
-        outside = inside + side * stride
-        if likelihood_drop(outside) > 0:
-            low, high = sorted((inside, outside))
-            return math.exp(float(brentq(likelihood_drop, low, high, xtol=1e-4)))  # type: ignore[arg-type]
-        inside, stride = outside, stride * 2
-    return default
-
-
-def _bootstrap(
-    points: Sequence[FitPoint],
-    best: LikelihoodOptimum,
-    train_samples: int | None,
-    resamples: int,
-    seed: int,
-) -> list[LikelihoodOptimum]:
-    """Refit after resampling the searches within each batch size."""
-    groups = group_pairs((point.global_batch, point) for point in points)
-    if min(map(len, groups.values())) < 2:
-        return []
-    random = np.random.default_rng(seed)
-    found: list[LikelihoodOptimum] = []
-    for _ in range(resamples):
-        again = [
-            group[place]
-            for group in groups.values()
-            for place in random.integers(len(group), size=len(group))
-        ]
-        if all(p.is_censored for p in again):
-            continue
-        again_likelihood = CensoredLikelihood(
-            again, train_samples=train_samples, least_sigma=find_least_sigma(points)
-        )
-        found.append(again_likelihood.maximise(start=best))
-    return found
-
-
-def _percentiles(drawn: Sequence[LikelihoodOptimum], name: str) -> ConfidenceInterval | None:
-    if not drawn:
-        return None
-    logs = [getattr(optimum, f"log_{name}") for optimum in drawn]
-    low, high = np.quantile(logs, [(1 - LEVEL) / 2, (1 + LEVEL) / 2])
-    return ConfidenceInterval(math.exp(low), math.exp(high))
+    profile = ConfidenceInterval(find_end(-1), find_end(1))
+    return FitEstimate(value=math.exp(centre), profile=profile)
 
 
 def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackOfFit | None:

@@ -25,10 +25,6 @@ class ConfidenceInterval(NamedTuple):
     low: float
     high: float
 
-    def holds(self, value: float) -> bool:
-        """Return whether the interval contains ``value``."""
-        return self.low <= value <= self.high
-
 
 class PooledSpread(NamedTuple):
     """The pooled standard deviation of log S and its degrees of freedom."""
@@ -66,11 +62,7 @@ class RepeatedSteps:
 
 
 def mean_interval(
-    logs: Sequence[float],
-    *,
-    level: float = 0.95,
-    pooled: PooledSpread | None = None,
-    least_sd: float = 0.0,
+    logs: Sequence[float], *, pooled: PooledSpread | None = None, least_sd: float = 0.0
 ) -> ConfidenceInterval | None:
     """Return exp(mean -/+ t sd / sqrt(R)) for R natural logs.
 
@@ -85,7 +77,7 @@ def mean_interval(
     sd, freedom = (float(np.std(logs, ddof=1)), count - 1) if pooled is None else pooled
     if freedom < 1:
         return None
-    half = float(student.ppf(0.5 + level / 2, freedom)) * max(sd, least_sd) / math.sqrt(count)
+    half = float(student.ppf(0.975, freedom)) * max(sd, least_sd) / math.sqrt(count)
     mean = float(np.mean(logs))
     return ConfidenceInterval(math.exp(mean - half), math.exp(mean + half))
 

@@ -57,12 +57,10 @@ class NoiseScale:
     Attributes:
         value: Mean over the bins with a positive |G|^2; NaN if there are none.
         interval: 95 % block-bootstrap interval.
-        bins: (start loss, end loss, B_simple or NaN) for each bin.
     """
 
     value: float
     interval: ConfidenceInterval
-    bins: tuple[tuple[float, float, float], ...]
     measurements: int
 
     def predicts(self, b_crit: float) -> bool:
@@ -79,7 +77,6 @@ def noise_scale(
     bins: int = BINS,
     block: int = BLOCK,
     resamples: int = RESAMPLES,
-    seed: int = 0,
 ) -> NoiseScale:
     """Estimate B_simple from one trial's measurements, given in step order.
 
@@ -106,49 +103,38 @@ def noise_scale(
     large = np.array([m.large for m in measurements])
     trace = (small - large) / (1 / small_batch - 1 / large_batch)
     norm = large - trace * (1 / large_batch - inverse)
-    edges, places = _bins([m.loss for m in measurements], bins)
-    value, scales = _averaged(trace, norm, places, bins)
-    random = np.random.default_rng(seed)
+    places = _assign_bins([m.loss for m in measurements], bins)
+    random = np.random.default_rng(0)
     drawn: list[float] = []
     for _ in range(resamples):
         rows = _blocks(len(measurements), block, random)
-        again, _ = _averaged(trace[rows], norm[rows], places[rows], bins)
+        again = _average_bins(trace[rows], norm[rows], places[rows])
         if math.isfinite(again):
             drawn.append(again)
     low, high = np.quantile(drawn, [0.025, 0.975]) if drawn else (math.nan, math.nan)
     return NoiseScale(
-        value=value,
+        value=_average_bins(trace, norm, places),
         interval=ConfidenceInterval(float(low), float(high)),
-        bins=tuple((edges[k], edges[k + 1], scales[k]) for k in range(bins) if (places == k).any()),
         measurements=len(measurements),
     )
 
 
-def _bins(losses: Sequence[float], bins: int) -> tuple[list[float], np.ndarray]:
-    """Return descending, log-spaced bin edges and the bin of each loss."""
+def _assign_bins(losses: Sequence[float], bins: int) -> np.ndarray:
+    """Return the bin of each loss. The bins descend, and have equal widths in log loss."""
     if min(losses) <= 0 or not all(map(math.isfinite, losses)):
         raise UsageError(
             f"The noise scale needs positive, finite losses, but the smallest is {min(losses)}."
         )
     logs = np.log(losses)
-    edges = np.linspace(logs.max(), logs.min(), bins + 1)
-    width = (logs.max() - logs.min()) / bins
-    places = np.zeros(len(losses), dtype=np.int64)
-    if width > 0:
-        places = np.minimum(((logs.max() - logs) / width).astype(np.int64), bins - 1)
-    return [math.exp(e) for e in edges], places
+    width = (logs.max() - logs.min()) / bins or 1.0
+    return np.minimum(((logs.max() - logs) / width).astype(np.int64), bins - 1)
 
 
-def _averaged(
-    trace: np.ndarray, norm: np.ndarray, places: np.ndarray, bins: int
-) -> tuple[float, list[float]]:
-    scales: list[float] = []
-    for place in range(bins):
-        inside = places == place
-        top, bottom = (float(v[inside].mean()) if inside.any() else 0.0 for v in (trace, norm))
-        scales.append(top / bottom if bottom > 0 else math.nan)
-    known = [s for s in scales if math.isfinite(s)]
-    return (float(np.mean(known)) if known else math.nan), scales
+def _average_bins(trace: np.ndarray, norm: np.ndarray, places: np.ndarray) -> float:
+    """Return the mean B_simple of the bins whose mean |G|^2 is positive, or NaN."""
+    means = [(trace[places == k].mean(), norm[places == k].mean()) for k in np.unique(places)]
+    scales = [top / bottom for top, bottom in means if bottom > 0 and math.isfinite(top / bottom)]
+    return float(np.mean(scales)) if scales else math.nan
 
 
 def _blocks(count: int, block: int, random: np.random.Generator) -> np.ndarray:
@@ -164,12 +150,11 @@ def replay(
     *,
     small_batch: int,
     micro_batches: int,
-    seed: int = 0,
 ) -> list[NoiseMeasurement]:
     """Retrain a trial and measure squared gradient norms at the ascending ``steps``.
 
-    ``engine`` must not already hold the trial. ``seed`` affects only the measured micro-batches,
-    which are drawn without replacement.
+    ``engine`` must not already hold the trial. The measured micro-batches are drawn without
+    replacement.
 
     Raises:
         UsageError: There are fewer than 2 micro-batches, or too few training samples.
@@ -185,13 +170,13 @@ def replay(
     if isinstance(weights := engine.weights(trial.id), TunedWeights):
         workload = workload.tuned(weights.tuned)
     model = workload.build(trial.seed).train()
-    random = np.random.default_rng([seed, trial.seed])
+    random = np.random.default_rng([0, trial.seed])
     found: list[NoiseMeasurement] = []
     try:
         for step in steps:
             engine.advance({trial.id: step})
             rows = random.permutation(samples)[:need].reshape(micro_batches, small_batch)
-            batches = [workload.batches("train", part, seed=seed, epochs=step) for part in rows]
+            batches = [workload.batches("train", part, seed=0, epochs=step) for part in rows]
             found.append(_measure(model, workload, engine.weights(trial.id), batches, step))
     finally:
         engine.release(trial.id)
@@ -206,7 +191,6 @@ def noise_scale_of_winner(
     measurements: int = 40,
     small_batch: int = 8,
     micro_batches: int = 16,
-    seed: int = 0,
 ) -> NoiseScale:
     """Measure the noise scale along a search's winner, up to its crossing.
 
@@ -233,14 +217,12 @@ def noise_scale_of_winner(
         sorted(steps),
         small_batch=small_batch,
         micro_batches=micro_batches,
-        seed=seed,
     )
     return noise_scale(
         rows,
         small_batch=small_batch,
         large_batch=small_batch * micro_batches,
         train_samples=workload.samples("train"),
-        seed=seed,
     )
 
 

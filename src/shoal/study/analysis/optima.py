@@ -60,16 +60,11 @@ class ScalingExponent:
         parameter: ``effective_lr``, ``lr`` or ``one_minus_momentum``.
         value: 1 for linear scaling, 1/2 for square-root scaling.
         interval: 95 % interval; None with fewer than 3 winners.
-        smallest: Smallest batch size used.
-        largest: Largest batch size used.
     """
 
     parameter: str
     value: float
     interval: ConfidenceInterval | None
-    smallest: int
-    largest: int
-    winners: int
 
 
 def momentum_of(parameters: Mapping[str, float]) -> float:
@@ -130,14 +125,12 @@ def best_of(searches: Sequence[SearchSummary], count: int = BEST) -> list[TrialS
     return sorted(best, key=lambda trial: trial.crossing or 0)[:count]
 
 
-def fit_exponents(
-    summaries: Iterable[SearchSummary], *, largest: float = math.inf
-) -> dict[str, list[ScalingExponent]]:
-    """Fit each curve's exponents by least squares over its winners up to batch ``largest``."""
+def fit_exponents(summaries: Iterable[SearchSummary]) -> dict[str, list[ScalingExponent]]:
+    """Fit each curve's exponents by least squares over its winners."""
     rows = group_pairs(
         (s.key.curve, (s.key.global_batch, s.winner.trial.parameters))
         for s in summaries
-        if s.winner is not None and s.key.global_batch <= largest
+        if s.winner is not None
     )
     found: dict[str, list[ScalingExponent]] = {}
     for curve, winners in sorted(rows.items()):
@@ -165,24 +158,7 @@ def _exponent(parameter: str, batches: Sequence[int], logs: Sequence[float]) -> 
         error = math.sqrt(float(residuals @ residuals) / freedom / squares)
         half = float(student.ppf(0.975, freedom)) * error
         interval = ConfidenceInterval(slope - half, slope + half)
-    return ScalingExponent(
-        parameter=parameter,
-        value=slope,
-        interval=interval,
-        smallest=min(batches),
-        largest=max(batches),
-        winners=len(logs),
-    )
-
-
-def rule(batches: Sequence[float], first: float, *, power: float) -> list[float]:
-    """Scale the learning rate ``first`` by (batch / batches[0]) ** power.
-
-    Example:
-        >>> rule([4, 16], 0.1, power=0.5)
-        [0.1, 0.2]
-    """
-    return [first * (batch / batches[0]) ** power for batch in batches]
+    return ScalingExponent(parameter=parameter, value=slope, interval=interval)
 
 
 @dataclass(frozen=True, kw_only=True)

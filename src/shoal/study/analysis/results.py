@@ -22,14 +22,14 @@ from shoal.study.analysis.expected_best import (
     still_falls,
 )
 from shoal.study.analysis.finding import describe_regimes
-from shoal.study.analysis.fit import RESAMPLES, TradeoffFit, fit_curve
+from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import RepeatedSteps, repeated_steps
 from shoal.study.analysis.optima import BatchOptimum, ScalingExponent, find_optima, fit_exponents
 from shoal.study.analysis.regimes import ScalingRegimes, find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.analysis.validation_noise import CurveNoise, ValidationNoise, validation_noise
+from shoal.study.analysis.validation_noise import CurveNoise, validation_noise
 from shoal.study.spec import StudySpec
 from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
 
@@ -134,7 +134,7 @@ class StudyAnalysis:
         still_falls: Points where the second half of the trials lowered S by over 10 %.
         best_errors: Empty unless the study is ``full``.
         audits: Empty unless the study is ``full``.
-        validation: Empty if no per-sample outcomes are stored.
+        curve_noise: Empty if no per-sample outcomes are stored.
     """
 
     name: str
@@ -145,18 +145,12 @@ class StudyAnalysis:
     still_falls: tuple[tuple[str, int], ...]
     best_errors: tuple[BestError, ...]
     audits: tuple[BudgetAudit, ...] = ()
-    validation: tuple[ValidationNoise, ...] = ()
     curve_noise: tuple[CurveNoise, ...] = ()
 
     @property
     def main(self) -> GoalAnalysis:
         """The results for the first goal."""
         return self.goals[0]
-
-    @property
-    def exit_status(self) -> int:
-        """3 if an optimum lies at the boundary of its range, else 0."""
-        return 3 if self.main.at_boundary else 0
 
 
 def settings_of(spec: StudySpec, *, train_samples: int | None) -> AnalysisSettings:
@@ -180,7 +174,6 @@ def analyse(
     *,
     name: str = "",
     parameters: Mapping[str, Sequence[str]] | None = None,
-    resamples: int = RESAMPLES,
 ) -> StudyAnalysis:
     """Analyze a finished or running study. Boundary checks need ``parameters``.
 
@@ -195,12 +188,12 @@ def analyse(
     goals: list[GoalAnalysis] = []
     for goal in settings.goals:
         summaries = [summarise(data, goal, settings) for data in searches]
-        goals.append(_analyse_goal(goal, summaries, settings, names, confirmations, resamples))
+        goals.append(_analyse_goal(goal, summaries, settings, names, confirmations))
     first = goals[0]
     sensitivity = [
         step for data in searches for step in budget_sensitivity(data, first.goal, settings)
     ]
-    noises, curve_noise = validation_noise(
+    _, curve_noise = validation_noise(
         zip(searches, first.summaries, strict=True),
         {data.key: tables.samples(data.key) for data in searches},
         settings,
@@ -219,10 +212,7 @@ def analyse(
         sensitivity=tuple(sensitivity),
         still_falls=tuple(cell for cell, steps in by_cell.items() if still_falls(steps)),
         best_errors=tuple(_best_errors(tables, settings, first, finished)),
-        audits=tuple(map(budgets.audit, finished))
-        if settings.budget.full and settings.grid
-        else (),
-        validation=tuple(noises),
+        audits=tuple(budgets.audit(s) for s in finished if settings.budget.full and settings.grid),
         curve_noise=tuple(curve_noise),
     )
 
@@ -233,7 +223,6 @@ def _analyse_goal(
     settings: AnalysisSettings,
     parameters: Mapping[str, Sequence[str]],
     confirmations: Sequence[SearchData],
-    resamples: int,
 ) -> GoalAnalysis:
     limited = boundaries.find_boundary_searches(summaries, parameters)
     voided = boundaries.find_invalid_searches(summaries, parameters)
@@ -243,9 +232,7 @@ def _analyse_goal(
     reruns = {(c.curve, c.global_batch, c.repeat): c.steps for c in confirmed}
     cells = repeated_steps(summaries, void=voided)
     by_curve = group_pairs((cell.curve, cell) for cell in cells)
-    fit = partial(
-        fit_curve, edge_limited=reasons, train_samples=settings.train_samples, resamples=resamples
-    )
+    fit = partial(fit_curve, edge_limited=reasons, train_samples=settings.train_samples)
     fits = {curve: fit(s for s in summaries if s.key.curve == curve) for curve in by_curve}
     regimes = {curve: find_regimes(fits[curve], own) for curve, own in by_curve.items()}
     rows: list[CurveRow] = []

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 import numpy as np
 
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary
 from shoal.study.analysis.steps_to_result import NEVER, FeasiblePrefix, TrialEvents
 from shoal.study.analysis.tables import SampleOutcomes, SearchData
@@ -27,19 +26,10 @@ RESAMPLES = 200
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationNoise:
-    """The bootstrap distribution of one search's S.
-
-    Attributes:
-        interval: 95 % interval. Its upper end is infinite if over 2.5 % missed the goal.
-        sd: The sd of ln S over the resamples that reached the goal; NaN below two.
-        missed: Fraction of resamples that missed the goal.
-    """
+    """A search's sd of ln S over the resamples that reached the goal; NaN below two."""
 
     key: SearchKey
-    steps: int
-    interval: ConfidenceInterval
     sd: float
-    missed: float
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,9 +53,6 @@ def validation_noise(
     searches: Iterable[tuple[SearchData, SearchSummary]],
     samples: Mapping[SearchKey, Sequence[SampleOutcomes]],
     settings: AnalysisSettings,
-    *,
-    resamples: int = RESAMPLES,
-    seed: int = 0,
 ) -> tuple[list[ValidationNoise], list[CurveNoise]]:
     """Resample the validation set jointly for all searches of one goal.
 
@@ -83,26 +70,15 @@ def validation_noise(
             continue
         count = len(mine[0].values)
         if count not in drawn:
-            random = np.random.default_rng(seed)
-            drawn[count] = random.multinomial(count, np.full(count, 1 / count), size=resamples)
+            random = np.random.default_rng(0)
+            drawn[count] = random.multinomial(count, np.full(count, 1 / count), size=RESAMPLES)
         steps = _resampled(data, summary, mine, drawn[count], settings)
-        noises.append(_noise(summary, steps))
         logs[data.key] = np.log(np.maximum(steps, 1))
+        reached = logs[data.key][np.isfinite(steps)]
+        sd = float(np.std(reached, ddof=1)) if len(reached) > 1 else math.nan
+        noises.append(ValidationNoise(key=data.key, sd=sd))
         sizes[data.key.curve] = count
     return noises, _by_curve(logs, sizes)
-
-
-def _noise(summary: SearchSummary, steps: np.ndarray) -> ValidationNoise:
-    assert summary.steps is not None
-    reached = steps[np.isfinite(steps)]
-    low, high = np.quantile(steps, [0.025, 0.975], method="inverted_cdf")
-    return ValidationNoise(
-        key=summary.key,
-        steps=summary.steps,
-        interval=ConfidenceInterval(float(low), float(high)),
-        sd=float(np.std(np.log(np.maximum(reached, 1)), ddof=1)) if len(reached) > 1 else math.nan,
-        missed=1 - len(reached) / len(steps),
-    )
 
 
 def _resampled(
@@ -120,16 +96,13 @@ def _resampled(
     for trial, curve in zip(data.trials, data.curves, strict=True):
         mine = by_trial.get(trial.id, [])
         on_file = {outcome.step for outcome in mine}
-        first = NEVER
-        for evaluation in curve.evaluations:
-            if evaluation.step > end or evaluation.step in on_file:
-                continue
-            measured = evaluation.metrics.get(goal.metric)
-            if measured is not None and goal.is_met_by(measured):
-                first = evaluation.step
-                break
-        found = _first_met(mine, drawn, goal)
-        crossings[:, trial.id] = np.minimum(first, found)
+        unchanged = (
+            e.step
+            for e in curve.evaluations
+            if e.step <= end and e.step not in on_file and goal.metric in e.metrics
+            if goal.is_met_by(e.metrics[goal.metric])
+        )
+        crossings[:, trial.id] = np.minimum(next(unchanged, NEVER), _first_met(mine, drawn, goal))
         at = curve.diverged_at
         diverged[trial.id] = NEVER if at is None or at > end else at
     draws = max(len(diverged), settings.budget.feasible)

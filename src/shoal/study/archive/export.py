@@ -29,22 +29,14 @@ from shoal.study.storage.archive_layout import (
 )
 from shoal.study.trials.records import CONFIRM, Curve
 
-_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
-
-def export(
-    study: StudyTables,
-    directory: str | os.PathLike[str],
-    *,
-    dataset: str | None = None,
-    model: str | None = None,
-) -> int:
+def export(study: StudyTables, directory: str | os.PathLike[str]) -> int:
     """Export a study and return the number of trials written.
 
-    ``dataset`` defaults to the workload's name and ``model`` to the study's.
+    The archive's dataset is named after the workload, and its model after the study.
 
     Raises:
-        UsageError: The directory is not empty, the study has no trials, or a name is invalid.
+        UsageError: The directory is not empty, or the study has no trials.
     """
     directory = Path(directory)
     if directory.exists() and any(directory.iterdir()):
@@ -52,13 +44,8 @@ def export(
     searches = [key for key in study.searches if key.repeat != CONFIRM]
     if not searches:
         raise UsageError("The study has no trials, so there is nothing to export. Run it first.")
-    dataset = dataset or _as_name(study.spec.get("workload", "dataset"))
-    model = model or _as_name(study.spec.get("name", "model"))
-    for field, name in (("dataset", dataset), ("model", model)):
-        if not _NAME.fullmatch(name) or name.strip(".") == "":
-            raise UsageError(
-                f"The {field} name {name!r} may contain only letters, digits, _, . and -."
-            )
+    dataset = _as_name(study.spec.get("workload", "dataset"))
+    model = _as_name(study.spec.get("name", "model"))
     several = len({key.repeat for key in searches}) > 1
     optimizers = _optimizers(study)
     for data in map(study.__getitem__, searches):
@@ -155,15 +142,11 @@ def _tables(curve: Curve) -> tuple[str, str]:
     rows: list[list[object]] = [["step", *names]]
     bounds: list[list[object]] = [["step", "metric", "value", "bound"]]
     for evaluation in curve.evaluations:
-        cells: list[str] = []
-        for name in names:
-            measured = evaluation.metrics.get(name)
-            if measured is None:
-                cells.append("")
-            elif measured.bound == "=" or not math.isfinite(measured.value):
-                cells.append(repr(float(measured.value)))
+        cells = dict.fromkeys(names, "")
+        for name, (value, bound) in sorted(evaluation.metrics.items()):
+            if bound == "=" or not math.isfinite(value):
+                cells[name] = repr(float(value))
             else:
-                cells.append("")
-                bounds.append([evaluation.step, name, repr(float(measured.value)), measured.bound])
-        rows.append([evaluation.step, *cells])
+                bounds.append([evaluation.step, name, repr(float(value)), bound])
+        rows.append([evaluation.step, *cells.values()])
     return format_csv(rows), format_csv(bounds) if len(bounds) > 1 else ""

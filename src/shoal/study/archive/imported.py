@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.study.analysis.fit import RESAMPLES
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.tables import (
@@ -251,7 +250,6 @@ def analyse_archive(
     trials: int | None = None,
     split_by: str | None = None,
     train_samples: int | None = None,
-    resamples: int = RESAMPLES,
 ) -> StudyAnalysis:
     """Analyze one study of an imported archive.
 
@@ -305,7 +303,7 @@ def analyse_archive(
         # The first N trials are a fair sample of a random search, but not of a hand-made sweep.
         counts_all_trials=trials is None and not any(t.unit for d in tables for t in d.trials),
     )
-    return analyse(tables, settings, name=name, parameters=parameters, resamples=resamples)
+    return analyse(tables, settings, name=name, parameters=parameters)
 
 
 def _complete(data: SearchData) -> int:

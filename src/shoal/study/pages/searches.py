@@ -17,7 +17,7 @@ from shoal.report.text import format_by_curve
 from shoal.study.analysis.boundaries import INNER, RangeLocation
 from shoal.study.analysis.budgets import ScatterPoint, choose_budgets, fraction_reached, scatter
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.analysis.optima import fit_effective_lr, rule
+from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import cells
 from shoal.study.pages.curves import BATCH
@@ -64,7 +64,7 @@ def plot_optima(study: StudyAnalysis) -> Iterator[PageFigure]:
             means = zip(batches, best, strict=True)
             panel.mark(means, **vars(style), ms=7, mec="white", label="five best trials")
             for label, line, power in _RULES if name.endswith("lr") else ():
-                values = rule(batches, best[0], power=power)
+                values = [best[0] * (batch / batches[0]) ** power for batch in batches]
                 panel.add("plot", batches, values, color=MUTED, lw=1.0, ls=line, label=label)
             panels.append(panel)
         span = np.geomspace(batches[0], batches[-1], 60)

@@ -10,16 +10,12 @@ To query the result: ``cd STUDY/tables && duckdb -init views.sql``.
 from __future__ import annotations
 
 import contextlib
-import gzip
 import json
 import os
 import re
-import shutil
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shoal._support.journal import without_writer
 from shoal.study.storage import statements, store
 from shoal.study.storage.store import CompactionManifest, JournalRange, write_parquet
 
@@ -34,27 +30,11 @@ _PART = re.compile(r"(?:trial|eval|outcome|search|samples)-(\d+)-[0-9a-f]+\.parq
 _UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]+")
 
 
-@dataclass(frozen=True, kw_only=True)
-class CompactionResult:
-    """The result of :func:`compact`.
-
-    Attributes:
-        number: The current manifest number.
-        rows: Rows compacted.
-        archived: Journals compressed.
-        overtaken: Another process compacted first, so this call changed nothing.
-    """
-
-    number: int
-    rows: int
-    archived: int = 0
-    overtaken: bool = False
-
-
-def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> CompactionResult:
+def compact(directory: str | os.PathLike[str]) -> int:
     """Copy new journal rows into ``tables/*.parquet``. Safe to repeat and to run concurrently.
 
-    ``archive`` also compresses journals that are fully compacted and have no writer.
+    Returns:
+        The number of rows copied, which is 0 if another process compacted them first.
 
     Raises:
         UsageError: A journal is corrupt, or duckdb is not installed.
@@ -63,24 +43,14 @@ def compact(directory: str | os.PathLike[str], *, archive: bool = False) -> Comp
     directory = Path(directory)
     before = store.read_manifest(directory)
     with store.load_uncompacted(directory, before) as (connection, fresh):
-        if not fresh:
-            archived = _clean_up(directory, before, archive)
-            return CompactionResult(number=before.number, rows=0, archived=archived)
-        after, rows = _write_parts(connection, directory, before, fresh)
-    if not _commit(directory, after):
+        after, rows = _write_parts(connection, directory, before, fresh) if fresh else (before, 0)
+    if fresh and not _commit(directory, after):
         _remove_parts(directory, _names(after) - _names(before))
-        newest = store.read_manifest(directory)
-        return CompactionResult(number=newest.number, rows=0, overtaken=True)
-    archived = _clean_up(directory, after, archive)
-    return CompactionResult(number=after.number, rows=rows, archived=archived)
-
-
-def _clean_up(directory: Path, manifest: CompactionManifest, archive: bool) -> int:
-    if manifest.number == 0:
         return 0
-    _write_views(directory)
-    _remove_superseded(directory)
-    return _compress_journals(directory, manifest) if archive else 0
+    if after.number:
+        _write_views(directory)
+        _remove_superseded(directory)
+    return rows
 
 
 def _write_parts(
@@ -182,32 +152,6 @@ def _remove_parts(directory: Path, names: set[str]) -> None:
         (directory / "tables" / name).unlink(missing_ok=True)
 
 
-def _compress_journals(directory: Path, manifest: CompactionManifest) -> int:
-    """Compress journals that are fully compacted and have no writer."""
-    archived = 0
-    for path in sorted((directory / "rows").glob("*.jsonl")):
-        with contextlib.suppress(FileNotFoundError), without_writer(path) as free:
-            if not free:
-                continue
-            with path.open("rb") as file:
-                identity = store.derive_journal_id(file.readline())
-                size = os.fstat(file.fileno()).st_size
-            if manifest.covered.get(identity) != size:
-                continue
-            for unfinished in path.parent.glob(f".{path.stem}.*.jsonl.gz.*"):
-                unfinished.unlink(missing_ok=True)
-            target = path.with_name(f"{path.stem}.{identity}.{size}.jsonl.gz")
-            fresh = path.with_name(f".{target.name}.{os.getpid()}")
-            try:
-                _compress(path, fresh)
-                fresh.rename(target)
-            finally:
-                fresh.unlink(missing_ok=True)
-            path.unlink()
-            archived += 1
-    return archived
-
-
 def _write_temporary(path: Path, content: str) -> Path:
     """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
     fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
@@ -221,12 +165,3 @@ def _write_temporary(path: Path, content: str) -> Path:
             fresh.unlink()
         raise
     return fresh
-
-
-def _compress(source: Path, target: Path) -> None:
-    """Write and fsync a gzip copy of a file."""
-    with source.open("rb") as plain, target.open("wb") as raw:
-        with gzip.open(raw, "wb", compresslevel=6) as packed:
-            shutil.copyfileobj(plain, packed)
-        raw.flush()
-        os.fsync(raw.fileno())

@@ -160,7 +160,7 @@ def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) ->
                 _create_views(connection, directory, manifest)
                 return use(connection)
         except (OSError, _import_duckdb().IOException) as error:
-            # Compaction removes replaced parts and may compress journals.
+            # Compaction removes replaced parts, and earlier releases could compress journals.
             moved_on = read_manifest(directory).number != manifest.number
             gone = isinstance(error, FileNotFoundError)
             tries += 1
