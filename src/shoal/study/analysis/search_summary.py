@@ -16,7 +16,7 @@ from shoal.study.analysis.steps_to_result import (
     steps_to_result,
 )
 from shoal.study.analysis.tables import SearchData
-from shoal.study.trials.records import CONFIRM, Budget, Curve, Goal, Outcome, SearchKey, Trial
+from shoal.study.trials.records import CONFIRM, Budget, Curve, Goal, SearchKey, Trial
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -206,13 +206,11 @@ def _summarise_imported(data: SearchData, goal: Goal, settings: AnalysisSettings
     and breaks ties by lowest id.
     """
     feasible = settings.budget.feasible
-    complete = (Outcome.REACHED, Outcome.NOT_REACHED)
-    places = [place for place, outcome in enumerate(data.outcomes) if outcome in complete]
     chosen = {
         data.trials[place].id: [
             e.step for e in data.curves[place].evaluations if goal.metric in e.metrics
         ]
-        for place in places[: None if settings.counts_all_trials else feasible]
+        for place in data.complete[: None if settings.counts_all_trials else feasible]
     }
     rows = tuple(
         TrialSummary(

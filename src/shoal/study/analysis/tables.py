@@ -11,8 +11,8 @@ import contextlib
 import json
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,17 +20,15 @@ import numpy as np
 
 from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.storage import store
 from shoal.study.storage.statements import sql_string
-from shoal.study.storage.store import fetch_arrays
+from shoal.study.storage.store import with_rows
 from shoal.study.storage.study_writer import unpack_samples
 from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 
 if TYPE_CHECKING:
     import duckdb
 
-ABSENT, EXACT, AT_LEAST = -1, 0, 1
-_NON_FINITE = {2: np.nan, 3: np.inf, 4: -np.inf}
+_ABSENT, _EXACT, _AT_LEAST = -1, 0, 1
 
 
 class MetricColumn(NamedTuple):
@@ -51,193 +49,67 @@ class SampleOutcomes(NamedTuple):
     values: np.ndarray
 
 
-class SearchRecord(NamedTuple):
-    """The most recently recorded state of a search."""
-
-    state: str | None
-    end: int | None
-    draws: int
-
-
 class TrialRow(NamedTuple):
-    """The stored metadata of a trial."""
+    """The stored metadata of a trial. ``place`` identifies it in :class:`EvaluationColumns`."""
 
     trial: Trial
     attempt: str
     engine: str
     outcome: Outcome | None
+    place: int
 
 
-@dataclass(kw_only=True)
-class StudyArrays:
-    """A study's trials and evaluations in columnar form.
+class EvaluationColumns:
+    """The evaluations of many trials as arrays, which take far less memory than curves.
 
-    Attributes:
-        rows: Trials sorted by search and id.
-        keys: The range of ``rows`` for each search.
-        first: Evaluations ``first[i]:first[i + 1]`` belong to ``rows[i]``.
-        value: One column per metric; NaN where not measured.
-        kind: One column per metric: -1 absent, 0 exact, 1 lower bound, higher non-finite.
-        sample_rows: (trial, step, metric, count, bits) per search.
+    Args:
+        source: SQL for a table with the columns ``place``, ``step`` and ``diverged``.
+        metrics: For each metric, SQL for its value, its stored kind, and whether a row has it.
     """
 
-    rows: list[TrialRow] = field(default_factory=list)
-    keys: dict[SearchKey, range] = field(default_factory=dict)
-    endings: dict[str, SearchRecord] = field(default_factory=dict)
-    first: np.ndarray
-    step: np.ndarray
-    diverged: np.ndarray
-    value: dict[str, np.ndarray]
-    kind: dict[str, np.ndarray]
-    sample_rows: dict[str, list[tuple[int, int, str, int, str]]] = field(default_factory=dict)
+    def __init__(
+        self,
+        connection: duckdb.DuckDBPyConnection,
+        source: str,
+        metrics: Mapping[str, tuple[str, str, str]],
+    ) -> None:
+        selected = ["place", "coalesce(step, 0)", "coalesce(diverged, false)"]
+        for value, kind, is_present in metrics.values():
+            # A value that is not finite is stored as its kind.
+            selected.append(
+                f"CASE WHEN {kind} IN ('nan', 'inf', '-inf') THEN CAST({kind} AS DOUBLE) "
+                f"ELSE coalesce({value}, 'nan'::DOUBLE) END"
+            )
+            code = f"CASE {kind} WHEN '>=' THEN {_AT_LEAST} ELSE {_EXACT} END"
+            selected.append(f"CAST(CASE WHEN {is_present} THEN {code} ELSE {_ABSENT} END AS INT1)")
+        named = ", ".join(f"{column} AS c{i}" for i, column in enumerate(selected))
+        found = connection.execute(f"SELECT {named} FROM {source}").fetchnumpy()
+        columns = [np.asarray(column) for column in found.values()]
+        order = np.lexsort((columns[1], columns[0]))
+        self._places, self.steps, self.diverged, *rest = (column[order] for column in columns)
+        self._metrics = list(zip(metrics, rest[::2], rest[1::2], strict=True))
 
-    @classmethod
-    def fetch(
-        cls, connection: duckdb.DuckDBPyConnection, *, with_samples: bool = True
-    ) -> StudyArrays:
-        """Read a study's DuckDB views."""
-        rows = _trials(connection)
-        keys: dict[SearchKey, range] = {}
-        for i, row in enumerate(rows):
-            key = row.trial.search
-            keys[key] = range(keys[key].start if key in keys else i, i + 1)
-        connection.execute(
-            "CREATE TEMP TABLE places AS SELECT search, trial, "
-            "row_number() OVER (ORDER BY curve, global_batch, repeat, trial) - 1 AS place FROM trials"
-        )
-        connection.execute(
-            "CREATE TEMP TABLE grid AS SELECT place, step, diverged, metrics, kinds "
-            "FROM grid_points JOIN places USING (search, trial) ORDER BY place, step"
-        )
-        names = connection.execute(
-            "SELECT DISTINCT unnest(map_keys(metrics)) AS name FROM grid ORDER BY name"
-        ).fetchall()
-        columns = fetch_arrays(connection, _wide_query([name for (name,) in names]))
-        value, kind = {}, {}
-        for i, (name,) in enumerate(names):
-            kind[name] = fill_nulls(columns[f"k{i}"], ABSENT).astype(np.int8)
-            value[name] = with_non_finite(fill_nulls(columns[f"v{i}"], np.nan), kind[name])
-        place = fill_nulls(columns["place"], 0)
-        return cls(
-            rows=rows,
-            keys=keys,
-            endings=_read_search_records(connection),
-            first=np.searchsorted(place, np.arange(len(rows) + 1)),
-            step=fill_nulls(columns["step"], 0),
-            diverged=fill_nulls(columns["diverged"], False).astype(bool),
-            value=value,
-            kind=kind,
-            sample_rows=_samples(connection) if with_samples else {},
+    def locate(self, place: int) -> slice:
+        """Return the rows of a trial, which are in step order."""
+        return slice(
+            *np.searchsorted(self._places, np.array([place, place + 1], self._places.dtype))
         )
 
-    def curve(self, place: int) -> Curve:
-        """Build the curve of ``rows[place]``."""
-        part = slice(int(self.first[place]), int(self.first[place + 1]))
-        steps, flags = self.step[part].tolist(), self.diverged[part].tolist()
+    def build_curve(self, place: int) -> Curve:
+        part = self.locate(place)
+        steps, flags = self.steps[part].tolist(), self.diverged[part].tolist()
         measured: list[dict[str, Measured]] = [{} for _ in steps]
-        for name, kinds in self.kind.items():
-            values = self.value[name][part].tolist()
-            for i, code in enumerate(kinds[part].tolist()):
-                if code != ABSENT:
-                    measured[i][name] = Measured(values[i], ">=" if code == AT_LEAST else "=")
-        return Curve(
-            evaluations=[
-                Evaluation(step=step, metrics=metrics, diverged=flag)
-                for step, metrics, flag in zip(steps, measured, flags, strict=True)
-            ]
-        )
-
-    def metric(self, key: SearchKey, metric: str) -> MetricColumn:
-        """Return one metric of a search."""
-        places = self.keys[key]
-        part = slice(int(self.first[places.start]), int(self.first[places.stop]))
-        lengths = np.diff(self.first[places.start : places.stop + 1])
-        ids = np.array([self.rows[place].trial.id for place in places], dtype=np.int64)
-        if metric not in self.kind:
-            return MetricColumn(*(np.zeros(0, t) for t in (np.int64, np.int64, float, bool)))
-        kind = self.kind[metric][part]
-        there = kind != ABSENT
-        return MetricColumn(
-            np.repeat(ids, lengths)[there],
-            self.step[part][there],
-            self.value[metric][part][there],
-            (kind != AT_LEAST)[there],
-        )
-
-    def samples(self, key: SearchKey) -> list[SampleOutcomes]:
-        """Return a search's per-sample outcomes, sorted by trial, step and metric."""
-        return [
-            SampleOutcomes(trial, step, metric, unpack_samples(bits, count))
-            for trial, step, metric, count, bits in self.sample_rows.get(str(key), [])
+        for name, values, codes in self._metrics:
+            for own, value, code in zip(
+                measured, values[part].tolist(), codes[part].tolist(), strict=True
+            ):
+                if code != _ABSENT:
+                    own[name] = Measured(value, ">=" if code == _AT_LEAST else "=")
+        evaluations = [
+            Evaluation(step=step, metrics=metrics, diverged=flag)
+            for step, metrics, flag in zip(steps, measured, flags, strict=True)
         ]
-
-
-def _trials(connection: duckdb.DuckDBPyConnection) -> list[TrialRow]:
-    query = (
-        "SELECT curve, global_batch, repeat, trial, unit, map_keys(parameters), "
-        "map_values(parameters), seed, address, attempt, engine, outcome FROM trials "
-        "ORDER BY curve, global_batch, repeat, trial"
-    )
-    rows: list[TrialRow] = []
-    keys: dict[tuple[str, int, int], SearchKey] = {}
-    for curve, batch, repeat, number, unit, names, values, *rest in connection.execute(
-        query
-    ).fetchall():
-        seed, address, attempt, engine, outcome = rest
-        name = (curve, batch, repeat)
-        if name not in keys:
-            keys[name] = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
-        trial = Trial(
-            search=keys[name],
-            id=number,
-            unit=tuple(unit or ()),
-            parameters=dict(zip(names or (), values or (), strict=True)),
-            seed=seed,
-            address=address,
-        )
-        ended = None if outcome is None else Outcome(outcome)
-        rows.append(TrialRow(trial, attempt, engine, ended))
-    return rows
-
-
-def _read_search_records(connection: duckdb.DuckDBPyConnection) -> dict[str, SearchRecord]:
-    found = connection.execute('SELECT search, state, "end", draws FROM searches').fetchall()
-    return {search: SearchRecord(state, end, draws or 0) for search, state, end, draws in found}
-
-
-def _samples(connection: duckdb.DuckDBPyConnection) -> dict[str, list[Any]]:
-    query = 'SELECT search, trial, step, metric, "count", bits FROM samples ORDER BY 1, 2, 3, 4'
-    return group_pairs((row[0], row[1:]) for row in connection.execute(query).fetchall())
-
-
-def _wide_query(metrics: Sequence[str]) -> str:
-    columns = ["place", "step", "diverged"]
-    for i, name in enumerate(metrics):
-        key = sql_string(name)
-        code = code_of_kind(f"kinds[{key}]")
-        columns.append(f"metrics[{key}] AS v{i}")
-        columns.append(f"CASE WHEN map_contains(metrics, {key}) THEN {code} END AS k{i}")
-    return f"SELECT {', '.join(columns)} FROM grid ORDER BY place, step"
-
-
-def code_of_kind(kind: str) -> str:
-    """Build the SQL that maps a stored value kind to its integer code."""
-    cases = "WHEN '>=' THEN 1 WHEN 'nan' THEN 2 WHEN 'inf' THEN 3 WHEN '-inf' THEN 4 ELSE 0"
-    return f"CASE {kind} {cases} END"
-
-
-def with_non_finite(values: np.ndarray, kinds: np.ndarray) -> np.ndarray:
-    """Restore NaN and infinities in place from their kind codes."""
-    for code, number in _NON_FINITE.items():
-        values[kinds == code] = number
-    return values
-
-
-def fill_nulls(column: np.ndarray, missing: float) -> np.ndarray:
-    """Copy a DuckDB column, replacing NULL with ``missing``."""
-    if isinstance(column, np.ma.MaskedArray):
-        return column.filled(missing)
-    return np.array(column)
+        return Curve(evaluations=evaluations)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -270,25 +142,26 @@ class SearchData:
         if any(a.id >= b.id for a, b in zip(self.trials, self.trials[1:], strict=False)):
             raise UsageError(f"The trials of {self.key} must be sorted by id.")
 
-    def crossings(self, goal: Goal) -> list[int | None]:
-        """Return C_i(g) for every trial."""
-        return [curve.crossing(goal) for curve in self.curves]
+    @property
+    def complete(self) -> list[int]:
+        """The indices of the trials that neither diverged nor were interrupted."""
+        ends = (Outcome.REACHED, Outcome.NOT_REACHED)
+        return [index for index, outcome in enumerate(self.outcomes) if outcome in ends]
 
 
-@dataclass(kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class StudyTables:
-    """The non-empty searches of a study, loaded on first access.
+    """The non-empty searches of a study. Looking up an unknown one raises ``KeyError``.
 
-    ``spec`` is the canonical spec, or empty if none is stored. Looking up an unknown search or
-    trial raises ``KeyError``.
+    Attributes:
+        spec: The canonical spec, or empty if none is stored.
+        sample_rows: (trial, step, metric, count, bits) by the name of their search.
     """
 
     spec: Mapping[str, object]
     searches: Sequence[SearchKey]
     load: Callable[[SearchKey], SearchData]
-    load_metric: Callable[[SearchKey, str], MetricColumn]
-    load_samples: Callable[[SearchKey], list[SampleOutcomes]] = lambda key: []
-    _read: dict[SearchKey, SearchData] = field(default_factory=dict)
+    sample_rows: Mapping[str, Sequence[tuple[Any, ...]]] = field(default_factory=dict)
 
     @classmethod
     def of(
@@ -296,64 +169,79 @@ class StudyTables:
     ) -> StudyTables:
         """Wrap searches that are already in memory."""
         by_key = {data.key: data for data in searches}
-        return cls(
-            spec=spec or {},
-            searches=sorted(by_key),
-            load=by_key.__getitem__,
-            load_metric=lambda key, metric: metric_column(by_key[key], metric),
-        )
+        return cls(spec=spec or {}, searches=sorted(by_key), load=by_key.__getitem__)
 
     def __getitem__(self, key: SearchKey) -> SearchData:
-        if key not in self._read:
-            if key not in self.searches:
-                raise KeyError(str(key))
-            self._read[key] = self.load(key)
-        return self._read[key]
+        return self.load(key)
 
     def __iter__(self) -> Iterator[SearchData]:
-        return (self[key] for key in self.searches)
-
-    def __len__(self) -> int:
-        return len(self.searches)
+        return map(self.load, self.searches)
 
     def curves(self) -> list[str]:
         """Return the sorted curve names."""
         return sorted({key.curve for key in self.searches})
 
-    def repeats(self, curve: str, global_batch: int) -> list[SearchData]:
-        """Return the searches of one curve and batch size."""
-        return [
-            self[key]
-            for key in self.searches
-            if key.curve == curve and key.global_batch == global_batch
-        ]
-
-    def curve(self, key: SearchKey, trial: int) -> Curve:
-        """Return the curve of one trial."""
-        data = self[key]
-        for found, curve in zip(data.trials, data.curves, strict=True):
-            if found.id == trial:
-                return curve
-        raise KeyError(f"{key}, trial {trial}")
-
     def metric(self, key: SearchKey, metric: str) -> MetricColumn:
         """Return one metric of a search; the arrays are empty if it was never measured."""
-        if key not in self.searches:
-            raise KeyError(str(key))
-        return self.load_metric(key, metric)
+        rows = [
+            (trial.id, e.step, e.metrics[metric].value, e.metrics[metric].bound == "=")
+            for trial, curve in zip(self[key].trials, self[key].curves, strict=True)
+            for e in curve.evaluations
+            if metric in e.metrics
+        ]
+        table = np.array(rows, dtype="i8, i8, f8, bool")
+        return MetricColumn(*(table[name] for name in table.dtype.names or ()))
 
     def samples(self, key: SearchKey) -> list[SampleOutcomes]:
         """Return a search's per-sample outcomes, sorted by trial, step and metric."""
-        if key not in self.searches:
-            raise KeyError(str(key))
-        return self.load_samples(key)
+        return [
+            SampleOutcomes(trial, step, metric, unpack_samples(bits, count))
+            for trial, step, metric, count, bits in self.sample_rows.get(str(key), [])
+        ]
 
 
-def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) -> StudyTables:
+def collect_searches(
+    spec: Mapping[str, object],
+    rows: Sequence[TrialRow],
+    columns: EvaluationColumns,
+    endings: Mapping[str, tuple[str | None, int | None, int]],
+    goal: Goal | None = None,
+) -> StudyTables:
+    """Group the trials of a study or an archive by search. Curves are built on first access.
+
+    Args:
+        endings: The recorded state, end and draws, by the name of their search.
+        goal: Determines the outcome of trials that have none.
+    """
+    by_key = group_pairs((row.trial.search, row) for row in rows)
+
+    def judge(row: TrialRow, curve: Curve) -> Outcome | None:
+        if row.outcome is not None or goal is None:
+            return row.outcome
+        return Outcome.NOT_REACHED if curve.crossing(goal) is None else Outcome.REACHED
+
+    @cache
+    def load(key: SearchKey) -> SearchData:
+        own = by_key[key]
+        curves = [columns.build_curve(row.place) for row in own]
+        state, end, draws = endings.get(str(key), (None, None, len(own)))
+        return SearchData(
+            key=key,
+            trials=[row.trial for row in own],
+            curves=curves,
+            outcomes=list(map(judge, own, curves)),
+            engines=[row.engine for row in own],
+            attempts=[row.attempt for row in own],
+            state=state,
+            end=end,
+            draws=draws,
+        )
+
+    return StudyTables(spec=spec, searches=sorted(by_key), load=load)
+
+
+def read_study(directory: str | os.PathLike[str]) -> StudyTables:
     """Read the measurements so far. The study may be running.
-
-    ``with_samples=False`` skips the per-sample outcomes, which dominate the size for large
-    validation sets.
 
     Raises:
         UsageError: The directory is missing, a journal is corrupt, or duckdb is not installed.
@@ -361,45 +249,48 @@ def read_study(directory: str | os.PathLike[str], *, with_samples: bool = True) 
     directory = Path(directory)
     if not directory.is_dir():
         raise UsageError(f"Cannot read the study {directory}: no such directory.")
-    study_arrays = store.with_rows(directory, partial(StudyArrays.fetch, with_samples=with_samples))
-
-    def search(key: SearchKey) -> SearchData:
-        places = study_arrays.keys[key]
-        rows = [study_arrays.rows[place] for place in places]
-        ending = study_arrays.endings.get(str(key), SearchRecord(None, None, len(rows)))
-        return SearchData(
-            key=key,
-            trials=[row.trial for row in rows],
-            curves=[study_arrays.curve(place) for place in places],
-            outcomes=[row.outcome for row in rows],
-            engines=[row.engine for row in rows],
-            attempts=[row.attempt for row in rows],
-            **ending._asdict(),
-        )
-
     spec: dict[str, object] = {}
     with contextlib.suppress(FileNotFoundError):
         spec = json.loads((directory / "study.json").read_text()).get("spec", {})
-    return StudyTables(
-        spec=spec,
-        searches=sorted(study_arrays.keys),
-        load=search,
-        load_metric=study_arrays.metric,
-        load_samples=study_arrays.samples,
-    )
+    return with_rows(directory, partial(_fetch_study, spec))
 
 
-def metric_column(data: SearchData, metric: str) -> MetricColumn:
-    """Extract one metric from an in-memory search."""
-    rows = [
-        (trial.id, evaluation.step, *evaluation.metrics[metric])
-        for trial, curve in zip(data.trials, data.curves, strict=True)
-        for evaluation in curve.evaluations
-        if metric in evaluation.metrics
-    ]
-    return MetricColumn(
-        np.array([row[0] for row in rows], dtype=np.int64),
-        np.array([row[1] for row in rows], dtype=np.int64),
-        np.array([row[2] for row in rows], dtype=np.float64),
-        np.array([row[3] == "=" for row in rows], dtype=bool),
+def _fetch_study(spec: Mapping[str, object], connection: duckdb.DuckDBPyConnection) -> StudyTables:
+    """Read a study's DuckDB views."""
+
+    def fetch(query: str) -> list[tuple[Any, ...]]:
+        return connection.execute(query).fetchall()
+
+    connection.execute(
+        "CREATE TEMP TABLE placed AS SELECT *, "
+        "row_number() OVER (ORDER BY curve, global_batch, repeat, trial) AS place FROM trials;"
+        "CREATE TEMP TABLE grid AS SELECT place, step, diverged, metrics, kinds "
+        "FROM grid_points JOIN placed USING (search, trial)"
     )
+    rows: list[TrialRow] = []
+    for curve, batch, repeat, number, unit, names, values, seed, address, *rest in fetch(
+        "SELECT curve, global_batch, repeat, trial, unit, map_keys(parameters), "
+        "map_values(parameters), seed, address, attempt, engine, outcome, place FROM placed "
+        "ORDER BY place"
+    ):
+        trial = Trial(
+            search=SearchKey(curve=curve, global_batch=batch, repeat=repeat),
+            id=number,
+            unit=tuple(unit or ()),
+            parameters=dict(zip(names or (), values or (), strict=True)),
+            seed=seed,
+            address=address,
+        )
+        attempt, engine, outcome, place = rest
+        rows.append(TrialRow(trial, attempt, engine, outcome and Outcome(outcome), place))
+    metrics: dict[str, tuple[str, str, str]] = {}
+    for (name,) in fetch("SELECT DISTINCT unnest(map_keys(metrics)) FROM grid ORDER BY 1"):
+        key = sql_string(name)
+        metrics[name] = f"metrics[{key}]", f"kinds[{key}]", f"map_contains(metrics, {key})"
+    ended = fetch('SELECT search, state, "end", coalesce(draws, 0) FROM searches')
+    endings = {row[0]: row[1:] for row in ended}
+    tables = collect_searches(spec, rows, EvaluationColumns(connection, "grid", metrics), endings)
+    found = fetch(
+        'SELECT search, trial, step, metric, "count", bits FROM samples ORDER BY 1, 2, 3, 4'
+    )
+    return replace(tables, sample_rows=group_pairs((row[0], row[1:]) for row in found))

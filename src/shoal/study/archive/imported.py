@@ -24,24 +24,19 @@ from shoal.errors import UsageError
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.search_summary import AnalysisSettings
 from shoal.study.analysis.tables import (
-    ABSENT,
+    EvaluationColumns,
     SearchData,
-    StudyArrays,
     StudyTables,
     TrialRow,
-    code_of_kind,
-    fill_nulls,
-    with_non_finite,
+    collect_searches,
 )
 from shoal.study.storage.archive import KIND, list_metrics, open_archive
 from shoal.study.storage.archive_layout import INCOMPLETE, INFEASIBLE, parse_space
 from shoal.study.storage.statements import sql_identifier, sql_string
-from shoal.study.storage.store import fetch_arrays
 from shoal.study.trials.records import (
     CONFIRM,
     TABLE_GOAL,
     Budget,
-    Curve,
     Goal,
     Outcome,
     SearchKey,
@@ -90,41 +85,20 @@ def read_archive(
     with open_archive(directory) as connection:
         facts, endings = _searches(connection, study)
         rows, diverged_at = _trials(connection, study, facts)
-        arrays = _arrays(connection, list_metrics(Path(directory) / "tables"), rows, diverged_at)
-
-    def judge(row: TrialRow, curve: Curve) -> Outcome | None:
-        if row.outcome is not None or goal is None:
-            return row.outcome
-        return Outcome.NOT_REACHED if curve.crossing(goal) is None else Outcome.REACHED
-
-    def search(key: SearchKey) -> SearchData:
-        own = [rows[place] for place in arrays.keys[key]]
-        curves = [arrays.curve(place) for place in arrays.keys[key]]
-        return SearchData(
-            key=key,
-            trials=[row.trial for row in own],
-            curves=curves,
-            outcomes=list(map(judge, own, curves)),
-            engines=[row.engine for row in own],
-            attempts=[row.attempt for row in own],
-            **endings[key],
+        columns = _read_evaluations(
+            connection, list_metrics(Path(directory, "tables")), diverged_at
         )
-
-    spec = {"name": study, "curves": facts}
-    return StudyTables(
-        spec=spec, searches=sorted(arrays.keys), load=search, load_metric=arrays.metric
-    )
+    return collect_searches({"name": study, "curves": facts}, rows, columns, endings, goal)
 
 
 Facts = dict[str, dict[str, Any]]
 """The ``curves`` of a canonical spec."""
 
 
-def _searches(
-    connection: duckdb.DuckDBPyConnection, study: str
-) -> tuple[Facts, dict[SearchKey, dict[str, Any]]]:
+def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts, dict[str, Any]]:
+    """Return the curves, and each search's state, end and draws."""
     facts: Facts = {}
-    endings: dict[SearchKey, dict[str, Any]] = {}
+    endings: dict[str, Any] = {}
     for curve, batch, repeat, optimizer, steps, configs, extra, draws in connection.execute(
         "SELECT curve, global_batch, repeat, optimizer, train_steps, parameter_configs, extra, "
         "(SELECT count(*) FROM trial_rows t WHERE t.search = s.search) FROM searches s "
@@ -134,18 +108,14 @@ def _searches(
         entry["space_at"][str(batch)] = parse_space(configs)
         ours = json.loads(extra) if extra else {"end": steps or None, "state": "done"}
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
-        endings[key] = {
-            "state": ours["state"],
-            "end": ours["end"],
-            "draws": ours.get("draws", draws),
-        }
+        endings[str(key)] = ours["state"], ours["end"], ours.get("draws", draws)
     return facts, endings
 
 
 def _trials(
     connection: duckdb.DuckDBPyConnection, study: str, facts: Facts
 ) -> tuple[list[TrialRow], dict[int, list[int] | None]]:
-    """Return the trials, and in the same order their divergence steps (None if unknown) by place."""
+    """Return the trials, and their divergence steps (None if unknown) by place."""
     rows: list[TrialRow] = []
     diverged_at: dict[int, list[int] | None] = {}
     for curve, batch, repeat, number, status, names, values, extra, place in connection.execute(
@@ -153,12 +123,11 @@ def _trials(
         "map_values(t.parameters), t.extra, t.place FROM trial_rows t JOIN searches s USING (search) "
         f"WHERE s.study = {sql_string(study)} ORDER BY s.curve, s.global_batch, s.repeat, t.trial"
     ).fetchall():
-        key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
         ours = json.loads(extra) if extra else {}
         parameters = dict(zip(names, values, strict=True))
         space = facts[curve]["space_at"][str(batch)]
         trial = Trial(
-            search=key,
+            search=SearchKey(curve=curve, global_batch=batch, repeat=repeat),
             id=number,
             unit=tuple(ours["unit"]) if ours else _unit(space, parameters),
             parameters=parameters,
@@ -167,7 +136,7 @@ def _trials(
         )
         outcome = ours["outcome"] if ours else _OUTCOMES.get(status)
         ended = None if outcome is None else Outcome(outcome)
-        rows.append(TrialRow(trial, ours.get("attempt", ""), ours.get("engine", ""), ended))
+        rows.append(TrialRow(trial, ours.get("attempt", ""), ours.get("engine", ""), ended, place))
         diverged_at[place] = ours["diverged_at"] if ours else None if status == INFEASIBLE else []
     return rows, diverged_at
 
@@ -189,57 +158,30 @@ def _unit(
     return tuple(unit)
 
 
-def _arrays(
+def _read_evaluations(
     connection: duckdb.DuckDBPyConnection,
-    names: list[str],
-    rows: list[TrialRow],
+    names: Sequence[str],
     diverged_at: Mapping[int, list[int] | None],
-) -> StudyArrays:
-    places = list(diverged_at)
-    keys: dict[SearchKey, range] = {}
-    for i, row in enumerate(rows):
-        key = row.trial.search
-        keys[key] = range(keys[key].start if key in keys else i, i + 1)
-    order = {place: i for i, place in enumerate(places)}
-    columns = ["place", "step"]
-    for i, name in enumerate(names):
-        kind = sql_identifier(name + KIND)
-        columns.append(f"{sql_identifier(name)} AS v{i}")
-        code = code_of_kind(kind)
-        columns.append(
-            f"CASE WHEN {sql_identifier(name)} IS NULL AND {kind} IS NULL THEN -1 ELSE {code} END AS k{i}"
-        )
-    found = fetch_arrays(
-        connection,
-        f"SELECT {', '.join(columns)} FROM evaluation_rows "
-        f"WHERE place BETWEEN {min(places, default=0)} AND {max(places, default=-1)}",
-    )
-    mine = np.array([order.get(place, -1) for place in found["place"].tolist()], dtype=np.int64)
-    by_trial = np.lexsort((fill_nulls(found["step"], 0), mine))
-    by_trial = by_trial[mine[by_trial] >= 0]
-    taken = {name: np.ma.asarray(column)[by_trial] for name, column in found.items()}
-    step = fill_nulls(taken["step"], 0)
-    first = np.searchsorted(mine[by_trial], np.arange(len(rows) + 1))
-    diverged = np.zeros(step.size, dtype=bool)
-    for i, place in enumerate(places):
-        part = slice(int(first[i]), int(first[i + 1]))
-        flagged = diverged_at[place]
-        if flagged is None:
-            diverged[part.stop - 1 : part.stop] = part.stop > part.start
-        elif flagged:
-            diverged[part] = np.isin(step[part], flagged)
-    value, kind = {}, {}
-    for i, name in enumerate(names):
-        kind[name] = fill_nulls(taken[f"k{i}"], ABSENT).astype(np.int8)
-        value[name] = with_non_finite(fill_nulls(taken[f"v{i}"], np.nan), kind[name])
-    return StudyArrays(
-        rows=rows, keys=keys, first=first, step=step, diverged=diverged, value=value, kind=kind
-    )
+) -> EvaluationColumns:
+    """Read the evaluations of the trials in ``diverged_at``, and mark their divergence."""
+    metrics: dict[str, tuple[str, str, str]] = {}
+    for name in names:
+        value, kind = sql_identifier(name), sql_identifier(name + KIND)
+        metrics[name] = value, kind, f"{value} IS NOT NULL OR {kind} IS NOT NULL"
+    places = f"place BETWEEN {min(diverged_at, default=0)} AND {max(diverged_at, default=-1)}"
+    source = f"(SELECT *, false AS diverged FROM evaluation_rows WHERE {places})"
+    columns = EvaluationColumns(connection, source, metrics)
+    for place, steps in diverged_at.items():
+        part = columns.locate(place)
+        if steps is None:
+            columns.diverged[part][-1:] = True
+        elif steps:
+            columns.diverged[part] = np.isin(columns.steps[part], steps)
+    return columns
 
 
 MOST_TRIALS = 100
 """The paper's number of trials per search."""
-_COMPLETE = (Outcome.REACHED, Outcome.NOT_REACHED)
 
 
 def analyse_archive(
@@ -282,7 +224,7 @@ def analyse_archive(
     name = str(tables.spec.get("name", ""))
     if split_by is not None:
         tables, parameters = _split(tables, split_by, parameters)
-    complete = {data.key: _complete(data) for data in tables if data.key.repeat != CONFIRM}
+    complete = {data.key: len(data.complete) for data in tables if data.key.repeat != CONFIRM}
     if not any(complete.values()):
         raise UsageError(f"Cannot analyze {name}: no search has a complete trial.")
     fewest = min(filter(None, complete.values()))
@@ -304,10 +246,6 @@ def analyse_archive(
         counts_all_trials=trials is None and not any(t.unit for d in tables for t in d.trials),
     )
     return analyse(tables, settings, name=name, parameters=parameters)
-
-
-def _complete(data: SearchData) -> int:
-    return sum(outcome in _COMPLETE for outcome in data.outcomes)
 
 
 def _parameters(tables: StudyTables) -> dict[str, list[str]]:

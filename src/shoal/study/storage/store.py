@@ -26,7 +26,6 @@ from shoal.study.storage.statements import sql_string
 
 if TYPE_CHECKING:
     import duckdb
-    import numpy as np
 
 T = TypeVar("T")
 
@@ -136,12 +135,6 @@ def open_database() -> Iterator[tuple[duckdb.DuckDBPyConnection, Path]]:
         connection.execute(f"SET temp_directory = {sql_string(scratch)}")
         connection.execute("SET enable_progress_bar = false")
         yield connection, Path(scratch)
-
-
-def fetch_arrays(connection: duckdb.DuckDBPyConnection, query: str) -> dict[str, np.ndarray]:
-    """Run a query and return its columns, with NULLs masked."""
-    # Only enum columns are not arrays, and no table has one.
-    return cast("dict[str, np.ndarray]", connection.execute(query).fetchnumpy())
 
 
 def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) -> T:
