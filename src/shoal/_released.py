@@ -23,7 +23,7 @@ MOVED = {
     "shoal.fleet.socket_meter": "shoal.distributed.socket_meter",
     "shoal.recipes": "shoal.study.recipes",
     "shoal.report.advice": "shoal.study.pages.advice",
-    "shoal.report.study_curves": "shoal.study.pages.curves",
+    "shoal.report.study_curves": "shoal.study.pages.figures",
     "shoal.reproduce.tuning": "shoal.study.rate_search",
     "shoal.simulation": "shoal.study.simulation",
     "shoal.storage": "shoal.study.storage",

@@ -10,8 +10,7 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.report.run import count_samples, load_run, to_float
-from shoal.report.series import (
+from shoal.report.figures import (
     compute_throughput,
     downsample,
     find_ramps,
@@ -19,6 +18,7 @@ from shoal.report.series import (
     smooth,
     to_step_plot,
 )
+from shoal.report.run import count_samples, load_run, to_float
 
 
 def step(begin: int, end: int, epoch: int = 0) -> dict:

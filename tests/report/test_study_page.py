@@ -15,7 +15,7 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.report.html import render_figures
-from shoal.report.plotting import format_tick
+from shoal.report.panels import format_tick
 from shoal.report.text import format_by_curve
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.intervals import ConfidenceInterval
@@ -26,14 +26,12 @@ from shoal.study.analysis.validation_noise import CurveNoise
 from shoal.study.pages.study import (
     build_study_figures,
     list_warnings,
-    write_comparison,
-    write_study_report,
-)
-from shoal.study.pages.tables import (
     tabulate_fits,
     tabulate_ranges,
     tabulate_steps,
     tabulate_validation_noise,
+    write_comparison,
+    write_study_report,
 )
 from shoal.study.summary import check_reliability
 from shoal.study.trials.records import Budget, Goal

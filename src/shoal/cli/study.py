@@ -307,13 +307,11 @@ def import_(
         step_scale=step_scale,
         epoch_samples=epoch_samples,
     )
-    problems = [{"path": p.path, "reason": p.reason} for p in report.problems]
-    counts = {key: getattr(report, key) for key in ("searches", "trials", "evaluations", "values")}
     lines = [f"{problem.path}: {problem.reason}" for problem in report.problems]
-    lines.append(
-        "{}: {searches:,} searches, {trials:,} trials, {values:,} values".format(out, **counts)
+    counts = f"{report.searches:,} searches, {report.trials:,} trials, {report.values:,} values"
+    _print(
+        {"directory": str(out), **report.to_dict()}, [*lines, f"{out}: {counts}"], as_json=as_json
     )
-    _print({"directory": str(out), **counts, "problems": problems}, lines, as_json=as_json)
 
 
 @_command("recenter")
@@ -360,7 +358,7 @@ def compare(
     as_json: bool = False,
 ) -> None:
     """Test whether the curves of several studies differ, and write a comparison report."""
-    from shoal.study.analysis.compare_studies import compare_studies
+    from shoal.study.analysis.compare import compare_studies
     from shoal.study.pages.study import write_comparison
     from shoal.study.summary import load_for_comparison, parse_goal
 

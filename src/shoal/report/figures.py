@@ -9,17 +9,34 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from shoal.report import plotting, series
-from shoal.report.panels import create_figure
-from shoal.report.plotting import EVENT_STYLES, FAINT, INK, MUTED, SERIES, show_placeholder
-from shoal.report.run import MEMBERSHIP_EVENTS, MINOR_EVENTS, Floats, RunData, as_list, to_float
+from shoal.report.panels import (
+    EVENT_STYLES,
+    FAINT,
+    INK,
+    MISSED,
+    MUTED,
+    NARROW_BELOW,
+    SERIES,
+    create_figure,
+    escape_label,
+    show_placeholder,
+    style_axes,
+)
+from shoal.report.run import (
+    MEMBERSHIP_EVENTS,
+    MINOR_EVENTS,
+    Floats,
+    RunData,
+    as_list,
+    list_finite,
+    to_float,
+)
 from shoal.report.text import format_elapsed, format_number, list_scores
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
-
 
 # Margins are in inches, so that panels stay aligned regardless of their labels.
 _LEFT = 0.62
@@ -46,6 +63,7 @@ _SCORE: dict[str, Any] = {
 _LEGEND: dict[str, Any] = {"frameon": False, "fontsize": 8, "labelcolor": MUTED, "borderpad": 0.2}
 _LEGEND |= {"handlelength": 1.6, "columnspacing": 1.2, "borderaxespad": 0, "handletextpad": 0.5}
 _SMALL_LEGEND = _LEGEND | {"fontsize": 7, "handlelength": 1.1, "columnspacing": 0.8}
+DRAWN_POINTS = 1500
 
 
 @dataclass(frozen=True)
@@ -67,7 +85,7 @@ def overview(run: RunData, *, width: float = 9.2) -> Figure:
     """
     has_leader = any(row.get("leader") is not None for row in run.rounds)
     panels = (*PANELS, LEADER_PANEL) if has_leader else PANELS
-    is_narrow = width < plotting.NARROW_BELOW
+    is_narrow = width < NARROW_BELOW
     seen = {row["kind"] for row in run.events}
     kinds = [*MEMBERSHIP_EVENTS, *(kind for kind in MINOR_EVENTS if kind in seen)]
     columns = 3 if is_narrow else len(kinds)
@@ -89,10 +107,10 @@ def overview(run: RunData, *, width: float = 9.2) -> Figure:
 
 
 def _fill(axes: Axes, panel: RunPanel, run: RunData) -> None:
-    plotting.style_axes(axes)
+    style_axes(axes)
     axes.grid(False, axis="x")
     axes.tick_params(labelbottom=False)
-    axes.set(gid=f"panel-{panel.name}", xlim=series.sample_range(run))
+    axes.set(gid=f"panel-{panel.name}", xlim=sample_range(run))
     axes.locator_params(axis="y", nbins=panel.intervals)
     title = axes.annotate(
         panel.title, (0, 1), (0, 9), color=INK, gid=f"title-{panel.name}", **_TITLE
@@ -160,14 +178,14 @@ def _draw_area(axes: Axes, x: Floats, y: Floats, line_width: float, headroom: fl
     """Draw a shaded step plot from zero, and return its highest value."""
     axes.fill_between(x, y, color=INK, alpha=0.10, linewidth=0)
     axes.plot(x, y, color=INK, lw=line_width, solid_joinstyle="miter")
-    top = series.find_upper_limit(y)
+    top = find_upper_limit(y)
     axes.set_ylim(0, top * headroom)
     return top
 
 
 def _draw_levels(axes: Axes, run: RunData, values: Floats) -> float:
     """Draw a step plot, label each level that is wide enough, and return the highest."""
-    x, y = series.to_step_plot(run, values)
+    x, y = to_step_plot(run, values)
     top = _draw_area(axes, x, y, line_width=1.8, headroom=1.3)
     low, high = axes.get_xlim()
     for begin, end, value in zip(x[0::2], x[1::2], y[0::2], strict=True):
@@ -187,22 +205,22 @@ def _draw_global_batch(axes: Axes, run: RunData) -> None:
 
 
 def _draw_lr(axes: Axes, run: RunData) -> None:
-    actual = series.downsample(*series.to_step_plot(run, run.steps.lr))
-    target = series.downsample(*series.to_step_plot(run, run.steps.lr_target))
+    actual = downsample(*to_step_plot(run, run.steps.lr))
+    target = downsample(*to_step_plot(run, run.steps.lr_target))
     axes.plot(*actual, color=INK, lw=1.8, label="actual", zorder=2.1)
     axes.plot(*target, color="#b07d12", lw=1.4, ls=(0, (3, 2)), label="target")
-    for place, span in enumerate(series.find_ramps(run)):
+    for place, span in enumerate(find_ramps(run)):
         label = None if place else "ramp"
         axes.axvspan(*span, color=_RAMP, alpha=0.22, lw=0, gid=f"ramp-{place}", label=label)
-    axes.set_ylim(0, series.find_upper_limit(np.concatenate([actual[1], target[1]])) * 1.15)
+    axes.set_ylim(0, find_upper_limit(np.concatenate([actual[1], target[1]])) * 1.15)
 
 
 def _draw_loss(axes: Axes, run: RunData) -> None:
     x = run.steps.samples
     loss = run.steps.loss
-    axes.plot(*series.downsample(x, loss), color=FAINT, lw=0.7, label=_OPTIONAL_LABEL)
+    axes.plot(*downsample(x, loss), color=FAINT, lw=0.7, label=_OPTIONAL_LABEL)
     if len(loss) > (window := max(5, len(loss) // 50)):
-        mean = series.downsample(x, series.smooth(loss, window))
+        mean = downsample(x, smooth(loss, window))
         axes.plot(*mean, color=INK, lw=1.8, label=f"mean of {window}")
     _draw_evaluations(axes, run, losses=True)
     finite = loss[np.isfinite(loss)]
@@ -220,7 +238,7 @@ def _draw_loss(axes: Axes, run: RunData) -> None:
         if not shown or place - shown[-1] > 0.012 * (high - low):
             shown.append(float(place))
     if shown:
-        style: dict[str, Any] = {"ms": 4.5, "color": plotting.MISSED, "label": "not finite"}
+        style: dict[str, Any] = {"ms": 4.5, "color": MISSED, "label": "not finite"}
         edge = axes.get_xaxis_transform()
         axes.plot(shown, [0.05] * len(shown), "x", transform=edge, gid="not-finite", **style)
 
@@ -242,12 +260,12 @@ def _draw_evaluations(axes: Axes, run: RunData, *, losses: bool) -> None:
     colors = SERIES[1:] + SERIES[:1] if losses else SERIES
     for place, (name, points) in enumerate(lines.items()):
         shape = "osD^"[place % 4] + ("-", "--", "-.", ":")[place // 4 % 4]
-        label = f"{plotting.escape_label(name)}, last {format_number(points[-1][1], 3)}"
+        label = f"{escape_label(name)}, last {format_number(points[-1][1], 3)}"
         axes.plot(*zip(*points, strict=True), shape, color=colors[place % 4], label=label, **_SCORE)
 
 
 def _draw_throughput(axes: Axes, run: RunData) -> None:
-    x, rate = series.compute_throughput(run)
+    x, rate = compute_throughput(run)
     if np.isfinite(rate).any():
         _draw_area(axes, x, rate, line_width=1.2, headroom=1.1)
     else:
@@ -289,7 +307,7 @@ def _draw_rounds(axes: Axes, run: RunData) -> None:
     leaders = np.array([str(row["leader"]) for row in rows])
     for place, name in enumerate(dict.fromkeys(leaders)):
         chosen = leaders == name
-        share = f"{plotting.escape_label(name)} {100 * chosen.mean():.0f} %"
+        share = f"{escape_label(name)} {100 * chosen.mean():.0f} %"
         label = share if place < _NAMED_LEADERS else None
         axes.plot(at[chosen], low[chosen], "o", ms=3.2, color=SERIES[place % 4], label=label)
 
@@ -303,3 +321,84 @@ PANELS = (
     RunPanel("throughput", "Samples per second", 0.9, _draw_throughput),
 )
 LEADER_PANEL = RunPanel("rounds", "Leaders", 1.1, _draw_rounds)
+
+
+def sample_range(run: RunData) -> tuple[float, float]:
+    """Return the limits of the x axis; (0, 1) for an empty run."""
+    ends = list_finite((*run.events, *run.evaluations), "at")
+    if len(run.steps):
+        first = float(run.steps.samples[0]) - float(np.nan_to_num(run.steps.global_batch[0]))
+        ends += [max(0.0, first), float(run.steps.samples[-1])]
+    low, high = (min(ends), max(ends)) if ends else (0.0, 1.0)
+    return (low, high) if high > low else (low, low + 1.0)
+
+
+def downsample(x: Floats, y: Floats, points: int = DRAWN_POINTS) -> tuple[Floats, Floats]:
+    """Reduce a line to about ``points`` points, keeping each bucket's finite minimum and maximum."""
+    if len(x) <= points:
+        return x, y
+    kept: list[int] = [0]
+    for bucket in np.array_split(np.arange(len(x)), max(1, points // 2)):
+        finite = bucket[np.isfinite(y[bucket])]
+        if len(finite):
+            kept += [int(finite[np.argmin(y[finite])]), int(finite[np.argmax(y[finite])])]
+        else:
+            kept.append(int(bucket[0]))
+    index = np.unique([*kept, len(x) - 1])
+    return x[index], y[index]
+
+
+def to_step_plot(run: RunData, values: Floats) -> tuple[Floats, Floats]:
+    """Convert per-step values to the corners of a step plot over samples."""
+    ends = run.steps.samples
+    begins = np.concatenate([[sample_range(run)[0]], ends[:-1]])
+    changed = np.concatenate([[True], values[1:] != values[:-1]])
+    starts = begins[changed]
+    stops = np.concatenate([starts[1:], ends[-1:]])
+    x = np.column_stack([starts, stops]).ravel()
+    y = np.repeat(values[changed], 2)
+    return x, y
+
+
+def find_ramps(run: RunData) -> list[tuple[float, float]]:
+    """Return the sample intervals in which the learning rate differs from its target."""
+    steps = run.steps
+    if not len(steps):
+        return []
+    gap = np.abs(steps.lr - steps.lr_target) > 1e-9 * np.maximum(np.abs(steps.lr_target), 1e-30)
+    begins = np.concatenate([[sample_range(run)[0]], steps.samples[:-1]])
+    edges = np.flatnonzero(np.diff(np.concatenate([[False], gap, [False]]).astype(np.int8)))
+    return [
+        (float(begins[first]), float(steps.samples[after - 1]))
+        for first, after in zip(edges[0::2], edges[1::2], strict=True)
+    ]
+
+
+def smooth(values: Floats, window: int) -> Floats:
+    """Return the centered moving average of the finite values; NaN where a window has none."""
+    finite = np.isfinite(values)
+    sums = np.concatenate([[0.0], np.cumsum(np.where(finite, values, 0.0))])
+    counts = np.concatenate([[0], np.cumsum(finite)])
+    index = np.arange(len(values))
+    low = np.maximum(index - window // 2, 0)
+    high = np.minimum(index + window // 2 + 1, len(values))
+    many = counts[high] - counts[low]
+    return np.where(many > 0, (sums[high] - sums[low]) / np.maximum(many, 1), np.nan)
+
+
+def compute_throughput(run: RunData, bins: int = 120) -> tuple[Floats, Floats]:
+    """Return samples per second in equal bins of steps, as the corners of a step plot."""
+    steps = run.steps
+    if len(steps) < 2:
+        return np.empty(0), np.empty(0)
+    index = np.unique(np.linspace(0, len(steps) - 1, min(bins, len(steps) - 1) + 1).astype(int))
+    seconds = np.diff(steps.seconds[index])
+    rate = np.where(seconds > 0, np.diff(steps.samples[index]) / np.maximum(seconds, 1e-9), np.nan)
+    ends = steps.samples[index]
+    return np.column_stack([ends[:-1], ends[1:]]).ravel(), np.repeat(rate, 2)
+
+
+def find_upper_limit(y: Floats) -> float:
+    """Return the largest finite value if it is positive, else 1."""
+    known = y[np.isfinite(y)]
+    return float(known.max()) if len(known) and known.max() > 0 else 1.0

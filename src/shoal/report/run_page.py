@@ -13,7 +13,7 @@ import numpy as np
 from shoal._support.format import format_duration
 from shoal._support.names import format_csv
 from shoal.launcher.outputs.noise_scale import format_noise
-from shoal.report.figures import overview
+from shoal.report.figures import overview, sample_range
 from shoal.report.html import NARROW_INCHES, WIDE_INCHES, PageFigure, render_svg, write_page
 from shoal.report.run import (
     COLUMNS,
@@ -24,7 +24,6 @@ from shoal.report.run import (
     load_run,
     to_float,
 )
-from shoal.report.series import sample_range
 from shoal.report.tables import MISSING, Column, Table
 from shoal.report.text import (
     flatten_settings,

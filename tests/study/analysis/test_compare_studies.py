@@ -11,13 +11,11 @@ from typing import Any
 
 import pytest
 
-from shoal.study.analysis.compare import RatioVerdict
-from shoal.study.analysis.compare_studies import CurveComparison, compare_studies
+from shoal.study.analysis.compare import CurveComparison, RatioVerdict, compare_studies
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
-from shoal.study.pages.curves import plot_samples
-from shoal.study.pages.searches import plot_optima
-from shoal.study.pages.tables import tabulate_steps
+from shoal.study.pages.figures import plot_optima, plot_samples
+from shoal.study.pages.study import tabulate_steps
 from shoal.study.summary import noise_scales
 from shoal.study.trials.records import Budget, Goal
 from shoal.study.trials.space import Log, Space

@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from shoal.study.analysis.confirmation import summarize_confirmations
+from shoal.study.analysis.intervals import summarize_confirmations
 from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData, StudyTables

@@ -13,10 +13,9 @@ from shoal.errors import UsageError
 from shoal.report.tables import to_csv
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.budgets import BestError
-from shoal.study.analysis.curve_table import build_row
 from shoal.study.analysis.fit import FitEstimate
 from shoal.study.analysis.intervals import ConfidenceInterval
-from shoal.study.analysis.results import analyse, searched_parameters, settings_of
+from shoal.study.analysis.results import analyse, build_row, searched_parameters, settings_of
 from shoal.study.analysis.search_summary import AnalysisSettings, summarise
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.analysis.tables import SearchData, StudyTables

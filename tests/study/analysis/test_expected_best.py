@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import UsageError
-from shoal.study.analysis.expected_best import (
+from shoal.study.analysis.budgets import (
     BudgetStep,
     best_of_n,
     best_weights,

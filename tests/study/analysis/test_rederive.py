@@ -264,7 +264,7 @@ def test_optima_and_exponents(analysis, searches):
 def test_expected_best_and_fewer_trials(analysis, raw, searches):
     goal = analysis.main
     mine = searches[goal.goal.value]
-    from shoal.study.analysis.expected_best import expected_best
+    from shoal.study.analysis.budgets import expected_best
 
     found = expected_best(goal.summaries, [1, 3, 4])
     cells = rederive.by_cell(mine)

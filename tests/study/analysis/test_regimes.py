@@ -8,10 +8,15 @@ import re
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.analysis.finding import describe_regimes, format_batch_size
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.intervals import repeated_steps
-from shoal.study.analysis.regimes import find_regimes, observed_least_from, observed_perfect_to
+from shoal.study.analysis.regimes import (
+    describe_regimes,
+    find_regimes,
+    format_batch_size,
+    observed_least_from,
+    observed_perfect_to,
+)
 from tests.study.analysis.test_fit import POWERS, curve, made
 
 

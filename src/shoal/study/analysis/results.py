@@ -2,36 +2,140 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from functools import cached_property, partial
 
 from shoal.errors import UsageError
 from shoal.study.analysis import boundaries, budgets
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
-from shoal.study.analysis.budgets import BestError, BudgetAudit
-from shoal.study.analysis.compare import RatioComparison, compare_fits, compare_steps
-from shoal.study.analysis.confirmation import ConfirmationResult, summarize_confirmations
-from shoal.study.analysis.curve_table import CurveRow, build_row
-from shoal.study.analysis.expected_best import (
+from shoal.study.analysis.budgets import (
+    BestError,
+    BudgetAudit,
     BudgetStep,
     ExpectedBest,
-    budget_sensitivity,
-    expected_best,
-    still_falls,
 )
-from shoal.study.analysis.finding import describe_regimes
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.analysis.intervals import RepeatedSteps, repeated_steps
-from shoal.study.analysis.optima import BatchOptimum, ScalingExponent, find_optima, fit_exponents
-from shoal.study.analysis.regimes import ScalingRegimes, find_regimes
+from shoal.study.analysis.intervals import (
+    ConfirmationResult,
+    RepeatedSteps,
+    repeated_steps,
+    summarize_confirmations,
+)
+from shoal.study.analysis.optima import (
+    BatchOptimum,
+    ScalingExponent,
+    effective_lr,
+    find_optima,
+    fit_exponents,
+    learning_rate,
+    momentum_of,
+)
+from shoal.study.analysis.regimes import ScalingRegimes, describe_regimes, find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.analysis.validation_noise import CurveNoise, validation_noise
 from shoal.study.spec import StudySpec
 from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
+
+
+@dataclass(frozen=True, kw_only=True)
+class CurveRow:
+    """The result of one search for one goal. The field names are the CSV columns.
+
+    Attributes:
+        reach: "reached", "not reached", "short" or "unfinished".
+        steps: S, or None unless reached. The true crossing lies in (previous, steps].
+        censored_at: The lower bound on S if the goal was not reached.
+        samples: B S.
+        steps_every_second: S on every second grid point.
+        steps_confirmed_by_two: S if two consecutive points must meet the goal.
+        steps_confirmed: S_conf, if this search's winner was confirmed.
+        winner: Id of the winning trial, which the next four fields describe.
+        test_metric: The test value at the winner's crossing. It is never used for selection.
+        feasible: Feasible trials at S, or at the horizon if S is unknown.
+        draws: Trials in the prefix P at that step.
+        diverged: Trials that diverged by the horizon.
+        crossers: Feasible trials that reached the goal by the horizon.
+    """
+
+    curve: str
+    global_batch: int
+    repeat: int
+    metric: str
+    goal: float
+    reach: str
+    steps: int | None
+    previous: int | None
+    censored_at: int | None
+    samples: int | None
+    steps_every_second: int | None
+    steps_confirmed_by_two: int | None
+    steps_confirmed: float | None
+    winner: int | None
+    lr: float | None
+    momentum: float | None
+    effective_lr: float | None
+    parameters: Mapping[str, float] = field(default_factory=dict[str, float])
+    test_metric: float | None
+    feasible: int
+    draws: int
+    diverged: int
+    crossers: int
+    flags: tuple[str, ...]
+
+
+def build_row(
+    summary: SearchSummary,
+    edges: Sequence[BoundaryCheck] = (),
+    is_void: bool = False,
+    steps_confirmed: float | None = None,
+) -> CurveRow:
+    """Build the row of a search, given its own boundary checks."""
+    result = summary.result
+    parameters = dict(summary.winner.trial.parameters) if summary.winner else {}
+    has_lr = parameters and summary.has_learning_rates
+    return CurveRow(
+        **vars(summary.key),
+        metric=summary.goal.metric,
+        goal=summary.goal.value,
+        reach=str(result.reach),
+        steps=result.steps,
+        previous=summary.previous if result.steps is not None else None,
+        censored_at=summary.censored_at if summary.is_censored else None,
+        samples=result.steps * summary.key.global_batch if result.steps is not None else None,
+        steps_every_second=result.every_second,
+        steps_confirmed_by_two=result.confirmed,
+        steps_confirmed=steps_confirmed,
+        winner=result.winner,
+        lr=learning_rate(parameters) if has_lr else None,
+        momentum=momentum_of(parameters) if parameters else None,
+        effective_lr=effective_lr(parameters) if has_lr else None,
+        parameters=parameters,
+        test_metric=result.test_metric.value if result.test_metric else None,
+        feasible=result.feasible,
+        draws=result.draws,
+        diverged=sum(t.diverged is not None and not t.has_crossed for t in summary.trials),
+        crossers=len(summary.best(len(summary.trials))),
+        flags=tuple(_flags(summary, edges, is_void)),
+    )
+
+
+def _flags(summary: SearchSummary, edges: Sequence[BoundaryCheck], is_void: bool) -> list[str]:
+    flags: list[str] = []
+    result = summary.result
+    if result.steps is None:
+        flags.append(result.words)
+    if result.steps == 0:
+        flags.append("met at step 0: the goal is too easy")
+    elif result.is_too_coarse:
+        flags.append("below 20 steps: too few to resolve")
+    if is_void:
+        flags.append("void: the decay's length is at its lower edge")
+    flags += [edge.words for edge in edges if edge.side]
+    flags += [f"{edge.parameter} insensitive" for edge in edges if edge.is_insensitive]
+    return flags
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,17 +215,7 @@ class GoalAnalysis:
 
     @cached_property
     def expected(self) -> tuple[ExpectedBest, ...]:
-        return tuple(expected_best(s for s in self.summaries if s.key not in self.void))
-
-    @cached_property
-    def comparisons(self) -> dict[tuple[str, str], list[RatioComparison]]:
-        """The comparisons of each pair of curves."""
-        found: dict[tuple[str, str], list[RatioComparison]] = {}
-        for one, two in itertools.combinations(self.curves, 2):
-            found[one, two] = compare_steps(self.of(one), self.of(two), void=self.void)
-            if (first := self.fits[one]) and (second := self.fits[two]):
-                found[one, two] += compare_fits(first, second)
-        return found
+        return tuple(budgets.expected_best(s for s in self.summaries if s.key not in self.void))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,7 +285,7 @@ def analyse(
         goals.append(_analyse_goal(goal, summaries, settings, names, confirmations))
     first = goals[0]
     sensitivity = [
-        step for data in searches for step in budget_sensitivity(data, first.goal, settings)
+        step for data in searches for step in budgets.budget_sensitivity(data, first.goal, settings)
     ]
     _, curve_noise = validation_noise(
         zip(searches, first.summaries, strict=True),
@@ -210,7 +304,7 @@ def analyse(
         goals=tuple(goals),
         parameters={curve: tuple(values) for curve, values in names.items()},
         sensitivity=tuple(sensitivity),
-        still_falls=tuple(cell for cell, steps in by_cell.items() if still_falls(steps)),
+        still_falls=tuple(cell for cell, steps in by_cell.items() if budgets.still_falls(steps)),
         best_errors=tuple(_best_errors(tables, settings, first, finished)),
         audits=tuple(budgets.audit(s) for s in finished if settings.budget.full and settings.grid),
         curve_noise=tuple(curve_noise),

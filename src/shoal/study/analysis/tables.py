@@ -20,8 +20,7 @@ import numpy as np
 
 from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.storage.statements import sql_string
-from shoal.study.storage.store import with_rows
+from shoal.study.storage.store import sql_string, with_rows
 from shoal.study.storage.study_writer import unpack_samples
 from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
 

@@ -32,7 +32,7 @@ from shoal.study.analysis.tables import (
 )
 from shoal.study.storage.archive import KIND, list_metrics, open_archive
 from shoal.study.storage.archive_layout import INCOMPLETE, INFEASIBLE, parse_space
-from shoal.study.storage.statements import sql_identifier, sql_string
+from shoal.study.storage.store import sql_identifier, sql_string
 from shoal.study.trials.records import (
     CONFIRM,
     TABLE_GOAL,

@@ -10,8 +10,7 @@ from pathlib import Path
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError
 from shoal.report.html import PageFigure
-from shoal.report.panels import Axis, Chart, Panel
-from shoal.report.plotting import BEST, FAINT, INK
+from shoal.report.panels import BEST, FAINT, INK, Axis, Chart, Panel
 from shoal.study.advise.advice import Advice, advise_workers
 from shoal.study.advise.step_time import StepTime
 from shoal.study.advise.steps import select_curve

@@ -13,8 +13,7 @@ import numpy as np
 from shoal._support.format import format_bytes, format_duration
 from shoal._support.fs import write_json
 from shoal.report.html import PageFigure, write_page
-from shoal.report.panels import Axis, Chart, Panel
-from shoal.report.plotting import EVENT_STYLES, FAINT, INK, assign_styles
+from shoal.report.panels import EVENT_STYLES, FAINT, INK, Axis, Chart, Panel, assign_styles
 from shoal.report.tables import MISSING, Column, Table
 from shoal.report.text import flatten_settings, format_count, format_number
 from shoal.study.pages.text import describe_chart, describe_table

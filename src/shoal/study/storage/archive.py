@@ -34,16 +34,18 @@ from shoal.study.storage.archive_layout import (
     describe_first,
     find_searches,
 )
-from shoal.study.storage.statements import (
+from shoal.study.storage.store import (
     COLUMNS,
+    list_columns,
+    open_database,
     read_parts,
     read_resource,
     sql_identifier,
     sql_list,
     sql_string,
     sql_types,
+    write_parquet,
 )
-from shoal.study.storage.store import list_columns, open_database, write_parquet
 
 if TYPE_CHECKING:
     import duckdb
@@ -63,6 +65,9 @@ class ImportReport:
     evaluations: int
     values: int
     problems: Sequence[ImportProblem]
+
+    def to_dict(self) -> dict[str, object]:
+        return vars(self) | {"problems": [problem._asdict() for problem in self.problems]}
 
 
 def import_archive(
@@ -100,11 +105,7 @@ def import_archive(
         write_parquet(connection, query, tables / "trials.parquet")
         for part in parts:
             part.unlink()
-        columns = COLUMNS["archive"]["searches"].keys() - {"search"}
-        rows = (
-            {"search": number} | {name: getattr(folder, name) for name in columns}
-            for number, folder in enumerate(folders)
-        )
+        rows = (folder.row | {"search": number} for number, folder in enumerate(folders))
         write_table(connection, "searches", rows, tables / "searches.parquet")
         report = ImportReport(searches=len(folders), **counts, problems=problems)
         finish_import(tables, report)
@@ -114,8 +115,7 @@ def import_archive(
 def finish_import(tables: Path, report: ImportReport) -> None:
     """Write ``views.sql`` and ``import.json``."""
     (tables / "views.sql").write_text(_build_views_sql(tables), encoding="utf-8")
-    problems = [problem._asdict() for problem in report.problems]
-    write_json(tables / "import.json", vars(report) | {"problems": problems}, indent=1)
+    write_json(tables / "import.json", report.to_dict(), indent=1)
 
 
 @contextlib.contextmanager

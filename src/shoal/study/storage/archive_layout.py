@@ -10,13 +10,11 @@ The archive's "study" is shoal's search, and its "workload" is shoal's curve. Ex
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -50,36 +48,17 @@ def describe_first(problems: Sequence[ImportProblem]) -> str:
     return f"; {problems[0].path}: {problems[0].reason}" if problems else ""
 
 
-@dataclass(frozen=True, kw_only=True)
-class SearchFolder:
-    """One BATCH directory.
+class SearchFolder(NamedTuple):
+    """One BATCH directory, its trial ids in ascending order, and its row in the table of searches.
 
-    Attributes:
-        group: The path before ``dataset``, usually empty.
-        train_steps: Steps of a complete trial; 0 for a time budget; None if unknown.
-        parameter_configs: The search space as JSON.
-        extra: The ``_shoal`` object as JSON, or empty.
-        trials: Trial ids in ascending order.
+    The row's ``group`` is the path before the dataset, and usually empty. Its ``train_steps`` are
+    those of a complete trial, 0 for a time budget, or None. ``parameter_configs`` is the search
+    space as JSON, and ``extra`` the ``_shoal`` object as JSON, or empty.
     """
 
     path: Path
-    group: str
-    dataset: str
-    model: str
-    optimizer: str
-    global_batch: int
-    repeat: int = 0
-    curve: str
-    train_steps: int | None
-    early_stopping: bool | None
-    parameter_configs: str
-    extra: str = ""
-    trials: list[int] = field(default_factory=list)
-
-    @property
-    def study(self) -> str:
-        """The study name, ``[group/]dataset/model``."""
-        return "/".join(part for part in (self.group, self.dataset, self.model) if part)
+    trials: list[int]
+    row: dict[str, Any]
 
 
 def find_searches(directory: Path) -> tuple[list[SearchFolder], list[ImportProblem]]:
@@ -93,7 +72,8 @@ def find_searches(directory: Path) -> tuple[list[SearchFolder], list[ImportProbl
             f"{directory} contains no [group/]dataset/model/optimizer/BATCH/study.json{detail}. "
             "Pass the directory that contains the datasets."
         )
-    found.sort(key=lambda f: (f.study, f.optimizer, f.curve, f.repeat, f.global_batch))
+    order = itemgetter("study", "optimizer", "curve", "repeat", "global_batch")
+    found.sort(key=lambda folder: order(folder.row))
     return found, sorted(problems)
 
 
@@ -149,19 +129,19 @@ def _search_folder(root: Path, path: Path, problems: list[ImportProblem]) -> Sea
     ours = content.get(EXTENSION_KEY)
     ours = ours if isinstance(ours, dict) else {}
     train_steps, stopping = content.get("train_steps"), content.get("early_stopping")
-    return SearchFolder(
-        path=path,
-        group=str(ours["group"]) if "group" in ours else "/".join(parts[:-4]),
-        **facts,
-        global_batch=int(path.name),
-        repeat=int(ours.get("repeat", 0)),
-        curve=str(ours.get("curve", facts["optimizer"])),
-        train_steps=train_steps if isinstance(train_steps, int) else None,
-        early_stopping=stopping if isinstance(stopping, bool) else None,
-        parameter_configs=json.dumps(content.get("parameter_configs", {})),
-        extra=json.dumps(ours) if ours else "",
-        trials=_trial_ids(path, problems),
-    )
+    group = str(ours["group"]) if "group" in ours else "/".join(parts[:-4])
+    row = facts | {
+        "study": "/".join(filter(None, (group, facts["dataset"], facts["model"]))),
+        "group": group,
+        "global_batch": int(path.name),
+        "repeat": int(ours.get("repeat", 0)),
+        "curve": str(ours.get("curve", facts["optimizer"])),
+        "train_steps": train_steps if isinstance(train_steps, int) else None,
+        "early_stopping": stopping if isinstance(stopping, bool) else None,
+        "parameter_configs": json.dumps(content.get("parameter_configs", {})),
+        "extra": json.dumps(ours) if ours else "",
+    }
+    return SearchFolder(path, _trial_ids(path, problems), row)
 
 
 def describe_error(error: Exception) -> str:
@@ -261,84 +241,3 @@ def parse_space(configs: str) -> dict[str, dict[str, object]]:
         elif kind == "DOUBLE" and config.get("scale") in _OUR_SCALES:
             found[name] = {"scale": _OUR_SCALES[config["scale"]], **ends}
     return found
-
-
-_SPLITS = ("train/", "val/", "test/")
-
-
-CUT_OFF = "the last line has no newline and may be cut off; line skipped"
-
-
-class MeasurementsFile(NamedTuple):
-    """A ``measurements.csv``: its header and its complete lines."""
-
-    header: tuple[str, ...]
-    body: bytes
-
-
-def split_header(content: bytes, warn: Callable[[str], None]) -> MeasurementsFile:
-    """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
-    head, end, body = content.partition(b"\n")
-    try:
-        names = next(csv.reader([head.decode("utf-8").strip("\r\ufeff")]))
-    except csv.Error:
-        names = []
-    header = tuple(name.strip() for name in names)
-    if not end or header[:1] != ("step",):
-        raise ValueError("the first line must be a header that begins with step")
-    if len(set(header)) < len(header):
-        raise ValueError("a column appears twice")
-    if b"\r" in body:
-        body = body.replace(b"\r\n", b"\n")
-    warnings: list[str] = []
-    if body and not body.endswith(b"\n"):
-        # A truncated number would still parse, so drop the line.
-        warnings.append(CUT_OFF)
-        body = body[: body.rfind(b"\n") + 1]
-    unknown = [name for name in header[1:] if not is_metric(name)]
-    warnings += [f"column {name!r} is not named split/metric; skipped" for name in unknown]
-    if warnings:
-        warn("; ".join(warnings))
-    return MeasurementsFile(header, body)
-
-
-def is_metric(column: str) -> bool:
-    return column.startswith(_SPLITS)
-
-
-def prefix_lines(place: int, body: bytes) -> bytes:
-    """Prepend the trial's index to each line."""
-    if not body:
-        return body
-    mark = b"%d," % place
-    return mark + body[:-1].replace(b"\n", b"\n" + mark) + b"\n"
-
-
-def normalize_lines(table: MeasurementsFile) -> bytes:
-    """Validate and rewrite each line for the fast reader. ``ValueError`` names the first bad line."""
-    lines: list[str] = []
-    reader = csv.reader(io.StringIO(table.body.decode("utf-8"), newline=""))
-    for number, row in enumerate(reader, start=2):
-        if not row:
-            continue
-        if len(row) != len(table.header):
-            raise ValueError(f"line {number} has {len(row)} columns, expected {len(table.header)}")
-        try:
-            step = float(row[0])
-            values = [
-                _number(cell) if is_metric(name) else None
-                for name, cell in zip(table.header[1:], row[1:], strict=True)
-            ]
-        except ValueError as error:
-            raise ValueError(f"line {number}: {error}") from None
-        if not (math.isfinite(step) and step == int(step) and step >= 0):
-            raise ValueError(f"line {number}: step {row[0]} is not a non-negative integer")
-        cells = ["" if value is None else repr(value) for value in values]
-        lines.append(",".join([str(int(step)), *cells]) + "\n")
-    return "".join(lines).encode()
-
-
-def _number(cell: str) -> float | None:
-    if "_" in cell:  # float() would accept it as a digit separator
-        raise ValueError(f"could not convert string to float: {cell!r}")
-    return float(cell) if cell.strip() else None

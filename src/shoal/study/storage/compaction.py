@@ -16,7 +16,7 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from shoal.study.storage import statements, store
+from shoal.study.storage import store
 from shoal.study.storage.store import CompactionManifest, JournalRange, write_parquet
 
 if TYPE_CHECKING:
@@ -61,23 +61,23 @@ def _write_parts(
 ) -> tuple[CompactionManifest, int]:
     tables = directory / "tables"
     tables.mkdir(exist_ok=True)
-    parts = {kind: list(before.parts.get(kind, [])) for kind in statements.KINDS}
+    parts = {kind: list(before.parts.get(kind, [])) for kind in store.KINDS}
     total = 0
     written: set[str] = set()
     try:
-        for kind in statements.KINDS:
+        for kind in store.KINDS:
             rows = store.fetch_count(connection, f"SELECT count(*) FROM fresh_{kind}")
             if rows == 0:
                 continue
             total += rows
             source = f"SELECT * FROM fresh_{kind}"
             if len(parts[kind]) >= MAX_PARTS:
-                old = statements.read_parts([str(tables / name) for name in parts[kind]])
+                old = store.read_parts([str(tables / name) for name in parts[kind]])
                 source = f"{old} UNION ALL BY NAME {source}"
                 parts[kind] = []
             name = f"{kind}-{before.number + 1}-{os.urandom(6).hex()}.parquet"
             written.add(name)
-            order = statements.COLUMNS["order"][kind]
+            order = store.COLUMNS["order"][kind]
             write_parquet(connection, f"{source} ORDER BY {order}", tables / name)
             parts[kind].append(name)
     except BaseException:
@@ -123,11 +123,11 @@ def build_views_sql(manifest: CompactionManifest) -> str:
         "-- The tables of a study. In its directory tables/: duckdb -init views.sql",
         "-- Rows written after the last compaction are in ../rows/*.jsonl.",
     ]
-    for kind in statements.KINDS:
+    for kind in store.KINDS:
         parts = manifest.parts.get(kind, [])
-        body = statements.read_parts(parts) if parts else statements.no_rows(kind)
+        body = store.read_parts(parts) if parts else store.no_rows(kind)
         lines.append(f"CREATE OR REPLACE VIEW {kind}_rows AS {body};")
-    return "\n".join(lines) + "\n" + statements.VIEWS
+    return "\n".join(lines) + "\n" + store.VIEWS
 
 
 def _remove_superseded(directory: Path) -> None:

@@ -6,7 +6,9 @@ Run as ``python -m shoal.study.storage.import_worker TASK.json``. The result goe
 from __future__ import annotations
 
 import csv
+import io
 import json
+import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -17,22 +19,32 @@ import duckdb
 from shoal._support.processes import die_with_parent
 from shoal.study.storage.archive import select_metric, write_table
 from shoal.study.storage.archive_layout import (
-    CUT_OFF,
     ImportProblem,
-    MeasurementsFile,
     check_json_size,
     describe_error,
-    is_metric,
-    normalize_lines,
-    prefix_lines,
     read_metadata,
-    split_header,
 )
-from shoal.study.storage.statements import sql_identifier, sql_string, sql_types
-from shoal.study.storage.store import fetch_count, list_columns, open_database, write_parquet
+from shoal.study.storage.store import (
+    fetch_count,
+    list_columns,
+    open_database,
+    sql_identifier,
+    sql_string,
+    sql_types,
+    write_parquet,
+)
 
 BATCH_BYTES = 24 << 20
 MEMORY_LIMIT = "500MB"
+_SPLITS = ("train/", "val/", "test/")
+CUT_OFF = "the last line has no newline and may be cut off; line skipped"
+
+
+class MeasurementsFile(NamedTuple):
+    """A ``measurements.csv``: its header and its complete lines."""
+
+    header: tuple[str, ...]
+    body: bytes
 
 
 class _ParsedTrial(NamedTuple):
@@ -118,11 +130,9 @@ class ShardImporter:
 
     def _load(self, trials: list[_ParsedTrial]) -> None:
         """Load the raw measurements into the table ``lines``."""
-        groups: dict[tuple[str, ...], list[_ParsedTrial]] = {}
-        for found in trials:
-            groups.setdefault(found.table.header, []).append(found)
         sources: list[str] = []
-        for i, (header, group) in enumerate(groups.items()):
+        for i, header in enumerate(dict.fromkeys(found.table.header for found in trials)):
+            group = [found for found in trials if found.table.header == header]
             path = self._scratch / f"{i}.csv"
             with path.open("wb") as file:
                 file.writelines(prefix_lines(one.row["place"], one.table.body) for one in group)
@@ -170,6 +180,74 @@ class ShardImporter:
 
     def _count(self, aggregate: str) -> int:
         return fetch_count(self._connection, f"SELECT {aggregate} FROM lines l")
+
+
+def split_header(content: bytes, warn: Callable[[str], None]) -> MeasurementsFile:
+    """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
+    head, end, body = content.partition(b"\n")
+    try:
+        names = next(csv.reader([head.decode("utf-8").strip("\r\ufeff")]))
+    except csv.Error:
+        names = []
+    header = tuple(name.strip() for name in names)
+    if not end or header[:1] != ("step",):
+        raise ValueError("the first line must be a header that begins with step")
+    if len(set(header)) < len(header):
+        raise ValueError("a column appears twice")
+    if b"\r" in body:
+        body = body.replace(b"\r\n", b"\n")
+    warnings: list[str] = []
+    if body and not body.endswith(b"\n"):
+        # A truncated number would still parse, so drop the line.
+        warnings.append(CUT_OFF)
+        body = body[: body.rfind(b"\n") + 1]
+    unknown = [name for name in header[1:] if not is_metric(name)]
+    warnings += [f"column {name!r} is not named split/metric; skipped" for name in unknown]
+    if warnings:
+        warn("; ".join(warnings))
+    return MeasurementsFile(header, body)
+
+
+def is_metric(column: str) -> bool:
+    return column.startswith(_SPLITS)
+
+
+def prefix_lines(place: int, body: bytes) -> bytes:
+    """Prepend the trial's index to each line."""
+    if not body:
+        return body
+    mark = b"%d," % place
+    return mark + body[:-1].replace(b"\n", b"\n" + mark) + b"\n"
+
+
+def normalize_lines(table: MeasurementsFile) -> bytes:
+    """Validate and rewrite each line for the fast reader. ``ValueError`` names the first bad line."""
+    lines: list[str] = []
+    reader = csv.reader(io.StringIO(table.body.decode("utf-8"), newline=""))
+    for number, row in enumerate(reader, start=2):
+        if not row:
+            continue
+        if len(row) != len(table.header):
+            raise ValueError(f"line {number} has {len(row)} columns, expected {len(table.header)}")
+        try:
+            step = float(row[0])
+            values = [
+                _number(cell) if is_metric(name) else None
+                for name, cell in zip(table.header[1:], row[1:], strict=True)
+            ]
+        except ValueError as error:
+            raise ValueError(f"line {number}: {error}") from None
+        if not (math.isfinite(step) and step == int(step) and step >= 0):
+            raise ValueError(f"line {number}: step {row[0]} is not a non-negative integer")
+        cells = ["" if value is None else repr(value) for value in values]
+        lines.append(",".join([str(int(step)), *cells]) + "\n")
+    return "".join(lines).encode()
+
+
+def _number(cell: str) -> float | None:
+    if "_" in cell:  # float() would accept it as a digit separator
+        raise ValueError(f"could not convert string to float: {cell!r}")
+    return float(cell) if cell.strip() else None
 
 
 def _read_csv(path: Path, columns: Mapping[str, str], *, quote: str) -> str:

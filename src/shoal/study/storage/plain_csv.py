@@ -41,11 +41,13 @@ from shoal.study.storage.csv_rows import (
     read_rows,
     write_plain,
 )
-from shoal.study.storage.statements import COLUMNS, sql_identifier, sql_string
 from shoal.study.storage.store import (
+    COLUMNS,
     fetch_count,
     list_columns,
     open_database,
+    sql_identifier,
+    sql_string,
     with_rows,
     write_parquet,
 )

@@ -2,7 +2,8 @@
 
 The ``tables/manifest.N.json`` with the largest N lists the parts and how many bytes of each journal
 they cover. The remaining bytes are read from the journals. A journal is identified by its first
-line, so it can be renamed or compressed. The views remove duplicate rows.
+line, so it can be renamed or compressed. The views remove duplicate rows. shoal runs them over
+parts and journals, and ``views.sql`` runs them over the parts alone.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import hashlib
 import json
 import os
 import tempfile
+import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,8 +23,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar, cast
 from shoal._support.journal import decode
 from shoal.errors import ShoalError, UsageError
 from shoal.study.directory import list_numbered
-from shoal.study.storage import statements
-from shoal.study.storage.statements import sql_string
 
 if TYPE_CHECKING:
     import duckdb
@@ -31,6 +31,62 @@ T = TypeVar("T")
 
 _TRIES = 10
 _BLOCK = 1 << 20
+
+
+def read_resource(name: str) -> str:
+    """Return the text of a data file of this package."""
+    return Path(__file__).with_name(name).read_text(encoding="utf-8")
+
+
+COLUMNS: dict[str, Any] = tomllib.loads(read_resource("columns.toml"))
+KINDS = tuple(COLUMNS["study"])
+VIEWS = "\n" + read_resource("study_views.sql")
+
+
+def read_journals(paths: list[str]) -> str:
+    """Select the columns of all row kinds from journals that have only complete lines."""
+    types = dict(COLUMNS["journal"])
+    for columns in COLUMNS["study"].values():
+        types |= {name: type_ for name, type_ in columns.items() if name != "kinds"}
+    return (
+        f"SELECT * FROM read_json({sql_list(paths)}, format = 'newline_delimited', "
+        f"maximum_object_size = {1 << 28}, columns = {sql_types(types)})"
+    )
+
+
+def rows_of_kind(kind: str, source: str) -> str:
+    """Select the typed rows of one kind from the result of :func:`read_journals`."""
+    quoted = {name: sql_identifier(name) for name in COLUMNS["study"][kind]}
+    columns = (f"{COLUMNS['computed'].get(name, cell)} AS {cell}" for name, cell in quoted.items())
+    return f"SELECT {', '.join(columns)} FROM {source} WHERE kind = {sql_string(kind)}"
+
+
+def read_parts(paths: list[str]) -> str:
+    return f"SELECT * FROM read_parquet({sql_list(paths)}, union_by_name = true)"
+
+
+def sql_list(values: list[str]) -> str:
+    return "[" + ", ".join(sql_string(value) for value in values) + "]"
+
+
+def sql_string(value: str) -> str:
+    return "'" + value.replace("'", "''") + "'"
+
+
+def sql_identifier(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def sql_types(columns: Mapping[str, str]) -> str:
+    """Format the ``columns`` argument of DuckDB's readers."""
+    pairs = (f"{sql_identifier(name)}: {sql_string(type_)}" for name, type_ in columns.items())
+    return "{" + ", ".join(pairs) + "}"
+
+
+def no_rows(kind: str) -> str:
+    """Select an empty relation with the columns of one row kind."""
+    columns = (f"NULL::{t} AS {sql_identifier(name)}" for name, t in COLUMNS["study"][kind].items())
+    return f"SELECT {', '.join(columns)} WHERE false"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -164,14 +220,14 @@ def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) ->
 def _create_views(
     connection: duckdb.DuckDBPyConnection, directory: Path, manifest: CompactionManifest
 ) -> None:
-    for kind in statements.KINDS:
-        sources = [statements.no_rows(kind), f"SELECT * FROM fresh_{kind}"]
+    for kind in KINDS:
+        sources = [no_rows(kind), f"SELECT * FROM fresh_{kind}"]
         parts = [str(directory / "tables" / name) for name in manifest.parts.get(kind, [])]
         if parts:
-            sources.append(statements.read_parts(parts))
+            sources.append(read_parts(parts))
         body = " UNION ALL BY NAME ".join(sources)
         connection.execute(f"CREATE TEMP VIEW {kind}_rows AS {body}")
-    connection.execute(statements.VIEWS)
+    connection.execute(VIEWS)
 
 
 @contextlib.contextmanager
@@ -195,14 +251,14 @@ def _parse(
     connection: duckdb.DuckDBPyConnection, fresh: list[JournalRange], copies: list[Path]
 ) -> None:
     if copies:
-        query = statements.read_journals([str(copy) for copy in copies])
+        query = read_journals([str(copy) for copy in copies])
         try:
             connection.execute(f"CREATE TEMP TABLE fresh AS {query}")
         except _import_duckdb().InvalidInputException as error:
             _raise_for_corrupt_line(fresh, copies)
             raise UsageError(f"{fresh[0].path.parent}: rows cannot be read: {error}") from error
-    for kind in statements.KINDS:
-        body = statements.rows_of_kind(kind, "fresh") if copies else statements.no_rows(kind)
+    for kind in KINDS:
+        body = rows_of_kind(kind, "fresh") if copies else no_rows(kind)
         connection.execute(f"CREATE TEMP TABLE fresh_{kind} AS {body}")
     connection.execute("DROP TABLE IF EXISTS fresh")
 

@@ -21,7 +21,7 @@ from shoal.study.storage.archive_layout import ImportProblem
 from shoal.study.storage.csv_rows import detect_format, fold_name, list_empty_cells, name_metrics
 from shoal.study.storage.plain_csv import import_csv
 from shoal.study.storage.run_logs import EVENTS, Row, RunLog, is_database, read_runs, read_table
-from shoal.study.storage.statements import COLUMNS
+from shoal.study.storage.store import COLUMNS
 from shoal.study.trials.records import TABLE_GOAL
 
 STEP_DOUBT = (
