@@ -86,7 +86,7 @@ def compare(case: str, directory: Path, seeds: range) -> list[Row]:
     return [
         paired(f"{case}_{name}", unit, ours, [theirs] * len(ours), peer="study")
         for name, unit, ours, theirs in (
-            ("batch", f"samples per step {batches}", batches, predictor.b_crit),
+            ("batch", f"samples per step {batches}", batches, predictor.fit.b_crit),
             ("samples", "training samples", samples, study_samples),
             ("time", "CPU seconds", seconds, study_seconds),
         )

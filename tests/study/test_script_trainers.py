@@ -12,7 +12,7 @@ import torch
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.launcher.outputs.goal import check_goal
-from shoal.study.advise.script import open_branches
+from shoal.study.advise.probe import open_branches
 from shoal.study.scripts.engine import ScriptTrial
 from shoal.study.scripts.pilot import inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer

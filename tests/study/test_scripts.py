@@ -18,7 +18,9 @@ from shoal.errors import UsageError
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.report.run import load_run
 from shoal.scaling.measured import TrainingAdvice
-from shoal.study.advise.script import follow_advice, open_branches, time_script
+from shoal.study.advise.probe import open_branches
+from shoal.study.advise.recipe import follow_advice
+from shoal.study.advise.timing_run import time_script
 from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
 from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals

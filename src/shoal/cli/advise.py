@@ -17,14 +17,10 @@ import typer
 from shoal._support.config import error_context
 from shoal._support.console import echo
 from shoal.cli.options import with_options
-from shoal.errors import ShoalError, UsageError
+from shoal.errors import UsageError
 
 if TYPE_CHECKING:
     from shoal.distributed.control.overrides import RunOverrides
-    from shoal.study.advise.advice import Advice
-    from shoal.study.advise.step_time import StepTime
-    from shoal.study.advise.steps import StepsPredictor
-    from shoal.study.spec import StudySpec
 
 
 def _check_positive(value: Any) -> Any:
@@ -67,13 +63,12 @@ def advise(
     compare: list[Path] | None = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
-    from shoal.cli.advise_link import compare_for_study
     from shoal.report.run import find_run
+    from shoal.study.advise import recipe as recipes
     from shoal.study.advise.advice import advise_workers, format_options, parse_duration
-    from shoal.study.advise.recipe import build_training_advice, check_recipe, has_loadable_workload
-    from shoal.study.advise.script import describe_length, time_script
-    from shoal.study.advise.slow_links import format_rules
+    from shoal.study.advise.slow_links import compare_for_study, format_rules
     from shoal.study.advise.steps import select_curve
+    from shoal.study.advise.timing_run import model_step_time, time_script
     from shoal.study.pages.advice import save_advice_inputs
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
@@ -149,13 +144,13 @@ def advise(
         if name or trials:
             raise UsageError("--study and --trials are for imported results. Omit them.")
         if recipe:
-            recipe_batch = check_recipe(spec, recipe)
+            recipe_batch = recipes.check_recipe(spec, recipe)
             local_batch = local_batch or recipe_batch
         summary = summarize_study(directory, goals=goals)
         script = spec.script
         with suppress(UsageError):  # With a given step time, advice does not need the script.
             is_script_changed = script is not None and script.fingerprint() != spec.fingerprint
-        if script or not has_loadable_workload(spec):
+        if script or not recipes.has_loadable_workload(spec):
             spec = None
     predictor = select_curve(summary.analysis, curve)
     source = "as given"
@@ -166,7 +161,7 @@ def advise(
             local_batch = local_batch or min(script.micro_batch, predictor.max_batch)
             step_seconds = time_script(script, local_batch)
             source = "measured on this machine without coordination (--run is more accurate)"
-    local_batch, step_time, notes = _time_step(
+    local_batch, step_time, notes = model_step_time(
         spec, predictor, local_batch, step_seconds, run, link, parameters, source
     )
     if script and local_batch % script.micro_batch and local_batch < predictor.max_batch:
@@ -187,18 +182,18 @@ def advise(
     limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     advice = advise_workers(predictor, step_time, local_batch, **limits)
     rules = link and compare_for_study(predictor, step_time, local_batch, link, link_workers)
-    if training_advice := build_training_advice(spec, predictor, advice):
+    if training_advice := recipes.build_training_advice(spec, predictor, advice):
         training_advice.write(study)
         notes.append(
             f"A run by this advice limits the fleet to {advice.max_workers}, because "
             f"{advice.max_workers_reason}."
         )
     if script is None:
-        command = _prepare_command(study, spec, advice, notes)
+        command = recipes.prepare_command(study, spec, advice, notes)
     else:
         words = ["--workers", str(advice.workers), "--advice", str(study), script.path]
         command = shlex.join(["shoal", "run", *words, *script.arguments])
-        notes.append(describe_length(script))
+        notes.append(recipes.describe_length(script))
     scope = f"Curve: {advice.curve}. Goal: {summary.analysis.main.goal.describe()}."
     warnings = [*advice.warnings, *summary.warnings]
     advice = replace(advice, warnings=warnings, notes=[scope, *advice.notes, *notes])
@@ -235,10 +230,9 @@ def _download(run: Path, *, checkpoints: bool) -> Path:
 def _report_run(
     run: Path, as_json: bool, link: str | None, others: list[Path], **given: Any
 ) -> None:
-    from shoal.cli.advise_link import compare_for_run
     from shoal.launcher.outputs.noise_scale import FEWEST_MEASUREMENTS, format_noise
     from shoal.report.run import load_run
-    from shoal.study.advise.slow_links import format_rules
+    from shoal.study.advise.slow_links import compare_for_run, format_rules
     from shoal.study.advise.steps import InconclusiveStudyError
 
     data = load_run(run)
@@ -267,91 +261,6 @@ def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) ->
         config = load_run(run).config
         result = probe_run(run, config, recipe_file=recipe, samples=samples, log=print)
     echo(to_json(asdict(result)) if as_json else "\n".join(format_probe(result)))
-
-
-def _time_step(
-    spec: StudySpec | None,
-    predictor: StepsPredictor,
-    local_batch: int | None,
-    seconds: float | None,
-    run: Path | None,
-    link: str | None,
-    parameters: float | None,
-    source: str,
-) -> tuple[int, StepTime, list[str]]:
-    """Return the local batch, the step time and its assumptions. ``source`` is that of ``seconds``."""
-    from shoal.report.run import find_run, load_run
-    from shoal.study.advise.step_time import StepTime, summarize_steps
-
-    if run is not None:
-        steps = load_run(find_run(run)).steps
-        usual, measured = summarize_steps(steps.seconds, steps.workers, steps.global_batch)
-        if seconds or local_batch not in (None, usual) or (link and len(measured) > 1):
-            raise UsageError(
-                f"{run} sets the step time, at local batch {usual}. Omit --run, or --step-seconds, "
-                "--local-batch and --link."
-            )
-        local_batch, source = usual, f"from {run}"
-    elif seconds and local_batch:
-        measured = {1: seconds}
-    elif spec is not None and not seconds:
-        local_batch = local_batch or min(max(32, predictor.smallest), predictor.largest)
-        StepTime(compute_seconds=0).with_link(link or "10gbe", 0)  # Fail before the timing run.
-        workers = 1 if link or parameters else 2
-        measured, source = _measure_steps(spec, predictor, local_batch, workers)
-    else:
-        raise UsageError("To set the step time, pass --step-seconds with --local-batch, or --run.")
-    size = 4 * (parameters or 0)
-    if spec is not None and not size:
-        size = sum(p.nbytes for p in spec.resolved.build(0).parameters() if p.requires_grad)
-    link = link or "10gbe"
-    step_time = StepTime(compute_seconds=0).with_link(link, size).calibrate(measured)
-    if len(measured) > 1:
-        network = f"is extrapolated from {min(measured)} to {max(measured)} workers"
-    elif size:
-        network = f"assumes {size / 1e6:.3g} MB of gradients over --link {link}"
-    else:
-        network = f"counts only the latency of --link {link}. Pass --parameters to add the transfer"
-    notes = [
-        f"A step of {local_batch} samples takes one worker {step_time.compute_seconds:.3g} s, {source}.",
-        f"Communication {network}.",
-        "Modeled times exclude startup and evaluation, and assume a core or a GPU for each worker.",
-    ]
-    return local_batch, step_time, notes
-
-
-def _measure_steps(
-    spec: StudySpec, predictor: StepsPredictor, local_batch: int, workers: int
-) -> tuple[dict[int, float], str]:
-    from shoal.study.advise.timing_run import count_devices, measure_step_times
-    from shoal.study.planning.probe import step_seconds
-
-    devices = count_devices()
-    if not spec.curves[predictor.curve].workload_parameters:
-        echo("Timing a short run. To skip it, pass --run or --step-seconds.", err=True)
-        try:
-            measured = measure_step_times(spec, predictor, local_batch, min(workers, devices))
-            return measured, f"measured on this machine, which has room for {devices}"
-        except ShoalError as error:
-            echo(f"{error} Timing a plain loop instead.", err=True)
-    seconds = step_seconds(spec, predictor.curve, local_batch, seconds=0.2)
-    return {1: seconds}, "measured on one CPU thread without coordination (--run is more accurate)"
-
-
-def _prepare_command(study: Path, spec: StudySpec | None, advice: Advice, notes: list[str]) -> str:
-    """Write the recipe if there is one, and return the command that trains."""
-    from shoal.study.advise.recipe import format_recipe
-
-    if spec is not None and (text := format_recipe(spec, advice, study)):
-        target = study / "advice.toml"
-        target.write_text(text, encoding="utf-8")
-    else:
-        target = Path("train.py")
-        values = "".join(f", {name}={value:.4g}" for name, value in advice.chosen.settings.items())
-        if values:
-            values += f", scaling=shoal.scaling.Measured({str(study)!r}), batch_policy='advised'"
-        notes.append(f"In your train.py, set local_batch={advice.local_batch}{values}.")
-    return shlex.join(["shoal", "run", "--workers", str(advice.workers), str(target)])
 
 
 def apply_advice(
@@ -386,7 +295,7 @@ def advise_script(
 ) -> RunOverrides:
     """Return a script's overrides under ``shoal run --advice``."""
     from shoal.scaling.measured import ADVICE_FILE
-    from shoal.study.advise.script import follow_advice
+    from shoal.study.advise.recipe import follow_advice
     from shoal.study.spec_file import open_study
 
     spec = open_study(study)[1] if (study / "study.json").exists() else None

@@ -27,7 +27,7 @@ from shoal.study.advise import advice
 from shoal.study.advise.advice import Forecast, format_duration, format_number, parse_duration
 from shoal.study.advise.script_runs import EarlierRun, ScriptMeasurement, measure_script
 from shoal.study.advise.short_runs import LARGE, MARGIN, SHORT
-from shoal.study.advise.step_time import StepTime
+from shoal.study.advise.step_time import StepTime, parse_link
 
 _BATCH_FACTORS = (1, 2, 4, 8)
 _LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)
@@ -70,7 +70,7 @@ def advise_from_short_runs(
     """Measure the script, and print the table and the command. The arguments are the options."""
     deadline_seconds = parse_duration(deadline, "--deadline") if deadline else None
     link = link or "10gbe"
-    StepTime(compute_seconds=0).with_link(link, 0)  # Fail before the training.
+    parse_link(link)  # Fail before the training.
     directory = out or Path("advice") / path.stem
     measured = measure_script(
         path,

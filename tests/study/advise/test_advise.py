@@ -16,7 +16,12 @@ from shoal.study import CurveSpec, load_spec, run_study
 from shoal.study.advise.advice import advise_workers, format_options
 from shoal.study.advise.recipe import format_recipe
 from shoal.study.advise.step_time import StepTime, summarize_steps
-from shoal.study.advise.steps import StepsPredictor, explain_unusable_curve, select_curve
+from shoal.study.advise.steps import (
+    SettingsPredictor,
+    StepsPredictor,
+    explain_unusable_curve,
+    select_curve,
+)
 from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.recipes.config import parse_command
 from shoal.study.recipes.training import open_workload, train
@@ -314,7 +319,7 @@ def test_decay_is_interpolated_and_outlasts_the_predicted_steps(
 ):
     lengths = {16: 16384, 64: 4096, 256: 1024, 1024: 256, 4096: 64}
     monkeypatch.setattr(
-        StepsPredictor, "_get_best_settings", lambda _, b: {"decay_steps": lengths[b]}
+        SettingsPredictor, "_get_best_settings", lambda _, b: {"decay_steps": lengths[b]}
     )
     settings = select_curve(analysis).predict_settings(batch)
     assert settings["decay_steps"] == pytest.approx(decay, rel=0.01)

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
+import torch
+
 from shoal._support.journal import read
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.single import SingleWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.init import init
@@ -21,17 +25,19 @@ from shoal.fleet.step.optimizer import ManagedOptimizer
 from shoal.report.tables import Column, Table
 from shoal.scaling.schedules import linear_decay
 from shoal.study.advise.advice import format_verdict
-from shoal.study.advise.script import open_branches
 from shoal.study.advise.steps import InconclusiveStudyError
 from shoal.study.rate_search import search_rate
 from shoal.study.recipes.config import WORKER_SCRIPT, Recipe, parse_command
 from shoal.study.recipes.training import create_optimizer, open_workload, select_data, train_batches
+from shoal.study.scripts.originals import undoing_writes
+from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer
 from shoal.study.workloads.workload import Workload
 
 _MIN_STEPS = 4
 _MIN_BATCH = 2  # BatchNorm needs two samples.
 _LOSS_SAMPLES = 2048
 _MOST_RATES = 12
+_SPARE_STEPS = 1000
 
 
 @dataclass(frozen=True)
@@ -311,3 +317,61 @@ def format_probe(result: ProbeResult) -> list[str]:
     if result.is_lower_bound:
         lines.append("A larger batch needs more --probe-samples, and must fit the training set.")
     return format_verdict(headline, [], Table([reference, *result.branches], columns), lines)
+
+
+@contextmanager
+def open_branches(
+    command: Sequence[str],
+    start: Mapping[str, Any],
+    state: Mapping[str, Any],
+    loss_steps: int,
+    local_batch: int,
+) -> Iterator[Callable[[int, int, float], float]]:
+    """Yield a function that trains a branch of the checkpoint ``state`` with the run's own script.
+
+    The function maps (global batch, steps, lr) to a loss, and the steps may be 0. ``start`` is the
+    run's start event. Only the script knows its loss. So a second process measures a branch's
+    weights: it runs the script's loop at a learning rate of 0, on the same samples for all branches.
+    A loss is the mean over ``loss_steps`` steps of ``local_batch`` samples.
+    """
+    if not Path(command[0]).is_file():
+        raise UsageError(
+            f"Cannot find {command[0]}. Probe from the directory where the run started."
+        )
+    # The run's start seed repeats what the script draws before training, such as a data split.
+    request = TrialRequest(
+        directory=Path.cwd(),
+        command=tuple(command),
+        start_seed=start.get("start_seed", 0),
+        overrides=RunOverrides(),
+    )
+    with (
+        TemporaryDirectory(prefix="shoal-probe-") as scratch,
+        undoing_writes(request.directory),
+        closing(TrialServer({"PYTHONHASHSEED": str(start.get("hash_seed", 0))})) as server,
+    ):
+        checkpoint = Path(scratch, "state.pt")
+        weights = Path(scratch, "weights.pt")
+        torch.save(dict(state), checkpoint)
+
+        def run(branch: BranchStart, batch: int, save: Path | None) -> float:
+            seed = (state["progress"]["seed"] + (1 if save else 2)) % 2**63
+            # A trainer must not reach its end, where it saves, nor plan a schedule of a few steps.
+            length = branch.steps + _SPARE_STEPS
+            overrides = RunOverrides(global_batch=batch, seed=seed, max_steps=length, is_trial=True)
+            with closing(
+                server.start(replace(request, overrides=overrides, branch=branch))
+            ) as trial:
+                return trial.advance(branch.steps, save=save).loss
+
+        def train(global_batch: int, steps: int, lr: float) -> float:
+            if steps:
+                branch = BranchStart(state=checkpoint, steps=steps, lr=lr)
+                if not math.isfinite(run(branch, global_batch, weights)):
+                    return math.inf
+            branch = BranchStart(
+                state=checkpoint, steps=loss_steps, weights=weights if steps else None
+            )
+            return run(branch, local_batch, None)
+
+        yield train

@@ -1,39 +1,44 @@
-"""Write advice as a recipe for ``shoal run``, and check a recipe against a study."""
+"""Apply advice to ``shoal run``: as a recipe, or as the overrides of a recipe or a script."""
 
 from __future__ import annotations
 
 import json
 import logging
 import math
+import shlex
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
 from shoal._support.user_code import relocate_reference
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import Advised
-from shoal.scaling.measured import TrainingAdvice
+from shoal.scaling.measured import TrainingAdvice, interpolate_lr
 from shoal.scaling.schedules import convert_lengths
 from shoal.study.advise.advice import Advice
-from shoal.study.advise.script import SEED_MARGIN
 from shoal.study.advise.steps import StepsPredictor
 from shoal.study.recipes.config import Recipe, parse_command
 from shoal.study.recipes.training import open_workload
 from shoal.study.spec import StudySpec
+from shoal.study.studied_script import StudiedScript
 from shoal.study.trials.curve_spec import CurveSpec
 from shoal.study.trials.records import TABLE_GOAL
 from shoal.study.workloads.load import REGISTRY
 
 _EVALUATIONS = 10
+# The prediction is a median, so half of the seeds need more steps however narrow its interval is.
+SEED_MARGIN = 1.5
+_LEAST_MARGIN = 1.2
+
+_log = logging.getLogger(__name__)
 
 
 def has_loadable_workload(spec: StudySpec) -> bool:
     """Return False for the study of a ``Workload`` object, which is stored only by name."""
     return ":" in str(spec.workload) or spec.workload in REGISTRY
-
-
-_log = logging.getLogger(__name__)
 
 
 def check_recipe(spec: StudySpec, reference: str, arguments: Sequence[str] = ()) -> int:
@@ -68,7 +73,7 @@ def build_training_advice(
     spec: StudySpec | None, predictor: StepsPredictor, advice: Advice
 ) -> TrainingAdvice | None:
     """Collect what a run needs, or return None if the results have no learning rates."""
-    if predictor.effective_lr is None:
+    if predictor.settings is None:
         return None
     settings, parameters = advice.chosen.settings, 0
     if spec is None:
@@ -78,7 +83,7 @@ def build_training_advice(
         if not spec.curves[advice.curve].workload_parameters:
             parameters = sum(p.numel() for p in spec.resolved.build(0).parameters())
     goal = predictor.goal
-    min_samples = predictor.s_min * predictor.b_crit
+    min_samples = predictor.fit.s_min * predictor.fit.b_crit
     return TrainingAdvice(
         optimizer=optimizer,
         parameters=parameters,
@@ -86,8 +91,8 @@ def build_training_advice(
         workers=advice.workers,
         max_workers=advice.max_workers,
         reason=advice.max_workers_reason,
-        global_batches=list(predictor.effective_lr.global_batches),
-        effective_lrs=list(predictor.effective_lr.values),
+        global_batches=list(predictor.settings.effective_lr.global_batches),
+        effective_lrs=list(predictor.settings.effective_lr.values),
         min_steps=predictor.predict_steps(1) - min_samples,
         min_samples=min_samples,
         goal=""
@@ -202,3 +207,67 @@ def _format_value(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(_format_value, value))}]"
     return json.dumps(value, ensure_ascii=False)
+
+
+def follow_advice(
+    study: Path, spec: StudySpec, command: Sequence[str], workers: int, given: RunOverrides
+) -> RunOverrides:
+    """Return the overrides with which a script trains as its study did. Those ``given`` win."""
+    script = spec.script
+    assert script is not None
+    if Path(command[0]).resolve() != (script.directory / script.path).resolve():
+        raise UsageError(f"{study} is a study of {script.path}. Run a study of {command[0]}.")
+    if script.fingerprint() != spec.fingerprint or tuple(command[1:]) != script.arguments:
+        _log.warning(
+            "The script or its arguments differ from the study's (%s), so the advice may not hold.",
+            " ".join([script.path, *script.arguments]),
+        )
+    advice = TrainingAdvice.read(study)
+    batch = given.global_batch or advice.local_batch * min(workers, advice.max_workers)
+    if workers > advice.max_workers and not given.global_batch:
+        _log.warning(
+            "Only %d of %d workers pay, because %s.", advice.max_workers, workers, advice.reason
+        )
+    steps = advice.predict_steps(batch)
+    factor = interpolate_lr(advice.global_batches, advice.effective_lrs, batch)
+    advised = replace(
+        script.build_overrides(batch, factor), goal=advice.goal, predicted_steps=round(steps)
+    )
+    if given.max_steps:
+        advised = replace(advised, schedule_steps=None)
+    elif script.lengths:  # The run is as long as its schedule.
+        length = max(script.count_schedule_steps(batch), math.ceil(_LEAST_MARGIN * steps))
+        advised = replace(advised, max_steps=length, schedule_steps=None)
+    else:
+        advised = replace(advised, end_step=math.ceil(SEED_MARGIN * steps))
+    return replace(advised, **given.to_dict())
+
+
+def describe_length(script: StudiedScript) -> str:
+    """Say what schedule and length :func:`follow_advice` gives a run."""
+    if script.lengths:
+        return (
+            "As in the study, the script's whole schedule spans about 1.5 times the predicted steps, "
+            "and the run ends with it."
+        )
+    stretched = (
+        f"As in the study, the script's schedule spans {script.max_steps:,} steps. If its warm-up then "
+        "outlasts the predicted steps, the run reaches higher rates than any trial. "
+    )
+    return (
+        f"{'' if script.schedule else stretched}The run ends after 1.5 times the predicted steps."
+    )
+
+
+def prepare_command(study: Path, spec: StudySpec | None, advice: Advice, notes: list[str]) -> str:
+    """Write the recipe if there is one, and return the command that trains."""
+    if spec is not None and (text := format_recipe(spec, advice, study)):
+        target = study / "advice.toml"
+        target.write_text(text, encoding="utf-8")
+    else:
+        target = Path("train.py")
+        values = "".join(f", {name}={value:.4g}" for name, value in advice.chosen.settings.items())
+        if values:
+            values += f", scaling=shoal.scaling.Measured({str(study)!r}), batch_policy='advised'"
+        notes.append(f"In your train.py, set local_batch={advice.local_batch}{values}.")
+    return shlex.join(["shoal", "run", "--workers", str(advice.workers), str(target)])

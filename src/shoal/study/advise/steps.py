@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import replace
 from statistics import geometric_mean
 
@@ -112,27 +113,41 @@ def explain_unusable_curve(study: StudyAnalysis, curve: str) -> str:
     return ""
 
 
-class StepsPredictor:
-    """S(B) = S_min (1 + B_crit (1/B - 1/n)) for one curve, fitted to S_conf where it exists.
+class StepsFit:
+    """S(B) = S_min (1 + B_crit (1/B - 1/n)), with 95 % t-intervals linearized in both logs."""
 
-    An unconfirmed batch size uses S times the mean ratio S_conf / S of the others. Intervals are
-    95 % t-intervals of the fit, linearized in ln S_min and ln B_crit. If the fit is poor, they
-    extend at least as far as its worst residual.
+    def __init__(self, points: Sequence[FitPoint], train_samples: int | None) -> None:
+        self._train_samples = train_samples or math.inf
+        best = CensoredLikelihood(points, train_samples=train_samples).maximise()
+        self.s_min, self.b_crit, sigma = map(math.exp, best[:3])
+        gradients = np.array([self._gradient(p.global_batch) for p in points if not p.is_censored])
+        freedom = len(gradients) - 2
+        variance = sigma**2 * len(gradients) / freedom
+        self._covariance = variance * np.linalg.pinv(gradients.T @ gradients)
+        self._quantile = float(student.ppf(0.975, freedom))
 
-    Attributes:
-        max_batch: The largest global batch that the results say anything about.
-        warnings: Reasons to doubt the predictions, each with what to run next.
-    """
+    def predict(self, batch: int) -> float:
+        return self.s_min * self._slowdown(batch)
 
-    def __init__(self, study: StudyAnalysis, curve: str) -> None:
-        goal = study.main
-        self.curve = curve
-        self.train_samples = study.settings.train_samples
-        self.notes: list[str] = []
-        self.warnings: list[str] = []
-        self.goal = goal.goal
-        self._winners = goal.winners_of(curve)
-        self._optima = [o for o in goal.optima if o.curve == curve]
+    def predict_margin(self, batch: int) -> float:
+        gradient = self._gradient(batch)
+        deviation = math.sqrt(max(gradient @ self._covariance @ gradient, 0))
+        return math.exp(min(self._quantile * deviation, 20))
+
+    def _slowdown(self, batch: int) -> float:
+        return 1 + self.b_crit * (1 / batch - 1 / self._train_samples)
+
+    def _gradient(self, batch: int) -> np.ndarray:
+        return np.array([1, 1 - 1 / self._slowdown(batch)])
+
+
+class SettingsPredictor:
+    """The best settings at any batch size, for a curve whose trials have learning rates."""
+
+    def __init__(self, study: StudyAnalysis, curve: str, fit: StepsFit) -> None:
+        self._fit = fit
+        self._winners = study.main.winners_of(curve)
+        self._optima = [o for o in study.main.optima if o.curve == curve]
         self._is_imported = study.settings.grid is None
         if self._is_imported:
             # The five best trials of a coarse grid may span the whole grid.
@@ -140,26 +155,82 @@ class StepsPredictor:
                 replace(o, effective_lr=geometric_mean(map(effective_lr, o.winners)))
                 for o in self._optima
             ]
-        self.effective_lr = fit_effective_lr(self._optima) if self._optima else None
+        self.effective_lr = fit_effective_lr(self._optima)
+
+    def predict(self, global_batch: int, momentum: float | None) -> dict[str, float]:
+        """Interpolate the effective lr and the schedule's lengths. The nearest batch gives the rest."""
+        nearest = min(self._optima, key=lambda o: abs(math.log(o.global_batch / global_batch)))
+        settings = self._get_best_settings(nearest.global_batch)
+        settings |= self._interpolate_lengths(settings, global_batch)
+        if "momentum" in settings and not self._is_imported:
+            settings["momentum"] = nearest.momentum
+        if momentum is not None:
+            settings["momentum"] = momentum
+        fitted = self.effective_lr
+        effective = interpolate_lr(fitted.global_batches, fitted.values, global_batch)
+        return settings | {"lr": effective * (1 - settings.get("momentum", 0.0))}
+
+    def _get_best_settings(self, global_batch: int) -> dict[str, float]:
+        searches = [s for s in self._winners if s.key.global_batch == global_batch]
+        winner = min(searches, key=lambda s: s.steps or 0).winner
+        assert winner is not None
+        return {k: v for k, v in winner.trial.parameters.items() if k != "learning_rate"}
+
+    def _interpolate_lengths(self, settings: dict[str, float], batch: int) -> dict[str, float]:
+        """Interpolate on log-log axes. Outside the measured batches, lengths follow the steps."""
+        batches = sorted(optimum.global_batch for optimum in self._optima)
+        steps = self._fit.predict(batch)
+        stretch = steps / self._fit.predict(min(max(batch, batches[0]), batches[-1]))
+        lengths: dict[str, float] = {}
+        for name in ("warmup_steps", "decay_steps"):
+            if name in settings:
+                best = [self._get_best_settings(b).get(name, settings[name]) for b in batches]
+                inside = math.expm1(np.interp(math.log(batch), np.log(batches), np.log1p(best)))
+                lengths[name] = round(inside * stretch)
+        if "decay_steps" in lengths:
+            # The winners were lucky seeds, so their decay may end before a typical one arrives.
+            stalls = settings.get("end_factor", 0.0) < 0.01
+            least = (
+                math.ceil(_DECAY_MARGIN * steps) - lengths.get("warmup_steps", 0) if stalls else 1
+            )
+            lengths["decay_steps"] = max(lengths["decay_steps"], least, 1)
+        return lengths
+
+
+class StepsPredictor:
+    """The steps and settings of one curve, and their limits. Steps are S_conf where it exists.
+
+    An unconfirmed batch size uses S times the mean ratio S_conf / S of the others. If the fit is
+    poor, the intervals extend at least as far as its worst residual.
+
+    Attributes:
+        settings: None if the trials have no learning rates.
+        max_batch: The largest global batch that the results say anything about.
+        warnings: Reasons to doubt the predictions, each with what to run next.
+    """
+
+    def __init__(self, study: StudyAnalysis, curve: str) -> None:
+        self.curve = curve
+        self.goal = study.main.goal
+        self.notes: list[str] = []
+        self.warnings: list[str] = []
         points = self._select_points(study)
+        samples = study.settings.train_samples
+        self.fit = StepsFit(points, samples)
+        is_tuned = any(optimum.curve == curve for optimum in study.main.optima)
+        self.settings = SettingsPredictor(study, curve, self.fit) if is_tuned else None
         reached = [p.global_batch for p in points if not p.is_censored]
         self.smallest, self.largest = min(reached), max(reached)
-        best = CensoredLikelihood(points, train_samples=self.train_samples).maximise()
-        self.s_min, self.b_crit, sigma = map(math.exp, best[:3])
-        gradients = np.array([self._gradient(batch) for batch in reached])
-        freedom = len(reached) - 2
-        variance = sigma**2 * len(reached) / freedom
-        self._covariance = variance * np.linalg.pinv(gradients.T @ gradients)
-        self._quantile = float(student.ppf(0.975, freedom))
-        self.max_batch = int(min(_MAX_EXTRAPOLATION * self.largest, self.train_samples or math.inf))
+        self.max_batch = int(min(_MAX_EXTRAPOLATION * self.largest, samples or math.inf))
         self._least_margin = 1.0
         self._check_results(study, points)
 
     def _check_results(self, study: StudyAnalysis, points: list[FitPoint]) -> None:
-        more = "runs and import again" if self._is_imported else "`repeats` and run the study again"
+        is_imported = study.settings.grid is None
+        more = "runs and import again" if is_imported else "`repeats` and run the study again"
         self.remedy = f"Add batch sizes or {more}."
         setting = "Set budget.trials to"
-        if self.curve == SCRIPT and not self._is_imported:
+        if self.curve == SCRIPT and not is_imported:
             more = "fresh seeds by running the study again with a larger --confirm"
             self.remedy = f"Add {more}."
             setting = "Pass --trials"
@@ -189,7 +260,7 @@ class StepsPredictor:
                 f"{worst:,}. {effect}. Check the tuning at that batch, or add {more}."
             )
         falling = [f"{b:,}" for name, b in study.still_falls if name == self.curve]
-        if falling and not self._is_imported:
+        if falling and not is_imported:
             self.warnings.append(
                 f"Tuning has not converged at batch {', '.join(falling)}: the second half of the "
                 f"trials still saved over 10% of the steps. {setting} "
@@ -227,63 +298,19 @@ class StepsPredictor:
             if b not in confirmed
         ]
 
-    def _slowdown(self, batch: int) -> float:
-        return 1 + self.b_crit * (1 / batch - 1 / (self.train_samples or math.inf))
-
-    def _gradient(self, batch: int) -> np.ndarray:
-        return np.array([1, 1 - 1 / self._slowdown(batch)])
-
     def predict_steps(self, global_batch: int) -> float:
         """Return the fitted steps to the goal."""
-        return self.s_min * self._slowdown(global_batch)
+        return self.fit.predict(global_batch)
 
     def predict_margin(self, global_batch: int) -> float:
         """Return the factor by which the interval extends to either side."""
-        gradient = self._gradient(global_batch)
-        deviation = math.sqrt(max(gradient @ self._covariance @ gradient, 0))
-        return max(math.exp(min(self._quantile * deviation, 20)), self._least_margin)
+        return max(self.fit.predict_margin(global_batch), self._least_margin)
 
     def predict_settings(
         self, global_batch: int, momentum: float | None = None
     ) -> dict[str, float]:
-        """Interpolate the effective lr and the schedule's lengths. The nearest batch gives the rest."""
-        if (fitted := self.effective_lr) is None:
-            return {}
-        nearest = min(self._optima, key=lambda o: abs(math.log(o.global_batch / global_batch)))
-        settings = self._get_best_settings(nearest.global_batch)
-        settings |= self._interpolate_lengths(settings, global_batch)
-        if "momentum" in settings and not self._is_imported:
-            settings["momentum"] = nearest.momentum
-        if momentum is not None:
-            settings["momentum"] = momentum
-        effective = interpolate_lr(fitted.global_batches, fitted.values, global_batch)
-        return settings | {"lr": effective * (1 - settings.get("momentum", 0.0))}
-
-    def _get_best_settings(self, global_batch: int) -> dict[str, float]:
-        searches = [s for s in self._winners if s.key.global_batch == global_batch]
-        winner = min(searches, key=lambda s: s.steps or 0).winner
-        assert winner is not None
-        return {k: v for k, v in winner.trial.parameters.items() if k != "learning_rate"}
-
-    def _interpolate_lengths(self, settings: dict[str, float], batch: int) -> dict[str, float]:
-        """Interpolate on log-log axes. Outside the measured batches, lengths follow the steps."""
-        batches = sorted(optimum.global_batch for optimum in self._optima)
-        steps = self.predict_steps(batch)
-        stretch = steps / self.predict_steps(min(max(batch, batches[0]), batches[-1]))
-        lengths: dict[str, float] = {}
-        for name in ("warmup_steps", "decay_steps"):
-            if name in settings:
-                best = [self._get_best_settings(b).get(name, settings[name]) for b in batches]
-                inside = math.expm1(np.interp(math.log(batch), np.log(batches), np.log1p(best)))
-                lengths[name] = round(inside * stretch)
-        if "decay_steps" in lengths:
-            # The winners were lucky seeds, so their decay may end before a typical one arrives.
-            stalls = settings.get("end_factor", 0.0) < 0.01
-            least = (
-                math.ceil(_DECAY_MARGIN * steps) - lengths.get("warmup_steps", 0) if stalls else 1
-            )
-            lengths["decay_steps"] = max(lengths["decay_steps"], least, 1)
-        return lengths
+        """Return the optimizer's and the schedule's settings, or none without learning rates."""
+        return self.settings.predict(global_batch, momentum) if self.settings else {}
 
 
 def select_curve(study: StudyAnalysis, curve: str | None = None) -> StepsPredictor:
