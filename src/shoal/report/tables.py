@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, is_dataclass
+from dataclasses import dataclass
 from operator import attrgetter, itemgetter
 from typing import Any, Generic, TypeVar
 
@@ -50,6 +50,8 @@ class Column(Generic[ItemT]):
 class Table(Generic[ItemT]):
     """One row per item. All columns but the first are right-aligned. ``id`` is the HTML anchor.
 
+    The first column and those whose titles are in ``keys`` identify a row.
+
     Example:
         >>> columns = [Column("name", str), Column("letters", len, "{:.1f}")]
         >>> Table(["sgd", "adam"], columns).lines()
@@ -61,6 +63,7 @@ class Table(Generic[ItemT]):
     title: str = ""
     note: str = ""
     id: str = ""
+    keys: Sequence[str] = ()
 
     @staticmethod
     def of_rows(
@@ -68,13 +71,13 @@ class Table(Generic[ItemT]):
         rows: Iterable[Sequence[Any]],
         format: Callable[[Any], str] = str,
         missing: str = MISSING,
-        **words: str,
+        **fields: Any,
     ) -> Table[Sequence[Any]]:
-        """Build a table from rows of values. ``words`` are its title, note and id."""
+        """Build a table from rows of values. ``fields`` are its title, note, id and keys."""
         columns: list[Column[Any]] = [
             Column(name, itemgetter(i), format, missing) for i, name in enumerate(head)
         ]
-        return Table(list(rows), columns, **words)
+        return Table(list(rows), columns, **fields)
 
     @property
     def head(self) -> list[str]:
@@ -94,7 +97,7 @@ class Table(Generic[ItemT]):
         """Render the title, the table and the note for a terminal of ``width`` columns.
 
         No value is cut. If the table is too wide, column titles wrap, the widest first. If it still
-        is, the columns continue in further blocks, which repeat the first column.
+        is, the columns continue in further blocks, which repeat those that identify a row.
         """
         rows = [[escape_controls(cell.replace("\n", " ")) for cell in row] for row in self.rows]
         cells = [[row[i] for row in rows] for i in range(len(self.columns))]
@@ -108,7 +111,7 @@ class Table(Generic[ItemT]):
         for i in range(1, len(widths)):
             used = sum(widths[k] + len(_GAP) for k in blocks[-1])
             if width is not None and len(blocks[-1]) > 1 and used + widths[i] > width:
-                blocks.append([0])
+                blocks.append([k for k in range(i) if not k or self.head[k] in self.keys])
             blocks[-1].append(i)
         lines = _wrap(self.title, width)
         for block in blocks:
@@ -119,9 +122,6 @@ class Table(Generic[ItemT]):
                 right = [cell.rjust(widths[i]) for cell, i in zip(rest, block[1:], strict=True)]
                 lines.append(_GAP.join([first.ljust(widths[0]), *right]).rstrip())
         return lines + _wrap(self.note, width)
-
-    def csv(self) -> str:
-        return format_csv([self.head, *(map(_format_cell, row) for row in self.values)])
 
 
 def _wrap(text: str, width: int | None) -> list[str]:
@@ -139,16 +139,15 @@ def to_csv(records: Iterable[object]) -> str:
 def flatten(record: Any) -> dict[str, str | int]:
     """Convert a mapping or a dataclass instance to CSV cells.
 
-    A nested mapping gets the columns ``NAME.KEY``, and a named tuple or dataclass ``NAME_FIELD``.
+    A nested mapping gets the columns ``NAME.KEY``, and a named tuple ``NAME_FIELD``.
     Other sequences are joined with semicolons.
     """
     found: dict[str, str | int] = {}
     for name, value in (record if isinstance(record, Mapping) else vars(record)).items():
         if isinstance(value, Mapping):
             found |= flatten({f"{name}.{key}": part for key, part in value.items()})
-        elif is_dataclass(value) or hasattr(value, "_fields"):
-            parts = vars(value) if is_dataclass(value) else value._asdict()
-            found |= flatten({f"{name}_{key}": part for key, part in parts.items()})
+        elif hasattr(value, "_fields"):
+            found |= flatten({f"{name}_{key}": part for key, part in value._asdict().items()})
         elif isinstance(value, (tuple, list)):
             found[name] = "; ".join(str(_format_cell(part)) for part in value)
         else:

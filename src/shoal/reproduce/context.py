@@ -50,7 +50,7 @@ class ExperimentContext:
 
     Attributes:
         experiment: The one that is running.
-        progress: Its meter. Set ``total`` if that is known only at run time.
+        progress: Its meter. Set ``total`` if that is known only at run time. ``keys`` lists those that a continued table repeats.
         remaining: How many new long runs may still start, or None for no limit.
         shared: Objects for later experiments. They are not saved.
         unfinished: An experiment that stops early sets a sentence that says how far it got.
@@ -136,7 +136,8 @@ class ExperimentContext:
         words = {key: self._fill(layout.get(key, ""), fields) for key in ("title", "note")}
         words["id"] = f"table-{len(self.result.tables) + 1}"
         head = [title for title, _ in columns]
-        self.result.tables.append(Table.of_rows(head, cells, format_value, "", **words))
+        keys = layout.get("keys", ())
+        self.result.tables.append(Table.of_rows(head, cells, format_value, "", keys=keys, **words))
 
     def figure(self, name: str, /, **fields: Any) -> list[Panel]:
         """Report ``figures.NAME``, and return its empty panels for the caller to draw on.
