@@ -131,8 +131,7 @@ def write_report(run_dir: Path, analysis: Any) -> Path:
     from shoal.report.figures import overview
     from shoal.report.run import load_run
     from shoal.report.run_page import write_run_page
-    from shoal.study.pages.advice import plot_saved_advice
-    from shoal.study.pages.figures import plot_steps
+    from shoal.study.pages.figures import plot_saved_advice, plot_steps
 
     run = load_run(run_dir)
     overview(run).savefig(run_dir / "overview.png", dpi=100)

@@ -31,7 +31,7 @@ from benchmarks.storage import pandas_baseline
 from shoal._support.journal import JournalTail
 from shoal.study.analysis.tables import read_study
 from shoal.study.storage.archive import import_archive
-from shoal.study.storage.compaction import compact
+from shoal.study.storage.store import compact
 from shoal.testing.synthetic_archive import released_archive, small_archive
 
 GROUPS = ("import", "writers")

@@ -22,7 +22,7 @@ MOVED = {
     "shoal.fleet.rounds.serving": "shoal.fleet.rounds.output_model",
     "shoal.fleet.socket_meter": "shoal.distributed.socket_meter",
     "shoal.recipes": "shoal.study.recipes",
-    "shoal.report.advice": "shoal.study.pages.advice",
+    "shoal.report.advice": "shoal.study.pages.figures",
     "shoal.report.study_curves": "shoal.study.pages.figures",
     "shoal.reproduce.tuning": "shoal.study.rate_search",
     "shoal.simulation": "shoal.study.simulation",

@@ -69,12 +69,12 @@ def advise(
     from shoal.study.advise.slow_links import compare_for_study, format_rules
     from shoal.study.advise.steps import select_curve
     from shoal.study.advise.timing_run import model_step_time, time_script
-    from shoal.study.pages.advice import save_advice_inputs
+    from shoal.study.pages.figures import save_advice_inputs
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
     if study.suffix == ".py" and not study.is_dir():
-        from shoal.cli.advise_script import advise_from_short_runs
+        from shoal.study.advise.script_runs import advise_from_short_runs
 
         study_options = (parameters, recipe, curve, goal, name, trials)
         if any((*study_options, probe, probe_samples, link_workers, compare)):

@@ -50,7 +50,8 @@ class ExperimentContext:
 
     Attributes:
         experiment: The one that is running.
-        progress: Its meter. Set ``total`` if that is known only at run time. ``keys`` lists those that a continued table repeats.
+        progress: Its meter. Set ``total`` if that is known only at run time.
+        ``keys`` lists those that a continued table repeats.
         remaining: How many new long runs may still start, or None for no limit.
         shared: Objects for later experiments. They are not saved.
         unfinished: An experiment that stops early sets a sentence that says how far it got.

@@ -81,11 +81,13 @@ def read_status(
     spec = spec_from_canonical(content["spec"])
     finished = FinishedSearches(directory, spec)
     found = [_status(directory, finished, claims, group, spec) for group in groups.values()]
-    left = estimate_time_left(spec, [point for _, point in found])
-    return [
-        replace(row, seconds_left=time.seconds and time.seconds / processes, is_guess=time.is_guess)
-        for (row, _), time in zip(found, left, strict=True)
-    ]
+    points = [point for _, point in found]
+    rows: list[BatchStatus] = []
+    for row, point in found:
+        seconds = estimate_time_left(spec, point, points)
+        is_guess = seconds is not None and not point.ended
+        rows.append(replace(row, seconds_left=seconds and seconds / processes, is_guess=is_guess))
+    return rows
 
 
 def seconds_left(rows: Iterable[BatchStatus]) -> float | None:
@@ -115,6 +117,7 @@ def _status(
         open_keys.append(confirm)
     steps = [steps_to_hardest(end) for end in done]
     note: Any = directory.engine_of(curve, batch) or {}
+    timed = note.get("step_seconds")  # by the autotuner
     in_progress = [
         record for record, end in zip(records, ends, strict=True) if end is None and record
     ]
@@ -131,7 +134,7 @@ def _status(
         searches=len(keys),
         ended=list(map(SearchTiming.of, done)),
         in_progress=list(map(SearchTiming.of, in_progress)),
-        step_seconds=_step_seconds(note),
+        step_seconds=timed.get(str(EngineChoice.from_json(note).candidate)) if timed else None,
     )
     row = BatchStatus(
         curve=curve,
@@ -151,12 +154,6 @@ def _status(
         seconds_left=None,
     )
     return row, point
-
-
-def _step_seconds(note: Any) -> float | None:
-    """Return the autotuner's step time for the chosen engine."""
-    measured = note.get("step_seconds") or {}
-    return measured.get(str(EngineChoice.from_json(note).candidate)) if measured else None
 
 
 def _steps_confirmed(end: Any, goal: Goal) -> float | None:
@@ -213,46 +210,30 @@ class BatchTimings:
         return self.step_seconds
 
 
-@dataclass(frozen=True, kw_only=True)
-class TimeLeft:
-    """A point's remaining single-process time. ``is_guess`` means no search has finished."""
-
-    seconds: float | None
-    is_guess: bool = False
-
-
-def estimate_time_left(spec: StudySpec, points: Sequence[BatchTimings]) -> list[TimeLeft]:
-    """Estimate the remaining time of each point."""
-    return [_estimate_point(spec, point, points) for point in points]
-
-
-def _estimate_point(
+def estimate_time_left(
     spec: StudySpec, point: BatchTimings, points: Sequence[BatchTimings]
-) -> TimeLeft:
+) -> float | None:
+    """Estimate the seconds that one process needs for a point, or None if nothing is timed yet."""
     left = point.searches - len(point.ended)
     if left <= 0:
-        return TimeLeft(seconds=0.0)
+        return 0.0
     if point.ended:
         each = math.fsum(end.seconds for end in point.ended) / len(point.ended)
     else:
         speed = _speed(point, points)
         if speed is None:
-            return TimeLeft(seconds=None)
+            return None
         each = spec.budget.feasible * _end(spec, point, points) * speed
     # Assume that an overdue search needs another tenth of the usual time.
     in_progress = [max(each - entry.seconds, each / 10) for entry in point.in_progress[:left]]
-    return TimeLeft(
-        seconds=math.fsum(in_progress) + each * (left - len(in_progress)), is_guess=not point.ended
-    )
+    return math.fsum(in_progress) + each * (left - len(in_progress))
 
 
 def _speed(point: BatchTimings, points: Sequence[BatchTimings]) -> float | None:
-    if point.speed is not None:
-        return point.speed
     known = [other for other in points if other.speed is not None]
     if not known:
         return None
-    nearest = min(known, key=lambda other: _distance(point, other))
+    nearest = min(known, key=lambda other: _distance(point, other))  # the point itself, if timed
     assert nearest.speed is not None
     # Step time grows at most linearly with the batch size.
     return nearest.speed * max(1.0, point.global_batch / nearest.global_batch)

@@ -13,7 +13,7 @@ from typing import Any
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import RangeLocation
 from shoal.study.analysis.fit import TradeoffFit
-from shoal.study.analysis.noise_scale import NoiseScale
+from shoal.study.analysis.noise_scale import NoiseScale, noise_scale_of_winner
 from shoal.study.analysis.regimes import ScalingRegimes
 from shoal.study.analysis.results import (
     GoalAnalysis,
@@ -29,6 +29,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
+from shoal.study.storage.store import compact
 from shoal.study.storage.user_results import BATCH_DOUBT, STEP_DOUBT
 from shoal.study.trials.records import TABLE_GOAL, Goal, SearchKey
 
@@ -122,8 +123,6 @@ def summarize_study(
     Raises:
         UsageError: There are no measurements, or an optional dependency is missing.
     """
-    from shoal.study.storage.compaction import compact
-
     compact(directory.path)
     directory, spec, analysis = load_analysis(directory.path, goals=goals)
     scales = noise_scales(spec, analysis) if noise_scale else None
@@ -144,8 +143,6 @@ def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseSca
     Raises:
         UsageError: No such curve reached the first goal.
     """
-    from shoal.study.analysis.noise_scale import noise_scale_of_winner
-
     found: dict[str, NoiseScale] = {}
     for name, curve in spec.curves.items():
         reached = [s for s in analysis.main.winners_of(name) if s.steps]

@@ -151,7 +151,7 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     reached = [row[5] for row in tabulate_steps(study.main).rows]
     assert reached == ["0 of 0", "2 of 2"] * 2
     monkeypatch.setattr(
-        "shoal.study.analysis.noise_scale.noise_scale_of_winner", lambda _, __, search: search.key
+        "shoal.study.summary.noise_scale_of_winner", lambda _, __, search: search.key
     )
     spec: Any = SimpleNamespace(curves={"one": SimpleNamespace(stacked_kind="sgd")}, resolved=None)
     along: Any = noise_scales(spec, study)["one"]

@@ -12,7 +12,7 @@ from scipy import stats
 
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
-from shoal.study.storage.compaction import compact
+from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import Budget, Goal, SearchKey
 from shoal.study.trials.space import Log, Space

@@ -14,7 +14,7 @@ import pytest
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import read_study
 from shoal.study.storage import compaction, statements
-from shoal.study.storage.compaction import compact
+from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
 from tests.study.storage.small_study import (
     ERROR,

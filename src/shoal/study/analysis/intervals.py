@@ -19,6 +19,7 @@ import numpy as np
 
 from shoal.errors import UsageError
 from shoal.study.analysis.search_summary import SearchSummary, cells
+from shoal.study.analysis.steps_to_result import NEVER, extract_events
 from shoal.study.analysis.tables import SearchData
 from shoal.study.confirmation import median_with_misses
 from shoal.study.trials.records import CONFIRM, Goal, Outcome
@@ -145,28 +146,21 @@ def _cell(
     interval = (
         None if censored else mean_interval(logs, pooled=pooled, least_sd=rounding_sd(counted))
     )
-    clean = bool(steps) and not censored
+    centre = math.exp(float(np.mean(logs))) if logs else math.inf
+    if censored:  # They count as infinite in the median.
+        ordered = sorted([*steps, *(math.inf for _ in censored)])
+        centre = math.sqrt(ordered[(len(ordered) - 1) // 2] * ordered[len(ordered) // 2])
     return RepeatedSteps(
         curve=place[0],
         global_batch=place[1],
         steps=steps,
         censored_at=censored,
         left_out=tuple(str(s.key) for s in rows if s not in counted),
-        centre=math.exp(float(np.mean(logs))) if clean else _median(steps, censored),
+        centre=centre if math.isfinite(centre) else None,
         interval=interval,
         lowest=float(min(steps)) if steps else None,
         highest=math.inf if censored else (float(max(steps)) if steps else None),
     )
-
-
-def _median(steps: Sequence[int], censored: Sequence[int]) -> float | None:
-    """Return the median, counting censored searches as infinite."""
-    ordered = sorted([*map(float, steps), *(math.inf for _ in censored)])
-    if not ordered:
-        return None
-    half = len(ordered) // 2
-    middle = ordered[half] if len(ordered) % 2 else math.sqrt(ordered[half - 1] * ordered[half])
-    return middle if math.isfinite(middle) else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -217,13 +211,15 @@ def summarize_confirmations(
         # Later ids belong to a confirmation from before the study was extended.
         drawn = data.draws or len(data.trials)
         seeds = [
-            place
-            for place, trial in enumerate(data.trials[:drawn])
+            (extract_events(curve, goal), outcome)
+            for trial, curve, outcome in zip(
+                data.trials[:drawn], data.curves, data.outcomes, strict=False
+            )
             if dict(trial.parameters) == setting
-            and (data.outcomes[place] is not None or data.curves[place].crossing(goal) is not None)
+            and (outcome is not None or curve.crossing(goal) is not None)
         ]
-        steps = tuple(_steps(data, place, goal) for place in seeds)
-        if not steps or any(_stopped_before(data, place, goal) for place in seeds):
+        steps = tuple(int(events.crossing) if events.is_winner else None for events, _ in seeds)
+        if not steps or any(end is Outcome.REACHED and e.crossing == NEVER for e, end in seeds):
             continue
         found.append(
             ConfirmationResult(
@@ -236,15 +232,3 @@ def summarize_confirmations(
             )
         )
     return found
-
-
-def _stopped_before(data: SearchData, place: int, goal: Goal) -> bool:
-    """Return whether a seed stopped at an easier goal before it reached this one."""
-    return data.outcomes[place] is Outcome.REACHED and data.curves[place].crossing(goal) is None
-
-
-def _steps(data: SearchData, place: int, goal: Goal) -> int | None:
-    crossing, diverged = data.curves[place].crossing(goal), data.curves[place].diverged_at
-    if crossing is None or (diverged is not None and diverged <= crossing):
-        return None
-    return crossing

@@ -16,14 +16,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import ArrayLike
 from scipy.optimize import isotonic_regression
 from scipy.stats import t as student
 
 from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import ConfidenceInterval
-from shoal.study.analysis.search_summary import SearchSummary, TrialSummary, cells
+from shoal.study.analysis.search_summary import SearchSummary, cells
 from shoal.study.trials.curve_spec import SCRIPT
 
 BEST = 5
@@ -96,7 +95,9 @@ def find_optima(summaries: Iterable[SearchSummary]) -> list[BatchOptimum]:
     """Return the best settings for each curve and batch size that reached the goal."""
     found: list[BatchOptimum] = []
     for (curve, batch), searches in cells(summaries).items():
-        best = best_of(searches)
+        # The searches are in the order of their repeats, so ties go by repeat, then id.
+        candidates = [trial for search in searches for trial in search.best(BEST)]
+        best = sorted(candidates, key=lambda trial: trial.crossing or 0)[:BEST]
         if not best:
             continue
         settings = [trial.trial.parameters for trial in best]
@@ -105,24 +106,13 @@ def find_optima(summaries: Iterable[SearchSummary]) -> list[BatchOptimum]:
                 curve=curve,
                 global_batch=batch,
                 winners=tuple(s.winner.trial.parameters for s in searches if s.winner is not None),
-                effective_lr=_exp_mean(np.log([effective_lr(p) for p in settings])),
-                lr=_exp_mean(np.log([learning_rate(p) for p in settings])),
-                momentum=1 - _exp_mean([math.log1p(-momentum_of(p)) for p in settings]),
+                effective_lr=math.exp(np.log([effective_lr(p) for p in settings]).mean()),
+                lr=math.exp(np.log([learning_rate(p) for p in settings]).mean()),
+                momentum=1 - math.exp(np.mean([math.log1p(-momentum_of(p)) for p in settings])),
                 trials=len(best),
             )
         )
     return found
-
-
-def _exp_mean(logs: ArrayLike) -> float:
-    return math.exp(np.mean(np.asarray(logs)))
-
-
-def best_of(searches: Sequence[SearchSummary], count: int = BEST) -> list[TrialSummary]:
-    """Return the earliest-crossing trials of all repeats. Ties go by repeat, then id."""
-    by_repeat = sorted(searches, key=lambda search: search.key.repeat)
-    best = [trial for search in by_repeat for trial in search.best(count)]
-    return sorted(best, key=lambda trial: trial.crossing or 0)[:count]
 
 
 def fit_exponents(summaries: Iterable[SearchSummary]) -> dict[str, list[ScalingExponent]]:

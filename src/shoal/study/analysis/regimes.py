@@ -19,6 +19,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 from shoal.errors import UsageError
 from shoal.study.analysis.fit import TradeoffFit
@@ -79,45 +80,28 @@ def find_regimes(fit: TradeoffFit | None, cells: Sequence[RepeatedSteps]) -> Sca
     }
     batches = list(known)
     compared = known if len(known) > 1 else {}
-    limits = _fitted(fit) if fit is not None and fit.is_usable else (None, None, None)
     return ScalingRegimes(
         smallest=batches[0] if batches else ordered[0].global_batch,
         largest=batches[-1] if batches else ordered[-1].global_batch,
-        perfect_to=limits[0],
-        worth_to=limits[1],
-        nothing_beyond=limits[2],
+        perfect_to=_fit_limit(fit, OVERHEAD - 1, OVERHEAD),
+        worth_to=_fit_limit(fit, 2.0),
+        nothing_beyond=_fit_limit(fit, 10.0, must_be_measured=True),
         observed_perfect_to=observed_perfect_to(compared),
         observed_least_from=observed_least_from(compared),
     )
 
 
-def _fitted(fit: TradeoffFit) -> tuple[RegimeLimit, RegimeLimit, RegimeLimit]:
-    smallest, largest = fit.batches[0], fit.batches[-1]
-    b_crit, interval = fit.b_crit.value, fit.b_crit.profile
-
-    def border(offset: float, factor: float, *, must_be_measured: bool) -> RegimeLimit:
-        def at(crit: float) -> float:
-            place = offset + factor * crit
-            return math.inf if must_be_measured and place > largest else place
-
-        value = at(b_crit)
-        return RegimeLimit(
-            value=value,
-            interval=ConfidenceInterval(at(interval.low), at(interval.high)),
-            is_resolved_by_batches=_is_dense(fit.batches, value),
-        )
-
-    return (
-        border(OVERHEAD * smallest, OVERHEAD - 1, must_be_measured=False),
-        border(0.0, 2.0, must_be_measured=False),
-        border(0.0, 10.0, must_be_measured=True),
-    )
-
-
-def _is_dense(batches: Sequence[int], place: float) -> bool:
-    below = [b for b in batches if b <= place]
-    above = [b for b in batches if b > place]
-    return bool(below and above) and above[0] <= 2 * below[-1]
+def _fit_limit(
+    fit: TradeoffFit | None, factor: float, offset: float = 0.0, *, must_be_measured: bool = False
+) -> RegimeLimit | None:
+    """Return the limit ``offset`` B0 + ``factor`` B_crit, if the fit is usable."""
+    if fit is None or not fit.is_usable:
+        return None
+    places = [offset * fit.batches[0] + factor * b for b in (fit.b_crit.value, *fit.b_crit.profile)]
+    value, low, high = (math.inf if must_be_measured and b > fit.batches[-1] else b for b in places)
+    is_dense = any(a <= value < b <= 2 * a for a, b in pairwise(fit.batches))
+    interval = ConfidenceInterval(low, high)
+    return RegimeLimit(value=value, interval=interval, is_resolved_by_batches=is_dense)
 
 
 def observed_perfect_to(steps: Mapping[int, float]) -> int | None:
@@ -164,7 +148,10 @@ def describe_regimes(
 ) -> tuple[str, str]:
     """Return one sentence with the result for a curve and one with its uncertainty."""
     if not any(cell.steps for cell in cells):
-        return _nothing_reached(cells)
+        ends = [end for cell in cells for end in cell.censored_at]
+        far = f" within {max(ends):,} steps" if ends else ""
+        remedy = "Choose an easier goal, more steps or another search space."
+        return f"No search reached the goal{far}.", remedy
     if any(0 in cell.steps for cell in cells):
         return (
             "The goal was met at step 0, before any training.",
@@ -175,13 +162,11 @@ def describe_regimes(
     beyond = (
         f"no gain beyond {format_batch_size(found.nothing_beyond.value)}"
         if math.isfinite(found.nothing_beyond.value)
-        else f"still falling at the largest batch, {format_rounded(found.largest)}"
+        else f"still falling at the largest batch, {found.largest:,}"
     )
     worth = found.worth_to.value
     till = f"diminishing returns to {format_batch_size(worth)}" + (
-        ""
-        if worth <= found.largest
-        else f" by the fit (measured to {format_rounded(found.largest)})"
+        "" if worth <= found.largest else f" by the fit (measured to {found.largest:,})"
     )
     lead = (
         f"Perfect scaling to batch {format_batch_size(found.perfect_to.value)}, {till}, "
@@ -189,15 +174,6 @@ def describe_regimes(
         f"{_searches(cells)}."
     )
     return lead, _describe_uncertainty(found, fit, cells)
-
-
-def _nothing_reached(cells: Sequence[RepeatedSteps]) -> tuple[str, str]:
-    ends = [end for cell in cells for end in cell.censored_at]
-    far = f" within {format_rounded(max(ends))} steps" if ends else ""
-    return (
-        f"No search reached the goal{far}.",
-        "Choose an easier goal, more steps or another search space.",
-    )
 
 
 def _unresolved(
@@ -216,22 +192,17 @@ def _unresolved(
             if low > fit.batches[-1]
             else ""
         )
-        lead = f"Steps still fall at the largest measured batch, {format_rounded(fit.batches[-1])}{least}"
+        lead = f"Steps still fall at the largest measured batch, {fit.batches[-1]:,}{least}"
     else:
         # The observed limit is relative to the smallest batch size, which is already past it.
         high, perfect_to = fit.b_crit.profile.high, None
         most = f"; B_crit is below {format_rounded(high)}" if math.isfinite(high) else ""
-        lead = (
-            "Perfect scaling ends below the smallest measured batch, "
-            f"{format_rounded(fit.batches[0])}{most}"
-        )
+        lead = f"Perfect scaling ends below the smallest measured batch, {fit.batches[0]:,}{most}"
     observed = []
     if perfect_to is not None:
-        observed.append(f"perfect scaling to batch {format_rounded(perfect_to)}")
+        observed.append(f"perfect scaling to batch {perfect_to:,}")
     if found.observed_least_from is not None:
-        observed.append(
-            f"steps near their minimum from {format_rounded(found.observed_least_from)}"
-        )
+        observed.append(f"steps near their minimum from {found.observed_least_from:,}")
     if observed:
         observed[0] = f"observed, not fitted: {observed[0]}"
     why = fit.refusal if fit is not None else "three batches that reached the goal are needed"
@@ -271,7 +242,7 @@ def _interval(border: RegimeLimit, largest: int | None) -> str:
     if math.isinf(low):
         return f"beyond {format_rounded(largest or low)}"
     if math.isinf(high):
-        end = f"beyond {format_rounded(largest)}" if largest is not None else "infinity"
+        end = f"beyond {largest:,}" if largest is not None else "infinity"
         return f"{format_rounded(low)} to {end}"
     return f"{format_rounded(low)} to {format_rounded(high)}"
 

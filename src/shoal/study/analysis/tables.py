@@ -9,23 +9,19 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from shoal.errors import UsageError
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.storage.store import sql_string, with_rows
+from shoal.study.storage.store import Connection, sql_string, with_rows
 from shoal.study.storage.study_writer import unpack_samples
 from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
-
-if TYPE_CHECKING:
-    import duckdb
 
 _ABSENT, _EXACT, _AT_LEAST = -1, 0, 1
 
@@ -68,7 +64,7 @@ class EvaluationColumns:
 
     def __init__(
         self,
-        connection: duckdb.DuckDBPyConnection,
+        connection: Connection,
         source: str,
         metrics: Mapping[str, tuple[str, str, str]],
     ) -> None:
@@ -239,13 +235,12 @@ def collect_searches(
     return StudyTables(spec=spec, searches=sorted(by_key), load=load)
 
 
-def read_study(directory: str | os.PathLike[str]) -> StudyTables:
+def read_study(directory: Path) -> StudyTables:
     """Read the measurements so far. The study may be running.
 
     Raises:
         UsageError: The directory is missing, a journal is corrupt, or duckdb is not installed.
     """
-    directory = Path(directory)
     if not directory.is_dir():
         raise UsageError(f"Cannot read the study {directory}: no such directory.")
     spec: dict[str, object] = {}
@@ -254,7 +249,7 @@ def read_study(directory: str | os.PathLike[str]) -> StudyTables:
     return with_rows(directory, partial(_fetch_study, spec))
 
 
-def _fetch_study(spec: Mapping[str, object], connection: duckdb.DuckDBPyConnection) -> StudyTables:
+def _fetch_study(spec: Mapping[str, object], connection: Connection) -> StudyTables:
     """Read a study's DuckDB views."""
 
     def fetch(query: str) -> list[tuple[Any, ...]]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Any
 from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.storage.archive_layout import (
+from shoal.study.storage.archive import (
     COMPLETE,
     EXTENSION_KEY,
     INCOMPLETE,
@@ -30,7 +29,7 @@ from shoal.study.storage.archive_layout import (
 from shoal.study.trials.records import CONFIRM, Curve
 
 
-def export(study: StudyTables, directory: str | os.PathLike[str]) -> int:
+def export(study: StudyTables, directory: Path) -> int:
     """Export a study and return the number of trials written.
 
     The archive's dataset is named after the workload, and its model after the study.
@@ -38,7 +37,6 @@ def export(study: StudyTables, directory: str | os.PathLike[str]) -> int:
     Raises:
         UsageError: The directory is not empty, or the study has no trials.
     """
-    directory = Path(directory)
     if directory.exists() and any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty. Export to another directory.")
     searches = [key for key in study.searches if key.repeat != CONFIRM]

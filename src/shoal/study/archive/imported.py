@@ -12,11 +12,10 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -30,9 +29,15 @@ from shoal.study.analysis.tables import (
     TrialRow,
     collect_searches,
 )
-from shoal.study.storage.archive import KIND, list_metrics, open_archive
-from shoal.study.storage.archive_layout import INCOMPLETE, INFEASIBLE, parse_space
-from shoal.study.storage.store import sql_identifier, sql_string
+from shoal.study.storage.archive import (
+    INCOMPLETE,
+    INFEASIBLE,
+    KIND,
+    list_metrics,
+    open_archive,
+    parse_space,
+)
+from shoal.study.storage.store import Connection, sql_identifier, sql_string
 from shoal.study.trials.records import (
     CONFIRM,
     TABLE_GOAL,
@@ -44,11 +49,8 @@ from shoal.study.trials.records import (
 )
 from shoal.study.trials.space import SCALES
 
-if TYPE_CHECKING:
-    import duckdb
 
-
-def archived_studies(directory: str | os.PathLike[str]) -> list[str]:
+def archived_studies(directory: Path) -> list[str]:
     """List the ``[group/]dataset/model`` names in an imported archive."""
     with open_archive(directory) as connection:
         found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
@@ -56,10 +58,7 @@ def archived_studies(directory: str | os.PathLike[str]) -> list[str]:
 
 
 def read_archive(
-    directory: str | os.PathLike[str],
-    study: str | None = None,
-    *,
-    goal: Goal | None = None,
+    directory: Path, study: str | None = None, *, goal: Goal | None = None
 ) -> StudyTables:
     """Read one study from an imported archive.
 
@@ -95,7 +94,7 @@ Facts = dict[str, dict[str, Any]]
 """The ``curves`` of a canonical spec."""
 
 
-def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts, dict[str, Any]]:
+def _searches(connection: Connection, study: str) -> tuple[Facts, dict[str, Any]]:
     """Return the curves, and each search's state, end and draws."""
     facts: Facts = {}
     endings: dict[str, Any] = {}
@@ -113,7 +112,7 @@ def _searches(connection: duckdb.DuckDBPyConnection, study: str) -> tuple[Facts,
 
 
 def _trials(
-    connection: duckdb.DuckDBPyConnection, study: str, facts: Facts
+    connection: Connection, study: str, facts: Facts
 ) -> tuple[list[TrialRow], dict[int, list[int] | None]]:
     """Return the trials, and their divergence steps (None if unknown) by place."""
     rows: list[TrialRow] = []
@@ -159,7 +158,7 @@ def _unit(
 
 
 def _read_evaluations(
-    connection: duckdb.DuckDBPyConnection,
+    connection: Connection,
     names: Sequence[str],
     diverged_at: Mapping[int, list[int] | None],
 ) -> EvaluationColumns:
@@ -185,7 +184,7 @@ MOST_TRIALS = 100
 
 
 def analyse_archive(
-    directory: str | os.PathLike[str],
+    directory: Path,
     study: str | None = None,
     *,
     goals: Sequence[Goal],
@@ -206,7 +205,7 @@ def analyse_archive(
     Raises:
         UsageError: The study or ``split_by`` is unknown, or no search has enough complete trials.
     """
-    metrics = list_metrics(Path(directory) / "tables")
+    metrics = list_metrics(directory / "tables")
     if metrics == [TABLE_GOAL.metric]:
         if set(goals) - {TABLE_GOAL}:
             raise UsageError("A table of steps already has its goal. Omit --goal.")

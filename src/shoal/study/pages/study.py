@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -25,25 +24,20 @@ from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.regimes import RegimeLimit, format_rounded
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.steps_to_result import GoalStatus
-from shoal.study.pages.advice import plot_saved_advice
-from shoal.study.pages.figures import build_study_figures, plot_normalized
+from shoal.study.pages.figures import build_study_figures, plot_normalized, plot_saved_advice
 from shoal.study.pages.text import describe_table
 
 _format_ratio = partial(format_number, digits=3)
 
 
 def write_study_report(
-    study: StudyAnalysis,
-    out_dir: str | os.PathLike[str],
-    *,
-    noise_scales: Mapping[str, NoiseScale] | None = None,
+    study: StudyAnalysis, directory: Path, *, noise_scales: Mapping[str, NoiseScale] | None = None
 ) -> Path:
     """Write ``report.html`` and ``figures/``, and return the path of the page.
 
     ``noise_scales`` maps curves to their measured gradient noise scale.
     """
     require_packages()
-    directory = Path(out_dir)
     for goal in study.goals:
         name = "searches.csv" if goal is study.main else f"searches-{goal.goal.value:g}.csv"
         atomic_write(directory / "figures" / name, to_csv(goal.rows))
@@ -72,7 +66,7 @@ def write_study_report(
     )
 
 
-def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.PathLike[str]) -> Path:
+def write_comparison(studies: Mapping[str, StudyAnalysis], directory: Path) -> Path:
     """Write a page that compares studies on their first goals, and return its path.
 
     Raises:
@@ -94,7 +88,7 @@ def write_comparison(studies: Mapping[str, StudyAnalysis], out_dir: str | os.Pat
         replace(tabulate_fits(goal), id=f"fit-{name}", title=f"Trade-off fit: {name}")
         for name, goal in goals.items()
     ]
-    return write_page(Path(out_dir), "comparison.html.j2", figures, goals=goals, tables=fits)
+    return write_page(Path(directory), "comparison.html.j2", figures, goals=goals, tables=fits)
 
 
 def list_warnings(study: StudyAnalysis) -> list[str]:

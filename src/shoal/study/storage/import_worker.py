@@ -17,14 +17,16 @@ from typing import Any, NamedTuple
 import duckdb
 
 from shoal._support.processes import die_with_parent
-from shoal.study.storage.archive import select_metric, write_table
-from shoal.study.storage.archive_layout import (
+from shoal.study.storage.archive import (
     ImportProblem,
     check_json_size,
     describe_error,
     read_metadata,
+    select_metric,
+    write_table,
 )
 from shoal.study.storage.store import (
+    Connection,
     fetch_count,
     list_columns,
     open_database,
@@ -63,7 +65,7 @@ class ShardImporter:
         counts: The imported trials, evaluations and values, as in an ``ImportReport``.
     """
 
-    def __init__(self, out: Path, connection: duckdb.DuckDBPyConnection, scratch: Path) -> None:
+    def __init__(self, out: Path, connection: Connection, scratch: Path) -> None:
         self.problems: list[ImportProblem] = []
         self.counts = {"trials": 0, "evaluations": 0, "values": 0}
         self._out = out

@@ -16,23 +16,22 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
 from shoal.study.storage.archive import (
+    COMPLETE,
     KIND,
+    ImportProblem,
     ImportReport,
     finish_import,
     select_metric,
     stage_tables,
     write_table,
 )
-from shoal.study.storage.archive_layout import COMPLETE, ImportProblem
 from shoal.study.storage.csv_rows import (
     detect_format,
     ends_with_newline,
@@ -43,6 +42,7 @@ from shoal.study.storage.csv_rows import (
 )
 from shoal.study.storage.store import (
     COLUMNS,
+    Connection,
     fetch_count,
     list_columns,
     open_database,
@@ -51,9 +51,6 @@ from shoal.study.storage.store import (
     with_rows,
     write_parquet,
 )
-
-if TYPE_CHECKING:
-    import duckdb
 
 Key = tuple[str, str, int, int]
 
@@ -67,16 +64,15 @@ _RELEASED = {"complete": "", "infeasible": "diverged", "incomplete": "preempted"
 """Archive statuses as outcomes. A complete trial's outcome depends on the goal."""
 
 
-def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str]) -> None:
+def export_csv(study: Path, directory: Path) -> None:
     """Export a study to ``directory``. Raise ``UsageError`` if one of the files exists."""
-    directory = Path(directory)
     directory.mkdir(parents=True, exist_ok=True)
     for name in ("evaluations.csv", "trials.csv", "searches.csv"):
         if (directory / name).exists():
             raise UsageError(f"{directory} already has a {name}. Choose another directory.")
-    name = Path(study).resolve().name
+    name = study.resolve().name
 
-    def write(connection: duckdb.DuckDBPyConnection) -> None:
+    def write(connection: Connection) -> None:
         keys = f"{_escape(sql_string(name))} AS study, {_escape('curve')} AS curve, global_batch, repeat"
         parameters = connection.execute(
             "SELECT map_keys(parameters), len(unit) FROM trials ORDER BY len(unit) DESC"
@@ -95,14 +91,11 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
             target = sql_string(str(directory / f"{stem}.csv"))
             connection.execute(f"COPY ({query}) TO {target} (FORMAT csv, HEADER)")
 
-    with_rows(Path(study), write)
+    with_rows(study, write)
 
 
 def import_csv(
-    directory: str | os.PathLike[str],
-    out: str | os.PathLike[str],
-    *,
-    known_problems: Sequence[ImportProblem] = (),
+    directory: Path, out: Path, *, known_problems: Sequence[ImportProblem] = ()
 ) -> ImportReport:
     """Import CSV files into ``out/tables``, in the same format as ``import_archive``.
 
@@ -111,11 +104,11 @@ def import_csv(
     Raises:
         UsageError: A file is missing or invalid, or ``out/tables`` exists.
     """
-    path = Path(directory) if Path(directory).is_file() else Path(directory, "evaluations.csv")
+    path = directory if directory.is_file() else Path(directory, "evaluations.csv")
     directory = path.parent
     trials = _by_key(directory / "trials.csv", with_trial=True)
     searches = _by_key(directory / "searches.csv", with_trial=False)
-    with stage_tables(Path(out)) as tables, open_database() as (connection, scratch):
+    with stage_tables(out) as tables, open_database() as (connection, scratch):
         metrics, problems = _load(connection, path, scratch)
         measured = connection.execute(
             "SELECT study, curve, global_batch, repeat, trial, max(step), "
@@ -173,7 +166,7 @@ def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> lis
 
 
 def _load(
-    connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
+    connection: Connection, path: Path, scratch: Path
 ) -> tuple[list[str], list[ImportProblem]]:
     """Load one row per evaluation into the table ``grid``. Return the metrics and any problems."""
     import duckdb
@@ -225,23 +218,21 @@ def _load(
     return metrics, [ImportProblem(str(path), note) for note in notes if note]
 
 
-def _is_numeric(connection: duckdb.DuckDBPyConnection, name: str) -> bool:
+def _is_numeric(connection: Connection, name: str) -> bool:
     cell = sql_identifier(name)
     return not fetch_count(
         connection, f"SELECT count({cell}) - count(TRY_CAST({cell} AS DOUBLE)) FROM given"
     )
 
 
-def _count_repeats(connection: duckdb.DuckDBPyConnection, keys: Sequence[str]) -> int:
+def _count_repeats(connection: Connection, keys: Sequence[str]) -> int:
     distinct = f"SELECT DISTINCT * EXCLUDE (diverged) FROM (SELECT {', '.join(keys)} FROM given)"
     return fetch_count(
         connection, f"SELECT (SELECT count(*) FROM given) - count(*) FROM ({distinct})"
     )
 
 
-def _check_keys(
-    connection: duckdb.DuckDBPyConnection, path: Path, names: Sequence[str]
-) -> list[str]:
+def _check_keys(connection: Connection, path: Path, names: Sequence[str]) -> list[str]:
     """Drop a spreadsheet's total, refuse missing batch sizes and report rounded keys."""
     notes: list[str] = []
     is_total = f"regexp_full_match(trim({sql_identifier(names[0])}), '(?i)(grand )?totals?:?')"
@@ -258,7 +249,7 @@ def _check_keys(
     return notes
 
 
-def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path) -> list[str]:
+def _load_cells(connection: Connection, path: Path, scratch: Path) -> list[str]:
     """Load the cells as strings into the table ``given``. Return warnings, which may be empty."""
     import duckdb
 
@@ -311,7 +302,7 @@ def _key_columns(names: Sequence[str]) -> list[str]:
 
 
 def _pivot_metrics(
-    connection: duckdb.DuckDBPyConnection,
+    connection: Connection,
     names: Sequence[str],
     keys: Sequence[str],
     notes: list[str],
@@ -431,9 +422,7 @@ def _select_prefixed(row: Mapping[str, str], start: str) -> dict[str, float]:
     return {name[len(start) :]: float(v) for name, v in row.items() if name.startswith(start) and v}
 
 
-def _write_evaluations(
-    connection: duckdb.DuckDBPyConnection, metrics: Sequence[str], tables: Path
-) -> int:
+def _write_evaluations(connection: Connection, metrics: Sequence[str], tables: Path) -> int:
     # A non-finite value can be given in the value column or in the kind column.
     given = {name: (sql_identifier(name), sql_identifier(name + KIND)) for name in metrics}
     columns = ", ".join(select_metric(name, *pair) for name, pair in given.items())

@@ -15,7 +15,7 @@ from typing import Any
 
 from shoal._support.config import ConfigTable, error_context, read_utf8
 from shoal.errors import UsageError
-from shoal.study.storage.archive_layout import check_json_size
+from shoal.study.storage.archive import check_json_size
 from shoal.study.storage.csv_rows import detect_format, is_total_row, read_rows
 
 Row = tuple[str, dict[str, str]]

@@ -1,9 +1,15 @@
-"""Read a study's rows from its journals and Parquet parts.
+"""Read a study's rows from its journals and Parquet parts, and compact the journals into parts.
 
 The ``tables/manifest.N.json`` with the largest N lists the parts and how many bytes of each journal
 they cover. The remaining bytes are read from the journals. A journal is identified by its first
 line, so it can be renamed or compressed. The views remove duplicate rows. shoal runs them over
 parts and journals, and ``views.sql`` runs them over the parts alone.
+
+Readers see only the parts listed in the newest manifest. A manifest is published with a hard link,
+which fails if another compaction took its number first. A killed compaction leaves unlisted files,
+and the next one removes them.
+
+To query the result: ``cd STUDY/tables && duckdb -init views.sql``.
 """
 
 from __future__ import annotations
@@ -13,12 +19,13 @@ import gzip
 import hashlib
 import json
 import os
+import re
 import tempfile
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeAlias, TypeVar, cast
 
 from shoal._support.journal import decode
 from shoal.errors import ShoalError, UsageError
@@ -28,9 +35,16 @@ if TYPE_CHECKING:
     import duckdb
 
 T = TypeVar("T")
+Connection: TypeAlias = "duckdb.DuckDBPyConnection"
 
 _TRIES = 10
 _BLOCK = 1 << 20
+MAX_PARTS = 8
+"""Parts of one kind are merged when there would be more than this."""
+
+_PART = re.compile(r"(?:trial|eval|outcome|search|samples)-(\d+)-[0-9a-f]+\.parquet")
+
+_UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]+")
 
 
 def read_resource(name: str) -> str:
@@ -180,7 +194,7 @@ def _import_duckdb() -> Any:
 
 
 @contextlib.contextmanager
-def open_database() -> Iterator[tuple[duckdb.DuckDBPyConnection, Path]]:
+def open_database() -> Iterator[tuple[Connection, Path]]:
     """Yield an in-memory DuckDB database, and the temporary directory that it spills to.
 
     Raises:
@@ -193,7 +207,7 @@ def open_database() -> Iterator[tuple[duckdb.DuckDBPyConnection, Path]]:
         yield connection, Path(scratch)
 
 
-def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) -> T:
+def with_rows(directory: Path, use: Callable[[Connection], T]) -> T:
     """Call ``use`` with a connection that has a study's raw ``KIND_rows`` and its views.
 
     Writers may be active. ``use`` is called again if a compaction removes a file that it reads.
@@ -217,9 +231,7 @@ def with_rows(directory: Path, use: Callable[[duckdb.DuckDBPyConnection], T]) ->
                 raise
 
 
-def _create_views(
-    connection: duckdb.DuckDBPyConnection, directory: Path, manifest: CompactionManifest
-) -> None:
+def _create_views(connection: Connection, directory: Path, manifest: CompactionManifest) -> None:
     for kind in KINDS:
         sources = [no_rows(kind), f"SELECT * FROM fresh_{kind}"]
         parts = [str(directory / "tables" / name) for name in manifest.parts.get(kind, [])]
@@ -233,7 +245,7 @@ def _create_views(
 @contextlib.contextmanager
 def load_uncompacted(
     directory: Path, manifest: CompactionManifest
-) -> Iterator[tuple[duckdb.DuckDBPyConnection, list[JournalRange]]]:
+) -> Iterator[tuple[Connection, list[JournalRange]]]:
     """Load uncompacted rows into ``fresh_KIND`` tables. Yield the connection and the ranges read."""
     with open_database() as (connection, scratch):
         fresh = find_uncompacted(directory, manifest.covered)
@@ -247,9 +259,7 @@ def load_uncompacted(
         yield connection, fresh
 
 
-def _parse(
-    connection: duckdb.DuckDBPyConnection, fresh: list[JournalRange], copies: list[Path]
-) -> None:
+def _parse(connection: Connection, fresh: list[JournalRange], copies: list[Path]) -> None:
     if copies:
         query = read_journals([str(copy) for copy in copies])
         try:
@@ -290,7 +300,7 @@ def _raise_for_corrupt_line(fresh: list[JournalRange], copies: list[Path]) -> No
                     ) from None
 
 
-def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path) -> None:
+def write_parquet(connection: Connection, query: str, path: Path) -> None:
     """Write a query's rows to a Parquet file and fsync it."""
     target = sql_string(str(path))
     connection.execute(f"COPY ({query}) TO {target} (FORMAT parquet, COMPRESSION zstd)")
@@ -298,11 +308,147 @@ def write_parquet(connection: duckdb.DuckDBPyConnection, query: str, path: Path)
         os.fsync(file.fileno())
 
 
-def fetch_count(connection: duckdb.DuckDBPyConnection, query: str) -> int:
+def fetch_count(connection: Connection, query: str) -> int:
     """Run a query that yields one integer."""
     return int(connection.execute(query).fetchall()[0][0])
 
 
-def list_columns(connection: duckdb.DuckDBPyConnection, source: str) -> list[str]:
+def list_columns(connection: Connection, source: str) -> list[str]:
     """List the column names of a table or query."""
     return [name for name, *_ in connection.execute(f"DESCRIBE {source}").fetchall()]
+
+
+def compact(directory: Path) -> int:
+    """Copy new journal rows into ``tables/*.parquet``. Safe to repeat and to run concurrently.
+
+    Returns:
+        The number of rows copied, which is 0 if another process compacted them first.
+
+    Raises:
+        UsageError: A journal is corrupt, or duckdb is not installed.
+        OSError: Writing failed. The tables are unchanged.
+    """
+    before = read_manifest(directory)
+    with load_uncompacted(directory, before) as (connection, fresh):
+        after, rows = _write_parts(connection, directory, before, fresh) if fresh else (before, 0)
+    if fresh and not _commit(directory, after):
+        _remove_parts(directory, _names(after) - _names(before))
+        return 0
+    if after.number:
+        _write_views(directory)
+        _remove_superseded(directory)
+    return rows
+
+
+def _write_parts(
+    connection: Connection,
+    directory: Path,
+    before: CompactionManifest,
+    fresh: list[JournalRange],
+) -> tuple[CompactionManifest, int]:
+    tables = directory / "tables"
+    tables.mkdir(exist_ok=True)
+    parts = {kind: list(before.parts.get(kind, [])) for kind in KINDS}
+    total = 0
+    written: set[str] = set()
+    try:
+        for kind in KINDS:
+            rows = fetch_count(connection, f"SELECT count(*) FROM fresh_{kind}")
+            if rows == 0:
+                continue
+            total += rows
+            source = f"SELECT * FROM fresh_{kind}"
+            if len(parts[kind]) >= MAX_PARTS:
+                old = read_parts([str(tables / name) for name in parts[kind]])
+                source = f"{old} UNION ALL BY NAME {source}"
+                parts[kind] = []
+            name = f"{kind}-{before.number + 1}-{os.urandom(6).hex()}.parquet"
+            written.add(name)
+            order = COLUMNS["order"][kind]
+            write_parquet(connection, f"{source} ORDER BY {order}", tables / name)
+            parts[kind].append(name)
+    except BaseException:
+        _remove_parts(directory, written)
+        raise
+    covered = {**before.covered, **{span.identity: span.end for span in fresh}}
+    return CompactionManifest(number=before.number + 1, covered=covered, parts=parts), total
+
+
+def _commit(directory: Path, manifest: CompactionManifest) -> bool:
+    """Publish a manifest. Return False if its number is taken."""
+    path = directory / "tables" / f"manifest.{manifest.number}.json"
+    content = {"covered": manifest.covered, "parts": manifest.parts}
+    fresh = _write_temporary(path, json.dumps(content, indent=1))
+    try:
+        os.link(fresh, path)
+    except (FileExistsError, FileNotFoundError):
+        return False
+    finally:
+        fresh.unlink(missing_ok=True)
+    # A slow process can link an old number whose manifest was already removed.
+    return read_manifest(directory).number == manifest.number
+
+
+def _write_views(directory: Path) -> None:
+    """Write ``views.sql``, repeating if a newer manifest appears meanwhile."""
+    while True:
+        manifest = read_manifest(directory)
+        text = build_views_sql(manifest)
+        path = directory / "tables" / "views.sql"
+        with contextlib.suppress(FileNotFoundError):
+            if path.read_text() == text:
+                return
+        with contextlib.suppress(FileNotFoundError):  # removed by another compaction
+            _write_temporary(path, text).rename(path)
+        if read_manifest(directory).number == manifest.number:
+            return
+
+
+def build_views_sql(manifest: CompactionManifest) -> str:
+    """Return SQL that creates a study's views when run in ``tables/``."""
+    lines = [
+        "-- The tables of a study. In its directory tables/: duckdb -init views.sql",
+        "-- Rows written after the last compaction are in ../rows/*.jsonl.",
+    ]
+    for kind in KINDS:
+        parts = manifest.parts.get(kind, [])
+        body = read_parts(parts) if parts else no_rows(kind)
+        lines.append(f"CREATE OR REPLACE VIEW {kind}_rows AS {body};")
+    return "\n".join(lines) + "\n" + VIEWS
+
+
+def _remove_superseded(directory: Path) -> None:
+    """Remove old manifests, and unlisted parts that cannot be published as their number is taken."""
+    newest = read_manifest(directory)
+    kept = _names(newest)
+    for path in list((directory / "tables").iterdir()):
+        match = _PART.fullmatch(path.name) or _UNFINISHED.fullmatch(path.name)
+        if match and path.name not in kept and int(match[1] or 0) <= newest.number:
+            path.unlink(missing_ok=True)
+    for number, path in list_manifests(directory):
+        if number < newest.number:
+            path.unlink(missing_ok=True)
+
+
+def _names(manifest: CompactionManifest) -> set[str]:
+    return {name for names in manifest.parts.values() for name in names}
+
+
+def _remove_parts(directory: Path, names: set[str]) -> None:
+    for name in names:
+        (directory / "tables" / name).unlink(missing_ok=True)
+
+
+def _write_temporary(path: Path, content: str) -> Path:
+    """Write and fsync a temporary file next to ``path``. Compaction cleans up leftovers by name."""
+    fresh = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
+    try:
+        with fresh.open("w") as file:
+            file.write(content)
+            file.flush()
+            os.fsync(file.fileno())
+    except BaseException:
+        with contextlib.suppress(OSError):
+            fresh.unlink()
+        raise
+    return fresh

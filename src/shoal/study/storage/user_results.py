@@ -16,8 +16,7 @@ from statistics import geometric_mean
 from typing import Any
 
 from shoal.errors import UsageError
-from shoal.study.storage.archive import ImportReport, import_archive
-from shoal.study.storage.archive_layout import ImportProblem
+from shoal.study.storage.archive import ImportProblem, ImportReport, import_archive
 from shoal.study.storage.csv_rows import detect_format, fold_name, list_empty_cells, name_metrics
 from shoal.study.storage.plain_csv import import_csv
 from shoal.study.storage.run_logs import EVENTS, Row, RunLog, is_database, read_runs, read_table
@@ -134,7 +133,7 @@ def import_results(
                 writer.writeheader()
                 writer.writerows(records)
         problems = [ImportProblem(str(source), note) for note in dict.fromkeys(notes)]
-        return import_csv(scratch, out, known_problems=problems)
+        return import_csv(Path(scratch), out, known_problems=problems)
 
 
 def _parse_mapping(columns: Sequence[str]) -> dict[str, str]:
