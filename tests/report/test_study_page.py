@@ -333,7 +333,7 @@ def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     }
     changed = replace(study, goals=(replace(study.main, edges=flagged), *study.goals[1:]))
     assert any("boundary of their range: sgd at 1, 4." in note for note in list_warnings(changed))
-    assert changed.exit_status == 3
+    assert changed.main.at_boundary
     reported = "\n".join(check_reliability(changed))
     assert "sgd at batch 4: boundary: lr at its upper side" in reported
     assert "sgd at batch 1: boundary: lr at its lower side" in reported and "recenter" in reported

@@ -1,6 +1,6 @@
 """The table model and its renderings."""
 
-from shoal.report.tables import Column, Table
+from shoal.report.tables import Column, Table, to_csv
 
 HEAD = ["name", "first long title", "second long title", "third long title"]
 
@@ -27,4 +27,15 @@ def test_a_wide_table_wraps_its_titles_and_then_continues_below():
 def test_names_are_escaped_for_terminals_and_spreadsheets():
     table = Table(["=1\x1b[2J"], [Column("name", str), Column("letters", len, "{:.1f}")])
     assert table.lines() == ["name         letters", "=1\\u001b[2J      6.0"]
-    assert Table(["=1"], table.columns).csv() == "name,letters\n'=1,2\n"
+    assert to_csv([{"name": "=1", "letters": 2}]) == "name,letters\n'=1,2\n"
+
+
+def test_a_continued_table_repeats_its_keys():
+    table = Table.of_rows(["name", "lr", "level", "steps"], [["a", 0.125, 7, 123]], keys=["level"])
+    assert table.lines(20) == [
+        "name     lr  level",
+        "a     0.125      7",
+        "",
+        "name  level  steps",
+        "a         7    123",
+    ]

@@ -215,6 +215,10 @@ class Planted:
         return np.random.default_rng([self.seed, number, key.global_batch, key.repeat + 1, more])
 
 
+def list_crossings(data: SearchData, goal: Goal) -> list[int | None]:
+    return [curve.crossing(goal) for curve in data.curves]
+
+
 def _write(rows: StudyWriter, data: SearchData) -> None:
     for trial, curve, outcome in zip(data.trials, data.curves, data.outcomes, strict=True):
         if trial.id % 5 == 0:

@@ -138,26 +138,6 @@ def profile_ends(
     return ends[0], ends[1]
 
 
-def resampled(terms: list[Term], optimum: dict, times: int) -> dict[str, tuple[float, float]]:
-    """Return percentile intervals from resampling searches within each batch, with the study's seed."""
-    random = np.random.default_rng(0)
-    of_batch: dict[int, list[Term]] = {}
-    for term in terms:
-        of_batch.setdefault(term[0], []).append(term)
-    drawn = []
-    for _ in range(times):
-        again = [
-            rows[k]
-            for rows in of_batch.values()
-            for k in random.integers(len(rows), size=len(rows))
-        ]
-        drawn.append(fit(again, least=optimum["least"]))
-    return {
-        name: tuple(np.exp(np.percentile([math.log(d[name]) for d in drawn], [2.5, 97.5])))
-        for name in ("s_min", "e_min", "b_crit")
-    }
-
-
 def largest_batch(holds: Callable[[float], bool]) -> float:
     """Find the largest batch size that satisfies a condition, by bisection over 40 octaves."""
     low, high = -10.0, 30.0

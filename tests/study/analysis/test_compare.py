@@ -15,8 +15,8 @@ from shoal.study.analysis.compare import (
     compare_fits,
     compare_log_difference,
     compare_steps,
+    explain_unequal_budgets,
     repeats_needed,
-    require_equal_budgets,
 )
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.search_summary import AnalysisSettings
@@ -109,13 +109,13 @@ def test_unequal_budgets_are_refused():
     base = AnalysisSettings(
         goals=goal, budget=Budget(feasible=20, draws=40, steps=100), grid=(0, 1)
     )
-    require_equal_budgets(base, base)
-    with pytest.raises(UsageError, match="20 and 40 trials"):
-        require_equal_budgets(base, replace(base, budget=Budget(feasible=40, draws=40, steps=100)))
-    with pytest.raises(UsageError, match="max_steps"):
-        require_equal_budgets(base, replace(base, budget=Budget(feasible=20, draws=40, steps=200)))
-    with pytest.raises(UsageError, match="grid"):
-        require_equal_budgets(base, replace(base, grid=(0, 2)))
+    assert not explain_unequal_budgets(base, base)
+    for change, reason in (
+        ({"budget": Budget(feasible=40, draws=40, steps=100)}, "20 and 40 trials"),
+        ({"budget": Budget(feasible=20, draws=40, steps=200)}, "max_steps"),
+        ({"grid": (0, 2)}, "grid"),
+    ):
+        assert reason in explain_unequal_budgets(base, replace(base, **change))
 
 
 def test_a_censored_side_has_no_verdict():

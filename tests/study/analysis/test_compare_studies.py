@@ -11,7 +11,12 @@ from typing import Any
 
 import pytest
 
-from shoal.study.analysis.compare import CurveComparison, RatioVerdict, compare_studies
+from shoal.study.analysis.compare import (
+    CurveComparison,
+    RatioVerdict,
+    compare_curves,
+    compare_studies,
+)
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
 from shoal.study.pages.figures import plot_optima, plot_samples
@@ -159,7 +164,7 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     for figure in plot_optima(study):
         assert {row["global_batch"] for row in figure.rows} == {512}
         figure.draw(9.2)
-    (inside,) = study.main.comparisons.values()
+    (inside,) = compare_curves(study.main).values()
     across = next(p for p in compare_studies({"a": study, "b": study}) if p.one[1] == "two")
     for rows, names in ((inside, "one and two"), (across.comparisons, "a: two and b: two")):
         verdicts = {entry.what: entry for entry in rows}

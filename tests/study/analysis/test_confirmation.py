@@ -12,7 +12,7 @@ from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
 from shoal.study.trials.records import CONFIRM, Curve, Goal, Outcome, SearchKey
-from tests.study.planted import METRIC, Planted, Truth
+from tests.study.planted import METRIC, Planted, Truth, list_crossings
 
 STUDY = Planted(truths={"sgd": Truth(luck=0.3)}, batches=(8, 64), repeats=2)
 
@@ -78,7 +78,7 @@ def test_confirmation_applies_only_to_the_goals_winner():
     )
     (entry,) = summarize_confirmations([both], goal, [other])
     assert (entry.search_steps, entry.repeat) == (other.steps, other.key.repeat)
-    assert entry.steps_of_seeds == tuple(second.crossings(goal))
+    assert entry.steps_of_seeds == tuple(list_crossings(second, goal))
 
 
 def test_easier_goal_does_not_confirm_a_harder_one():
@@ -87,11 +87,11 @@ def test_easier_goal_does_not_confirm_a_harder_one():
     row = summarise(data, hard, STUDY.settings)
     assert row.winner is not None
     short = STUDY.confirmation(row.winner.trial)
-    assert None in short.crossings(hard) and None not in short.crossings(easy)
+    assert None in list_crossings(short, hard) and None not in list_crossings(short, easy)
     assert summarize_confirmations([short], hard, [row]) == []
     further = replace(STUDY, goals=(easy, hard)).confirmation(row.winner.trial)
     (entry,) = summarize_confirmations([further], hard, [row])
-    assert entry.steps_of_seeds == tuple(further.crossings(hard)) and entry.steps is not None
+    assert entry.steps_of_seeds == tuple(list_crossings(further, hard)) and entry.steps is not None
     grown = SearchData(
         key=further.key,
         trials=[*further.trials, *(replace(t, id=t.id + 10) for t in short.trials)],

@@ -13,6 +13,7 @@ from shoal.errors import UsageError
 from shoal.report.tables import to_csv
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.budgets import BestError
+from shoal.study.analysis.compare import compare_curves
 from shoal.study.analysis.fit import FitEstimate
 from shoal.study.analysis.intervals import ConfidenceInterval
 from shoal.study.analysis.results import analyse, build_row, searched_parameters, settings_of
@@ -68,8 +69,8 @@ def test_csv_of_keys_intervals_and_odd_values():
     assert to_csv([row]) == (
         "key_curve,key_global_batch,key_repeat,metric,unit,budget,value\na,2,0,val/x,steps,3,inf\n"
     )
-    estimate = FitEstimate(value=1.5, profile=ConfidenceInterval(1.0, math.inf), bootstrap=None)
-    assert to_csv([estimate]) == "value,profile_low,profile_high,bootstrap\n1.5,1,inf,\n"
+    estimate = FitEstimate(value=1.5, profile=ConfidenceInterval(1.0, math.inf))
+    assert to_csv([estimate]) == "value,profile_low,profile_high\n1.5,1,inf\n"
     assert to_csv([{"a": True, "b": None, "c": 1 / 3}]) == "a,b,c\nyes,,0.3333333333\n"
 
 
@@ -191,8 +192,7 @@ def test_the_whole_analysis(analysis, tables):
     for row in analysis.main.rows:
         assert easier[(row.curve, row.global_batch, row.repeat)] <= row.steps
     assert analysis.best_errors == (), "not a full study"
-    assert set(analysis.main.comparisons) == {("heavy", "sgd")}
-    assert analysis.exit_status in (0, 3)
+    assert set(compare_curves(analysis.main)) == {("heavy", "sgd")}
     for lead, rest in analysis.main.findings.values():
         assert lead.endswith(".") and rest.endswith(".")
     with pytest.raises(UsageError, match="no measurements yet"):
@@ -211,7 +211,7 @@ def test_boundary_checks_need_unit_coordinates(tables):
     }
     none = analyse(StudyTables.of(bare), STUDY.settings)
     assert all(edges == [] for edges in none.main.edges.values())
-    assert none.exit_status == 0
+    assert not none.main.at_boundary
 
 
 def test_settings_come_from_the_spec():

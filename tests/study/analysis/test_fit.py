@@ -6,6 +6,7 @@ import math
 
 import numpy as np
 import pytest
+from scipy.stats import norm
 
 from shoal.errors import UsageError
 from shoal.study.analysis.fit import (
@@ -74,7 +75,6 @@ def test_planted_values_are_recovered_without_noise():
     assert fit.e_min.value == pytest.approx(64 * 200, rel=0.05)
     assert fit.e_min.value == pytest.approx(fit.s_min.value * fit.b_crit.value)
     assert fit.b_crit.profile.low <= 64 <= fit.b_crit.profile.high
-    assert fit.b_crit.bootstrap is None, "one search per batch cannot be drawn again"
     assert fit.lack_of_fit is None
     assert fit.steps(64) == pytest.approx(400, rel=0.05)
 
@@ -103,18 +103,6 @@ def test_profile_intervals_have_nominal_coverage():
     # Coverage over 500 studies was 95.8, 94.4 and 95.4 %. Under 25 of 30 has probability 1/300.
     assert all(count >= 25 for count in hits.values()), hits
     assert sum(hits.values()) < 3 * studies, "intervals that never miss are too wide"
-
-
-def test_bootstrap_draws_whole_searches_and_is_repeatable():
-    rows = curve(POWERS, repeats=5, sd=0.2, seed=3)
-    one = fit_curve(rows, resamples=60, seed=1)
-    two = fit_curve(rows, resamples=60, seed=1)
-    assert one is not None and two is not None
-    assert one.b_crit.bootstrap is not None and one.b_crit.bootstrap == two.b_crit.bootstrap
-    low, high = one.b_crit.bootstrap
-    assert low < one.b_crit.value < high
-    plow, phigh = one.b_crit.profile
-    assert 0.4 < math.log(high / low) / math.log(phigh / plow) < 1.6
 
 
 def test_censored_searches_pull_the_fit_up():
@@ -199,14 +187,16 @@ def test_several_curves_are_refused():
 
 def test_likelihood_gradients_are_correct():
     rows = [FitPoint(1, 950, 1000), FitPoint(8, 150, 160), FitPoint(64, 99, math.inf)]
-    likelihood = CensoredLikelihood(rows, train_samples=None, least_sigma=0.01)
+    likelihood = CensoredLikelihood(rows, train_samples=None)
     at = np.array([4.5, 2.0, -1.0])
     value, slope = likelihood._slope(*at)
-    assert value == pytest.approx(likelihood.value(*at))
+    mean, sd = likelihood.mean(*at[:2]), math.exp(at[2])
+    below, upto = (norm.cdf(np.log([row[end] for row in rows]), mean, sd) for end in (1, 2))
+    assert value == pytest.approx(np.log(upto - below).sum())
     for axis in range(3):
         step = np.zeros(3)
         step[axis] = 1e-6
-        numeric = (likelihood.value(*(at + step)) - likelihood.value(*(at - step))) / 2e-6
+        numeric = (likelihood._slope(*(at + step))[0] - likelihood._slope(*(at - step))[0]) / 2e-6
         assert slope[axis] == pytest.approx(numeric, rel=1e-5)
 
 

@@ -67,8 +67,11 @@ def test_the_planted_scale_is_recovered():
     found = noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=None)
     assert found.value == pytest.approx(26.5, rel=0.05)
     assert found.interval.low <= 26.5 <= found.interval.high
-    assert len(found.bins) == 5 and found.measurements == 400
-    assert all(scale == pytest.approx(26.5, rel=0.15) for _, _, scale in found.bins)
+    assert found.measurements == 400
+    for start in range(0, 400, 80):
+        part = rows[start : start + 80]
+        one = noise_scale(part, small_batch=SMALL, large_batch=LARGE, train_samples=None, bins=1)
+        assert one.value == pytest.approx(26.5, rel=0.15)
 
 
 def test_the_ratio_of_means_is_used_and_not_the_mean_of_ratios():
@@ -122,7 +125,6 @@ def test_negative_norm_gives_no_estimate():
     rows = [NoiseMeasurement(k, 1.0 + k, 8.0, 1.0) for k in range(6)]
     found = noise_scale(rows, small_batch=SMALL, large_batch=LARGE, train_samples=None)
     assert math.isnan(found.value) and not found.predicts(30)
-    assert all(math.isnan(scale) for _, _, scale in found.bins)
 
 
 def test_within_a_decade():

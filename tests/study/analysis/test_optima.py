@@ -16,7 +16,6 @@ from shoal.study.analysis.optima import (
     find_optima,
     fit_effective_lr,
     fit_exponents,
-    rule,
 )
 from shoal.study.analysis.search_summary import summarise
 from tests.study.planted import MOMENTUM_SPACE, Planted, Truth
@@ -48,7 +47,6 @@ def test_planted_optima_and_exponents_are_recovered(summaries):
         assert (
             slope.interval is not None and slope.interval.low <= slope.value <= slope.interval.high
         )
-        assert (slope.smallest, slope.largest, slope.winners) == (4, 64, 9)
 
 
 def test_effective_lr_varies_less_than_lr(summaries):
@@ -70,9 +68,7 @@ def test_exponents_cover_the_searched_parameters(summaries):
     found = fit_exponents(summaries)
     assert [e.parameter for e in found["sgd"]] == ["effective_lr", "lr"]
     assert [e.parameter for e in found["heavy"]] == ["effective_lr", "lr", "one_minus_momentum"]
-    part = fit_exponents(summaries, largest=16)
-    assert part["sgd"][0].largest == 16 and part["sgd"][0].winners == 6
-    assert fit_exponents(summaries, largest=4) == {}
+    assert fit_exponents(s for s in summaries if s.key.global_batch == 4) == {}
 
 
 def point(batch: int, value: float, trials: int = 5) -> BatchOptimum:
@@ -102,11 +98,6 @@ def test_interpolation_is_log_log_and_never_falls():
 def test_a_scripts_factor_may_fall_under_its_own_scaling_rule(factors):
     points = [replace(point(4**i, factor), curve="script") for i, factor in enumerate(factors)]
     assert fit_effective_lr(points).values == pytest.approx(factors)
-
-
-def test_rules_start_at_the_smallest_batch():
-    assert rule([4, 16, 64], 0.1, power=1.0) == pytest.approx([0.1, 0.4, 1.6])
-    assert rule([4, 16, 64], 0.1, power=0.5) == pytest.approx([0.1, 0.2, 0.4])
 
 
 def test_effective_lr_of_each_optimizer():

@@ -10,8 +10,10 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from shoal.study.analysis.compare import compare_curves
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
+from shoal.study.analysis.validation_noise import validation_noise
 from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import Budget, Goal, SearchKey
@@ -58,7 +60,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def analysis(directory: Path) -> StudyAnalysis:
-    return analyse(read_study(directory), STUDY.settings, parameters=STUDY.parameters, resamples=40)
+    return analyse(read_study(directory), STUDY.settings, parameters=STUDY.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -155,7 +157,7 @@ def test_edges(analysis, searches):
         )
         else 0
     )
-    assert analysis.exit_status == expected
+    assert bool(analysis.main.at_boundary) == (expected == 3)
 
 
 def test_fits_and_regimes(analysis, searches):
@@ -296,7 +298,7 @@ def test_confirmations(analysis, raw):
 def test_comparisons(analysis, searches):
     mine = searches[STUDY.goals[0].value]
     cells = rederive.by_cell(mine)
-    rows = {c.what: c for c in analysis.main.comparisons[("heavy", "sgd")]}
+    rows = {c.what: c for c in compare_curves(analysis.main)[("heavy", "sgd")]}
     squares = freedom = 0.0
     for cell in cells.values():
         logs = [math.log(s.steps) for s in cell if s.steps is not None]
@@ -389,23 +391,24 @@ def test_validation_noise(tmp_path, of_losses):
                     key, o.trial, o.step, o.metric, o.values, attempt=f"new-{o.trial}", segment=2
                 )
     found = analyse(read_study(tmp_path), small.settings, parameters=small.parameters)
-    assert len(found.validation) == 4
+    tables = read_study(tmp_path)
+    samples = {key: tables.samples(key) for key in tables.searches}
+    pairs = zip(tables, found.main.summaries, strict=True)
+    noises, _ = validation_noise(pairs, samples, small.settings)
+    assert len(noises) == 4
     written = rederive.journal_rows(tmp_path)
     raw = rederive.Raw(written)
     draws = np.random.default_rng(0).multinomial(SAMPLES, np.full(SAMPLES, 1 / SAMPLES), size=200)
     logs = {}
-    for entry in found.validation:
+    for entry in noises:
         place = (entry.key.curve, entry.key.global_batch, entry.key.repeat)
         search = rederive.Search(raw, place, METRIC, 0.1, 6, list(small.grid))
         mine = [r for r in written if r["kind"] == "samples" and r["search"] == str(entry.key)]
         steps = np.array(
             [s if (s := search.with_validation_set(d, mine)) else math.inf for d in draws]
         )
-        assert entry.steps == search.steps
-        assert entry.missed == pytest.approx(np.mean(np.isinf(steps)))
         reached = np.log(steps[np.isfinite(steps)])
         assert entry.sd == pytest.approx(np.std(reached, ddof=1))
-        assert tuple(entry.interval) == (np.sort(steps)[4], np.sort(steps)[194])
         logs[place] = np.log(steps)
     (curve,) = found.curve_noise
     rows_ = np.stack(list(logs.values()))

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from shoal.study.analysis.budgets import fraction_reached, scatter
-from shoal.study.analysis.compare import compare_log_difference, repeats_needed
+from shoal.study.analysis.compare import compare_curves, compare_log_difference, repeats_needed
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.noise_scale import NoiseMeasurement, noise_scale
 from shoal.study.analysis.optima import fit_effective_lr
@@ -23,7 +23,7 @@ from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
 pytestmark = pytest.mark.slow
 
-TRIALS, RESAMPLES = 10, 16
+TRIALS = 10
 STUDY = Planted(
     truths={
         "sgd": Truth(s_min=60, b_crit=16),
@@ -48,7 +48,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def analysis(directory: Path) -> StudyAnalysis:
     tables = read_study(directory)
-    return analyse(tables, STUDY.settings, parameters=STUDY.parameters, resamples=RESAMPLES)
+    return analyse(tables, STUDY.settings, parameters=STUDY.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -91,16 +91,6 @@ def test_profile_intervals(analysis, profiles):
             assert (estimate.value, *estimate.profile) == pytest.approx(mine, rel=5e-3)
 
 
-@pytest.mark.slow
-def test_bootstrap_intervals(analysis, terms):
-    for curve, fit in analysis.main.fits.items():
-        rows = terms[curve]
-        mine = rederive_fits.resampled(rows, rederive_fits.fit(rows), RESAMPLES)
-        for name in QUANTITIES:
-            found = getattr(fit, name).bootstrap
-            assert tuple(found) == pytest.approx(mine[name], rel=5e-3), (curve, name)
-
-
 def test_borders_and_the_first_sentence(analysis, profiles):
     for curve, found in analysis.main.regimes.items():
         value, *ends = (
@@ -130,7 +120,7 @@ def test_borders_and_the_first_sentence(analysis, profiles):
 def test_verdicts_on_fitted_quantities(analysis, terms, profiles):
     seen = set()
     for one, two in itertools.combinations(sorted(STUDY.truths), 2):
-        rows = {row.what: row for row in analysis.main.comparisons[(one, two)]}
+        rows = {row.what: row for row in compare_curves(analysis.main)[(one, two)]}
         freedom = min(len(terms[one]), len(terms[two])) - 2
         for what, name in (("S_min", "s_min"), ("E_min", "e_min"), ("B_crit", "b_crit")):
             a, b = profiles[one][name], profiles[two][name]
@@ -205,7 +195,7 @@ def test_exponents_up_to_b_crit(analysis, searches, profiles):
         ]
         (row,) = [row for row in rows if row.parameter == "effective_lr"]
         assert (row.value, *row.interval) == pytest.approx(rederive.exponent(won))
-        assert row.largest == max(batch for batch, _ in won) < max(STUDY.batches)
+        assert max(batch for batch, _ in won) < max(STUDY.batches)
 
 
 def test_where_more_trials_would_still_help(analysis, searches, directory):

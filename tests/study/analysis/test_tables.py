@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.analysis.tables import SearchData, StudyTables, read_study
+from shoal.study.analysis.tables import SearchData, read_study
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import Curve, Evaluation, Goal, Measured, Outcome, SearchKey, Trial
+from tests.study.planted import list_crossings
 
 KEY = SearchKey(curve="sgd", global_batch=8, repeat=0)
 ERROR = "val/classification_error"
@@ -39,8 +40,8 @@ def write(path, *rows, segment=0):
                 writer.trial(trial(number), attempt=attempt, engine="pool", segment=segment)
 
 
-def values(directory, number=0):
-    curve = read_study(directory).curve(KEY, number)
+def values(directory):
+    (curve,) = read_study(directory)[KEY].curves
     return [(e.step, e.metrics[ERROR].value) for e in curve.evaluations]
 
 
@@ -73,7 +74,6 @@ def test_rows_round_trip(tmp_path):
         )
     ]
     assert tables.curves() == ["sgd"]
-    assert tables.repeats("sgd", 8) == [tables[KEY]]
 
 
 def test_two_attempts_are_never_spliced(tmp_path):
@@ -93,7 +93,7 @@ def test_two_attempts_are_never_spliced(tmp_path):
         segment=1,
     )
     assert values(tmp_path) == [(0, 0.8), (1, 0.7)]
-    assert read_study(tmp_path)[KEY].crossings(Goal(metric=ERROR, value=0.1)) == [None]
+    assert list_crossings(read_study(tmp_path)[KEY], Goal(metric=ERROR, value=0.1)) == [None]
 
 
 def test_late_rows_of_a_replaced_owner_are_ignored(tmp_path):
@@ -143,10 +143,6 @@ def test_metrics_come_as_columns(tmp_path):
     assert exact.tolist() == [True, False, True]
     assert tables.metric(KEY, "val/other").step.tolist() == [3]
     assert tables.metric(KEY, "val/none").value.size == 0
-    in_memory = StudyTables.of(tables)
-    for name in (ERROR, "val/other", "val/none"):
-        for a, b in zip(tables.metric(KEY, name), in_memory.metric(KEY, name), strict=True):
-            np.testing.assert_array_equal(a, b)
 
 
 def test_samples_are_those_of_the_attempt_that_counts(tmp_path):
@@ -159,14 +155,12 @@ def test_samples_are_those_of_the_attempt_that_counts(tmp_path):
     ((number, step, metric, found),) = read_study(tmp_path).samples(KEY)
     assert (number, step, metric) == (0, 4, ERROR)
     np.testing.assert_array_equal(found, wrong)
-    without = read_study(tmp_path, with_samples=False)
-    assert without.samples(KEY) == [] and len(without[KEY].trials) == 1
 
 
 def test_a_study_without_rows_is_empty(tmp_path):
     (tmp_path / "study.json").write_text('{"format": 1, "spec": {"name": "a"}}')
     tables = read_study(tmp_path)
-    assert len(tables) == 0
+    assert not tables.searches
     assert tables.spec == {"name": "a"}
     with pytest.raises(KeyError):
         tables[KEY]

@@ -67,9 +67,7 @@ def test_noise_matches_theory_and_is_shared_across_batches(made):
     # The error falls as t^(-1/2): ln S moves by -2 d ln p, and d ln p has sd sqrt((1 - p)/(p n)).
     theory = 2 * math.sqrt(0.9 / 0.1 / SAMPLES)
     for entry, (_, summary) in zip(noises, pairs, strict=True):
-        assert entry.steps == summary.steps
-        assert entry.interval.low < entry.steps < entry.interval.high
-        assert entry.missed == 0
+        assert entry.key == summary.key
         assert entry.sd == pytest.approx(theory, rel=0.25)
     (curve,) = curves
     assert (curve.samples, curve.searches) == (SAMPLES, 4)
@@ -104,8 +102,8 @@ def test_the_measured_set_gives_the_measured_steps(made):
 
 def test_bootstrap_is_deterministic_and_needs_outcomes(made):
     pairs, samples = made
-    one = validation_noise(pairs, samples, STUDY.settings, resamples=30)
-    assert one == validation_noise(pairs, samples, STUDY.settings, resamples=30)
+    one = validation_noise(pairs, samples, STUDY.settings)
+    assert one == validation_noise(pairs, samples, STUDY.settings)
     assert validation_noise(pairs, {}, STUDY.settings) == ([], [])
     other = {key: [s._replace(metric="val/other") for s in rows] for key, rows in samples.items()}
     assert validation_noise(pairs, other, STUDY.settings) == ([], [])

@@ -10,6 +10,7 @@ import pytest
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import RangeLocation
+from shoal.study.analysis.compare import compare_curves
 from shoal.study.archive.imported import analyse_archive
 from shoal.study.storage.archive import import_archive
 from shoal.study.summary import load_for_comparison, summarize_archive
@@ -81,7 +82,7 @@ def test_the_trade_off_is_the_planted_one(cnn):
     assert fit is not None and fit.is_usable
     # Grids are as coarse as the released ones and the best of 20 is lucky.
     assert fit.b_crit.value == pytest.approx(64, rel=0.35)
-    assert set(cnn.main.comparisons) == {("momentum", "sgd")}
+    assert set(compare_curves(cnn.main)) == {("momentum", "sgd")}
     assert cnn.best_errors, "released trials were all trained to the budget"
     assert cnn.name == "mnist/cnn"
 

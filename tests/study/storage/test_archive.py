@@ -22,6 +22,7 @@ from shoal.testing.synthetic_archive import (
     released_archive,
     small_archive,
 )
+from tests.study.planted import list_crossings
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +72,7 @@ def answers(directory, archive, first_n_complete=None):
     for study in archived_studies(directory):
         for data in read_archive(directory, study):
             goal = goals(archive)[study, data.key.curve]
-            rows = zip(data.crossings(goal), data.trials, data.outcomes, strict=True)
+            rows = zip(list_crossings(data, goal), data.trials, data.outcomes, strict=True)
             complete = [(step, trial.id) for step, trial, outcome in rows if outcome is None]
             crossed = [pair for pair in complete[:first_n_complete] if pair[0] is not None]
             found[f"{study}/{data.key.curve}/{data.key.global_batch}"] = min(crossed, default=None)
@@ -170,7 +171,7 @@ def test_imported_archive_loads_as_a_study(archive, imported):
     tables = read_archive(imported[0], CNN, goal=goal)
     assert tables.curves() == ["momentum", "nesterov_momentum", "sgd"]
     planted = {search.path: search for search in archive.searches()}
-    for data in tables.repeats("momentum", 512):
+    for data in (d for d in tables if (d.key.curve, d.key.global_batch) == ("momentum", 512)):
         search = planted[f"{CNN}/momentum/512"]
         assert [trial.id for trial in data.trials] == search.ids.tolist()
         assert data.end == search.train_steps

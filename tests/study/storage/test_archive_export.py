@@ -28,6 +28,7 @@ from shoal.study.storage.plain_csv import export_csv, import_csv
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.summary import load_for_comparison
 from shoal.study.trials.records import CONFIRM, Outcome, SearchKey
+from tests.study.planted import list_crossings
 from tests.study.storage.small_study import ERROR, KEY, OTHER, write_study, write_trial
 
 SPEC = {
@@ -80,7 +81,7 @@ def test_a_round_trip_changes_nothing(study, tmp_path):
     assert report.problems == []
     again = read_archive(tmp_path / "again")
     same(study, again)
-    assert export(again, tmp_path / "twice", dataset="digits_mlp", model="small_study") == 4
+    assert export(again, tmp_path / "twice") == 4
     import_archive(tmp_path / "twice", tmp_path / "thrice")
     same(study, read_archive(tmp_path / "thrice"))
 
@@ -232,7 +233,7 @@ def test_released_readers_find_the_same_crossings(study, tmp_path):
                 at = head.index(ERROR)
                 steps = [int(line[0]) for line in lines if line[at] and float(line[at]) < goal]
                 found.append(min(steps, default=None))
-            assert found == data.crossings(Goal(metric=ERROR, value=goal))
+            assert found == list_crossings(data, Goal(metric=ERROR, value=goal))
 
 
 def test_a_released_archive_needs_a_goal_for_outcomes(tmp_path):
@@ -262,8 +263,8 @@ def test_two_curves_of_one_optimizer_keep_their_names(tmp_path):
     curves = {name: {"optimizer": "sgd", "space": {}} for name in ("constant", "decayed")}
     (tmp_path / "study.json").write_text(json.dumps({"spec": {"curves": curves}}))
     study = read_study(tmp_path)
-    export(study, tmp_path / "out", dataset="d", model="m")
-    assert sorted(path.name for path in (tmp_path / "out" / "d" / "m").iterdir()) == [
+    export(study, tmp_path / "out")
+    assert sorted(path.name for path in (tmp_path / "out" / "dataset" / "model").iterdir()) == [
         "constant",
         "decayed",
     ]
@@ -276,8 +277,6 @@ def test_invalid_exports_are_rejected(study, tmp_path):
     (tmp_path / "full" / "x").write_text("")
     with pytest.raises(UsageError, match="not empty"):
         export(study, tmp_path / "full")
-    with pytest.raises(UsageError, match="'a/b'"):
-        export(study, tmp_path / "out", model="a/b")
     (tmp_path / "none").mkdir()
     with pytest.raises(UsageError, match="nothing to export"):
         export(read_study(tmp_path / "none"), tmp_path / "out")

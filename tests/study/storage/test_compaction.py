@@ -13,7 +13,7 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import read_study
-from shoal.study.storage import compaction, statements
+from shoal.study.storage import store
 from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
 from tests.study.storage.small_study import (
@@ -35,21 +35,21 @@ def test_compaction_preserves_rows(tmp_path):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
     assert len(before) == 2
-    first = compact(tmp_path)
-    assert first.rows == 24
+    assert compact(tmp_path) == 24
     assert shown(read_study(tmp_path)) == before
-    assert compact(tmp_path) == compaction.CompactionResult(number=first.number, rows=0)
+    assert compact(tmp_path) == 0
+    assert store.read_manifest(tmp_path).number == 1
     assert shown(read_study(tmp_path)) == before
 
 
 @pytest.mark.slow
 def test_later_rows_are_added_and_parts_merged(tmp_path, monkeypatch):
-    monkeypatch.setattr(compaction, "MAX_PARTS", 2)
+    monkeypatch.setattr(store, "MAX_PARTS", 2)
     with StudyWriter(tmp_path / "rows" / "r.jsonl") as writer:
         for number in range(7):
             write_trial(writer, KEY, number, [0.5, 0.4], f"a{number}")
             before = shown(read_study(tmp_path))
-            assert compact(tmp_path).rows == 3
+            assert compact(tmp_path) == 3
             assert shown(read_study(tmp_path)) == before
             assert len(list((tmp_path / "tables").glob("eval-*.parquet"))) <= 2
     assert len(read_study(tmp_path)[KEY].trials) == 7
@@ -72,17 +72,22 @@ def test_rows_read_twice_count_once(tmp_path):
     assert shown(read_study(tmp_path)) == before
 
 
+def compress_journals(directory):
+    """Compact and compress the journals, as earlier releases could."""
+    compact(directory)
+    for path in (directory / "rows").glob("*.jsonl"):
+        content = path.read_bytes()
+        identity = store.derive_journal_id(content.splitlines(keepends=True)[0])
+        target = path.with_name(f"{path.stem}.{identity}.{len(content)}.jsonl.gz")
+        target.write_bytes(gzip.compress(content))
+        path.unlink()
+
+
 def test_archived_journals_hold_every_row(tmp_path):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
-    lines = {path.stem: path.read_bytes() for path in (tmp_path / "rows").iterdir()}
-    with StudyWriter(tmp_path / "rows" / "runner-1.jsonl"):
-        assert compact(tmp_path, archive=True).archived == 1
-    assert compact(tmp_path, archive=True).archived == 1
+    compress_journals(tmp_path)
     assert shown(read_study(tmp_path)) == before
-    for path in (tmp_path / "rows").iterdir():
-        assert path.suffix == ".gz"
-        assert gzip.decompress(path.read_bytes()) == lines[path.name.split(".")[0]]
     # The tables can be rebuilt from them.
     for path in (tmp_path / "tables").iterdir():
         path.unlink()
@@ -93,26 +98,26 @@ def test_archived_journals_hold_every_row(tmp_path):
 
 def test_runner_continues_after_its_journal_is_compressed(tmp_path):
     write_study(tmp_path)
-    compact(tmp_path, archive=True)
+    compress_journals(tmp_path)
     with StudyWriter(tmp_path / "rows" / "runner-1.jsonl") as writer:
         writer.evaluation(OTHER, 0, evaluation(3, 0.125), attempt="ee", segment=1)
-    compact(tmp_path, archive=True)
-    assert [e.step for e in read_study(tmp_path).curve(OTHER, 0).evaluations] == [0, 1, 2, 3]
+    compact(tmp_path)
+    assert [e.step for e in read_study(tmp_path)[OTHER].curves[0].evaluations] == [0, 1, 2, 3]
     assert len(files(tmp_path / "rows")) == 3
 
 
 def test_one_of_two_concurrent_compactions_wins(tmp_path, monkeypatch):
     write_study(tmp_path)
     before = shown(read_study(tmp_path))
-    real = compaction._write_parts
+    real = store._write_parts
 
     def slow(connection, directory, manifest, fresh):
-        monkeypatch.setattr(compaction, "_write_parts", real)
-        assert not compact(directory).overtaken
+        monkeypatch.setattr(store, "_write_parts", real)
+        assert compact(directory) == 24
         return real(connection, directory, manifest, fresh)
 
-    monkeypatch.setattr(compaction, "_write_parts", slow)
-    assert compact(tmp_path).overtaken
+    monkeypatch.setattr(store, "_write_parts", slow)
+    assert compact(tmp_path) == 0
     assert shown(read_study(tmp_path)) == before
     assert len(list((tmp_path / "tables").glob("eval-*.parquet"))) == 1
 
@@ -144,7 +149,7 @@ def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
         (Path, "unlink"),
         (Path, "open"),
         (Path, "mkdir"),
-        (compaction, "write_parquet"),
+        (store, "write_parquet"),
     ):
         monkeypatch.setattr(module, name, counted(getattr(module, name)))
     write_study(tmp_path)
@@ -154,7 +159,7 @@ def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
         stop += 1
         calls, last = 0, stop
         try:
-            compact(tmp_path, archive=True)
+            compact(tmp_path)
         except Killed:
             last = 10**9
             assert shown(read_study(tmp_path)) == expected
@@ -164,9 +169,9 @@ def test_crash_at_any_file_operation_loses_nothing(tmp_path, monkeypatch):
         break
     assert stop > 25
     assert shown(read_study(tmp_path)) == expected
-    assert compact(tmp_path, archive=True).rows == 0
+    assert compact(tmp_path) == 0
     left = {name.split("-")[0] for name in files(tmp_path / "tables")}
-    assert left == {*statements.KINDS, "views.sql", "manifest.1.json"}
+    assert left == {*store.KINDS, "views.sql", "manifest.1.json"}
     assert len(files(tmp_path / "tables")) == len(left)
     assert len(files(tmp_path / "rows")) == 2
 
@@ -180,12 +185,13 @@ def test_killed_compactions_lose_nothing(tmp_path):
     expected = shown(read_study(tmp_path))
     code = textwrap.dedent("""
         import sys
-        from shoal.study.storage import compaction, store
+        from pathlib import Path
+        from shoal.study.storage import store
         with store.open_database():  # so that the kill hits the compaction and not the imports
             pass
         print("ready", flush=True)
         while True:
-            print(compaction.compact(sys.argv[1]).number, flush=True)
+            print(store.compact(Path(sys.argv[1])), flush=True)
             with open(sys.argv[1] + "/rows/s.jsonl", "a") as file:
                 file.write('{"kind":"note"}\\n')
     """)
