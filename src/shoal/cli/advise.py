@@ -9,6 +9,7 @@ import shlex
 import sys
 from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -63,6 +64,7 @@ def advise(
     compare: list[Path] | None = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
+    from shoal.launcher.outputs.summary import to_json
     from shoal.report.run import find_run
     from shoal.study.advise import recipe as recipes
     from shoal.study.advise.advice import advise_workers, format_options, parse_duration
@@ -73,8 +75,11 @@ def advise(
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
+    deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
+    limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     if study.suffix == ".py" and not study.is_dir():
-        from shoal.study.advise.script_runs import advise_from_short_runs
+        from shoal.study.advise.script_runs import advise_from_short_runs, measure_script
+        from shoal.study.advise.step_time import parse_link
 
         study_options = (parameters, recipe, curve, goal, name, trials)
         if any((*study_options, probe, probe_samples, link_workers, compare)):
@@ -82,23 +87,24 @@ def advise(
                 "--parameters, --recipe, --curve, --goal, --study, --trials, --probe, --link-workers "
                 "and --compare are not for scripts. Omit them."
             )
-        return advise_from_short_runs(
+        parse_link(link := link or "10gbe")  # Fail before the training.
+        out = out or Path("advice") / study.stem
+        measured = measure_script(
             study,
             arguments or (),
-            out=out,
-            run=run and _download(run, checkpoints=False),
+            out,
+            log=partial(echo, err=True),
             metric=metric,
             max_steps=max_steps,
-            max_trainings=max_trainings,
-            time_limit=time_limit,
-            deadline=deadline,
-            budget=budget,
-            price=price,
-            local_batch=local_batch,
-            step_seconds=step_seconds,
-            link=link,
-            as_json=as_json,
+            run=run and _download(run, checkpoints=False),
+            max_trainings=max_trainings or math.inf,
+            max_seconds=parse_duration(time_limit, "--time-limit") if time_limit else math.inf,
         )
+        document, text = advise_from_short_runs(
+            measured, out, link=link, local_batch=local_batch, step_seconds=step_seconds, **limits
+        )
+        echo(to_json(document) if as_json else text)
+        return
     if any((arguments, out, metric, max_steps, max_trainings, time_limit)):
         raise UsageError(
             "--out, --metric, --max-steps, --max-trainings, --time-limit and further arguments are "
@@ -132,7 +138,6 @@ def advise(
         return
     if compare:
         raise UsageError(f"--compare needs a run as its baseline, and {study} is none. Pass one.")
-    deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
     goals = [parse_goal(goal)] if goal else []
     script, is_script_changed = None, False
     if is_archive(study):
@@ -179,7 +184,6 @@ def advise(
             f"Only {summary.done} of {summary.searches} searches are finished. Finish them with "
             f"`shoal study run {study}`."
         )
-    limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     advice = advise_workers(predictor, step_time, local_batch, **limits)
     rules = link and compare_for_study(predictor, step_time, local_batch, link, link_workers)
     if training_advice := recipes.build_training_advice(spec, predictor, advice):

@@ -16,21 +16,18 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from shoal._support.console import echo
 from shoal._support.format import format_duration as format_time
 from shoal._support.fs import atomic_write
 from shoal._support.journal import Journal, read
 from shoal.distributed.control.metric_names import name_metric
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher.outputs.goal import list_reports
-from shoal.launcher.outputs.summary import to_json
-from shoal.report.run import find_run, load_run
+from shoal.report.run import StepColumns, find_run, load_run
 from shoal.report.tables import Column, Table
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise.advice import (
@@ -40,7 +37,6 @@ from shoal.study.advise.advice import (
     format_number,
     format_verdict,
     list_columns,
-    parse_duration,
 )
 from shoal.study.advise.short_runs import (
     FEWEST_RATES,
@@ -52,7 +48,7 @@ from shoal.study.advise.short_runs import (
     count_trainings,
     estimate_scaling,
 )
-from shoal.study.advise.step_time import StepTime, parse_link
+from shoal.study.advise.step_time import StepTime
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer
@@ -67,21 +63,6 @@ _LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)
 
 
 @dataclass(frozen=True, kw_only=True)
-class EarlierRun:
-    """A finished run that takes the place of the script's own training.
-
-    Attributes:
-        lrs: The first parameter group's rate in each step.
-        values: The metrics of its last step.
-    """
-
-    global_batch: int
-    lrs: Sequence[float]
-    losses: Sequence[float]
-    values: dict[str, float]
-
-
-@dataclass(frozen=True, kw_only=True)
 class ScriptMeasurement:
     """The script's ``own`` run, and what the shortened ``runs`` say about it.
 
@@ -89,6 +70,7 @@ class ScriptMeasurement:
         metric: The name of the loss that was compared, or None for the training loss.
         trainings: The samples of ``runs`` over those of ``own``.
         default_lrs: Those of the script's optimizers.
+        earlier: The finished run that took the place of the script's own training, if any.
     """
 
     script: StudiedScript
@@ -99,6 +81,7 @@ class ScriptMeasurement:
     trainings: float
     default_lrs: list[float]
     estimate: ScalingEstimate
+    earlier: Path | None
 
     @property
     def loss_name(self) -> str:
@@ -117,7 +100,7 @@ def measure_script(
     log: Callable[[str], object],
     metric: str | None = None,
     max_steps: int | None = None,
-    earlier: EarlierRun | None = None,
+    run: Path | None = None,
     max_trainings: float = math.inf,
     max_seconds: float = math.inf,
 ) -> ScriptMeasurement:
@@ -125,12 +108,14 @@ def measure_script(
 
     Args:
         metric: A loss that the script reports. By default ``val/loss``, or else the training loss.
+        run: A finished run that takes the place of the script's own training.
         max_trainings: A limit on all samples, in units of the script's own run.
 
     Raises:
         UsageError: The script cannot be measured in this way. The message says why.
         ResumableStop: A limit was reached.
     """
+    earlier, values = _read_run(find_run(run), path, arguments) if run else (None, {})
     own_cost = 0 if earlier else 1
     least = own_cost + count_trainings(FEWEST_RATES)
     if max_trainings < least:
@@ -144,8 +129,8 @@ def measure_script(
     clock = _Clock(max_seconds, log)
     with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
         script, facts = inspect_script(server, path, arguments, max_steps)
-        batch = earlier.global_batch if earlier else facts["global_batch"]
-        steps = len(earlier.lrs) if earlier else max_steps or facts["steps"]
+        batch = int(earlier.global_batch[0]) if earlier else facts["global_batch"]
+        steps = len(earlier) if earlier else max_steps or facts["steps"]
         _check_size(script, batch, steps)
         log(
             f"{script.path} trains {steps:,} steps at global batch {batch}. The advice costs "
@@ -168,7 +153,7 @@ def measure_script(
         )
         runs.train(start, LARGE * batch, 1, 1.0)
         if earlier:
-            own = _convert_run(earlier, name, facts["base_lrs"], facts["cycles_momentum"])
+            own = _convert_run(earlier, values, name, facts)
         else:
             own = runs.train_own(batch, steps, limit=max_steps)
             _check_size(script, batch, own.steps)
@@ -184,9 +169,9 @@ def measure_script(
                     f"The next run would exceed --max-trainings {max_trainings:g}. Raise it, and run "
                     "the same command to resume."
                 )
-            run = runs.train(own, global_batch, steps, factor)
-            trained[global_batch, steps, factor, own.value is None] = run
-            if (loss := run.train_loss if own.value is None else run.value) is None:
+            short = runs.train(own, global_batch, steps, factor)
+            trained[global_batch, steps, factor, own.value is None] = short
+            if (loss := short.train_loss if own.value is None else short.value) is None:
                 raise _MissingValueError
             log(
                 f"Global batch {global_batch}, {steps:,} steps, lr factor {factor:.3g}: loss "
@@ -218,6 +203,7 @@ def measure_script(
         trainings=count_spent(),
         default_lrs=facts["default_lrs"],
         estimate=estimate,
+        earlier=run,
     )
 
 
@@ -292,29 +278,30 @@ def _explain_training_loss(
 
 
 def _convert_run(
-    run: EarlierRun, metric: str, base_lrs: Sequence[float], cycles_momentum: bool
+    run: StepColumns, values: Mapping[str, float], metric: str, facts: Mapping[str, Any]
 ) -> WholeRun:
     """A run records the first group's rates, so the others keep their initial ratios to it."""
-    if cycles_momentum or not base_lrs[0]:
+    base_lrs = facts["base_lrs"]
+    if facts["cycles_momentum"] or not base_lrs[0]:
         raise UsageError(
             "A run records only its first parameter group's learning rate, which does not describe "
             "this script's schedule. Omit --run."
         )
-    steps = len(run.lrs)
+    steps = len(run)
     rows = {
-        step: [{"lr": run.lrs[step] * base / base_lrs[0]} for base in base_lrs]
+        step: [{"lr": float(run.lr[step]) * base / base_lrs[0]} for base in base_lrs]
         for step in range(0, steps, -(-steps // 4096))
     }
-    late = run.losses[-(steps // 10) :]
+    late = run.loss[-(steps // 10) :].tolist()
     return WholeRun(
-        global_batch=run.global_batch,
+        global_batch=int(run.global_batch[0]),
         steps=steps,
         lr_factor=1.0,
-        samples=steps * run.global_batch,
+        samples=steps * int(run.global_batch[0]),
         step_seconds=math.nan,
-        value=run.values.get(metric),
+        value=values.get(metric),
         train_loss=sum(late) / len(late),
-        reported=sorted(run.values),
+        reported=sorted(values),
         schedule=RecordedSchedule.fit(rows, steps).to_dict(),
     )
 
@@ -336,39 +323,17 @@ class ScriptOption:
 
 
 def advise_from_short_runs(
-    path: Path,
-    arguments: Sequence[str],
+    measured: ScriptMeasurement,
+    directory: Path,
     *,
-    out: Path | None,
-    run: Path | None,
-    metric: str | None,
-    max_steps: int | None,
-    max_trainings: float | None,
-    time_limit: str | None,
-    deadline: str | None,
-    budget: float | None,
-    price: float | None,
+    link: str,
     local_batch: int | None,
     step_seconds: float | None,
-    link: str | None,
-    as_json: bool,
-) -> None:
-    """Measure the script, and print the table and the command. The arguments are the options."""
-    deadline_seconds = parse_duration(deadline, "--deadline") if deadline else None
-    link = link or "10gbe"
-    parse_link(link)  # Fail before the training.
-    directory = out or Path("advice") / path.stem
-    measured = measure_script(
-        path,
-        arguments,
-        directory,
-        log=partial(echo, err=True),
-        metric=metric,
-        max_steps=max_steps,
-        earlier=run and _read_run(find_run(run), path, arguments),
-        max_trainings=max_trainings or math.inf,
-        max_seconds=parse_duration(time_limit, "--time-limit") if time_limit else math.inf,
-    )
+    deadline_seconds: float | None,
+    budget: float | None,
+    price: float | None,
+) -> tuple[dict[str, Any], str]:
+    """Return the advice as JSON and as text. ``directory`` keeps the text and the schedule."""
     script, own = measured.script, measured.own
     schedule = _keep_schedule(
         directory, {**(own.schedule or {}), "default_lrs": measured.default_lrs}
@@ -412,7 +377,7 @@ def advise_from_short_runs(
         notes.append(
             f"All-reduce is slow here. `shoal advise RUN --link {link}` compares sync rules."
         )
-    if run is not None and len((own.schedule or {})["groups"]) > 1:
+    if (run := measured.earlier) is not None and len((own.schedule or {})["groups"]) > 1:
         notes.append(f"{run} recorded the first parameter group's rates. The others follow them.")
     document = {
         "headline": headline,
@@ -430,7 +395,7 @@ def advise_from_short_runs(
     table = _tabulate(list(options.values()), chosen)
     text = "\n".join([*format_verdict(headline, warnings, table, notes), "", command])
     atomic_write(directory / "advice.txt", text + "\n")
-    echo(to_json(document) if as_json else text)
+    return document, text
 
 
 def _keep_schedule(directory: Path, schedule: dict[str, Any]) -> Path:
@@ -517,7 +482,10 @@ def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[Sc
     return Table(options, columns, note="> advised, * extrapolated")
 
 
-def _read_run(directory: Path, path: Path, arguments: Sequence[str]) -> EarlierRun:
+def _read_run(
+    directory: Path, path: Path, arguments: Sequence[str]
+) -> tuple[StepColumns, dict[str, float]]:
+    """Return the steps of a finished run of the script, and the metrics of its last step."""
     run = load_run(directory)
     steps = run.steps
     command: Any = run.config.get("command", [])
@@ -541,9 +509,4 @@ def _read_run(directory: Path, path: Path, arguments: Sequence[str]) -> EarlierR
     # What follows the loop is often the test set's.
     end = max(i for i, row in enumerate(rows) if row.get("kind") == "finish")
     inside = [row for i, row in enumerate(rows) if i < end or "kind" not in row]
-    return EarlierRun(
-        global_batch=int(steps.global_batch[0]),
-        lrs=steps.lr.tolist(),
-        losses=steps.loss.tolist(),
-        values={name: value for step, name, value in list_reports(inside) if step == len(steps)},
-    )
+    return steps, {name: value for step, name, value in list_reports(inside) if step == len(steps)}
