@@ -30,23 +30,12 @@ from shoal.launcher.outputs.goal import list_reports
 from shoal.report.run import StepColumns, find_run, load_run
 from shoal.report.tables import Column, Table
 from shoal.scaling.recorded import RecordedSchedule
+from shoal.study.advise import advice, short_runs
 from shoal.study.advise.advice import (
     Forecast,
-    choose_workers,
-    format_duration,
-    format_number,
-    format_verdict,
-    list_columns,
 )
 from shoal.study.advise.short_runs import (
-    FEWEST_RATES,
-    LARGE,
-    MARGIN,
-    MOST_RATES,
-    SHORT,
     ScalingEstimate,
-    count_trainings,
-    estimate_scaling,
 )
 from shoal.study.advise.step_time import StepTime
 from shoal.study.scripts.originals import undoing_writes
@@ -117,14 +106,14 @@ def measure_script(
     """
     earlier, values = _read_run(find_run(run), path, arguments) if run else (None, {})
     own_cost = 0 if earlier else 1
-    least = own_cost + count_trainings(FEWEST_RATES)
+    least = own_cost + short_runs.count_trainings(short_runs.FEWEST_RATES)
     if max_trainings < least:
         raise UsageError(
             f"--max-trainings must be at least {least:g}, got {max_trainings:g}."
             + " An earlier --run of the script saves one." * own_cost
         )
-    spare = min((max_trainings - least) / SHORT, MOST_RATES)
-    most_rates = min(FEWEST_RATES + int(spare), MOST_RATES)
+    spare = min((max_trainings - least) / short_runs.SHORT, short_runs.MOST_RATES)
+    most_rates = min(short_runs.FEWEST_RATES + int(spare), short_runs.MOST_RATES)
     name = name_metric(metric or "loss", "evaluate")
     clock = _Clock(max_seconds, log)
     with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
@@ -135,7 +124,7 @@ def measure_script(
         log(
             f"{script.path} trains {steps:,} steps at global batch {batch}. The advice costs "
             f"{'that training and ' * own_cost}{least - own_cost:.1f} to "
-            f"{count_trainings(most_rates):.1f} times its samples in shortened runs."
+            f"{short_runs.count_trainings(most_rates):.1f} times its samples in shortened runs."
         )
         _check_kept_runs(directory, script, facts, log)
         runs = WholeRuns(server, script, directory / "runs.jsonl", name, clock.check)
@@ -151,7 +140,7 @@ def measure_script(
             train_loss=math.inf,
             schedule=flat.to_dict(),
         )
-        runs.train(start, LARGE * batch, 1, 1.0)
+        runs.train(start, short_runs.LARGE * batch, 1, 1.0)
         if earlier:
             own = _convert_run(earlier, values, name, facts)
         else:
@@ -185,10 +174,10 @@ def measure_script(
             final_loss = own.train_loss if own.value is None else own.value
             log(f"The script's own run ends at a loss of {final_loss:.4g}.")
             if not earlier:
-                seconds = count_trainings(most_rates) * own.steps * own.step_seconds
+                seconds = short_runs.count_trainings(most_rates) * own.steps * own.step_seconds
                 log(f"The shortened runs train for up to {format_time(seconds, coarse=True)}.")
             try:
-                estimate = estimate_scaling(
+                estimate = short_runs.estimate_scaling(
                     train, batch, own.steps, final_loss, most_rates=most_rates
                 )
                 break
@@ -258,9 +247,9 @@ def _check_size(script: StudiedScript, batch: int, steps: int) -> None:
             f"{script.path} trains {steps} steps, which is too few to shorten. Give it at least "
             f"{_FEWEST_STEPS}."
         )
-    if LARGE * batch > (script.samples or math.inf):
+    if short_runs.LARGE * batch > (script.samples or math.inf):
         raise UsageError(
-            f"{script.path} has {script.samples:,} samples, which is less than {LARGE} "
+            f"{script.path} has {script.samples:,} samples, which is less than {short_runs.LARGE} "
             f"times its batch of {batch}. Give it more data or a smaller batch."
         )
 
@@ -345,7 +334,7 @@ def advise_from_short_runs(
     step_time = StepTime(compute_seconds=seconds).with_link(link, script.gradient_bytes)
     options = list_options(measured, step_time, local_batch, price)
     times = {workers: option.seconds.value for workers, option in options.items()}
-    chosen = options[choose_workers(times, deadline_seconds, budget, price or 1.0)]
+    chosen = options[advice.choose_workers(times, deadline_seconds, budget, price or 1.0)]
     settings = {
         "--workers": chosen.workers,
         "--global-batch": chosen.global_batch,
@@ -363,7 +352,7 @@ def advise_from_short_runs(
     notes = [
         f"The loss is {measured.loss_name}. The script ends at {measured.final_loss:.4g}, after "
         f"{own.steps:,} steps at global batch {own.global_batch}.",
-        f"Times are modeled from {format_number(seconds)} s per step of {local_batch} samples, "
+        f"Times are modeled from {advice.format_number(seconds)} s per step of {local_batch} samples, "
         f"{'as given' if step_seconds else timing}, and "
         f"{script.gradient_bytes / 1e6:.3g} MB of gradients over --link {link}. They exclude startup "
         "and evaluation.",
@@ -393,7 +382,7 @@ def advise_from_short_runs(
         "command": command,
     }
     table = _tabulate(list(options.values()), chosen)
-    text = "\n".join([*format_verdict(headline, warnings, table, notes), "", command])
+    text = "\n".join([*advice.format_verdict(headline, warnings, table, notes), "", command])
     atomic_write(directory / "advice.txt", text + "\n")
     return document, text
 
@@ -418,7 +407,9 @@ def list_options(
             batches.setdefault(max(batch // local_batch, 1), batch)
     options: dict[int, ScriptOption] = {}
     for workers, batch in batches.items():
-        steps = Forecast(1, 1 / MARGIN, MARGIN).scale(estimate.predict_steps(batch))
+        steps = Forecast(1, 1 / short_runs.MARGIN, short_runs.MARGIN).scale(
+            estimate.predict_steps(batch)
+        )
         compute = step_time.compute_seconds * batch / (workers * local_batch)
         seconds = steps.scale(compute + step_time.communication_seconds(workers))
         hours = seconds.value * workers / 3600
@@ -437,7 +428,7 @@ def list_options(
             cost=price and hours * price,
             max_steps=length,
             lr_factor=float(f"{math.floor(factor / unit + 1e-9) * unit:.3g}"),
-            is_extrapolated=batch > LARGE * own_batch,
+            is_extrapolated=batch > short_runs.LARGE * own_batch,
         )
     return options
 
@@ -460,7 +451,7 @@ def _list_warnings(measured: ScriptMeasurement) -> list[str]:
         f"{estimate.short_rate:.3g}, and run the command again.": not estimate.is_rate_inside,
         "An eighth of the steps at a tuned rate already beat the script's loss, so the steps are "
         "extrapolated. Tune or shorten the script, and run the command again.": (
-            estimate.tuned_share < SHORT
+            estimate.tuned_share < short_runs.SHORT
         ),
         "The script seems to have several training loops. Only the first was measured, and the "
         "command trains only that.": len(_LOOP.findall(Path(measured.script.path).read_bytes()))
@@ -473,9 +464,9 @@ def _list_warnings(measured: ScriptMeasurement) -> list[str]:
 
 def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[ScriptOption]:
     columns: list[Column[ScriptOption]] = [
-        *list_columns(chosen, [], "samples"),
-        Column("worker time", lambda option: 3600 * option.worker_hours, format_duration),
-        *([Column("cost", "cost", format_number)] if chosen.cost else []),
+        *advice.list_columns(chosen, [], "samples"),
+        Column("worker time", lambda option: 3600 * option.worker_hours, advice.format_duration),
+        *([Column("cost", "cost", advice.format_number)] if chosen.cost else []),
         Column("--max-steps", "max_steps"),
         Column("--lr-factor", "lr_factor", "{:g}"),
     ]

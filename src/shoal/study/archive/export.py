@@ -17,15 +17,7 @@ from typing import Any
 from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.storage.archive import (
-    COMPLETE,
-    EXTENSION_KEY,
-    INCOMPLETE,
-    INFEASIBLE,
-    parameter_configs,
-    released_optimizer,
-    released_parameters,
-)
+from shoal.study.storage import archive
 from shoal.study.trials.records import CONFIRM, Curve
 
 
@@ -70,7 +62,7 @@ def _optimizers(study: StudyTables) -> dict[str, str]:
     """Name each curve's directory after its optimizer, or after the curve if that is ambiguous."""
     curves: Any = study.spec.get("curves", {})
     names = {
-        curve: released_optimizer(str(curves.get(curve, {}).get("optimizer", curve)))
+        curve: archive.released_optimizer(str(curves.get(curve, {}).get("optimizer", curve)))
         for curve in study.curves()
     }
     taken = list(names.values())
@@ -86,8 +78,8 @@ def _describe_search(spec: Mapping[str, Any], data: SearchData) -> dict[str, Any
     return {
         "early_stopping": not budget.get("full"),
         "train_steps": budget.get("max_steps", last) if data.end is None else data.end,
-        "parameter_configs": parameter_configs(space),
-        EXTENSION_KEY: {
+        "parameter_configs": archive.parameter_configs(space),
+        archive.EXTENSION_KEY: {
             "group": "",
             "curve": data.key.curve,
             "repeat": data.key.repeat,
@@ -100,10 +92,10 @@ def _describe_search(spec: Mapping[str, Any], data: SearchData) -> dict[str, Any
 
 def _status(curve: Curve, outcome: str | None, steps: int) -> str:
     if outcome == "diverged" or curve.diverged_at is not None:
-        return INFEASIBLE
+        return archive.INFEASIBLE
     if outcome in ("crashed", "preempted") or curve.step < steps:
-        return INCOMPLETE
-    return COMPLETE
+        return archive.INCOMPLETE
+    return archive.COMPLETE
 
 
 def _write_trial(place: Path, data: SearchData, i: int, facts: Mapping[str, Any]) -> None:
@@ -122,10 +114,10 @@ def _write_trial(place: Path, data: SearchData, i: int, facts: Mapping[str, Any]
         "trial_id": trial.id,
         "status": _status(curve, outcome, facts["train_steps"]),
         "steps": max(curve.step, 0),
-        "parameters": released_parameters(trial.parameters),
+        "parameters": archive.released_parameters(trial.parameters),
         "_internal_study_name": "/".join(str(facts[k]) for k in ("dataset", "model", "optimizer")),
         "_internal_trial_id": trial.id,
-        EXTENSION_KEY: ours,
+        archive.EXTENSION_KEY: ours,
     }
     (place / "metadata.json").write_text(json.dumps(metadata))
     measurements, bounds = _tables(curve)

@@ -29,14 +29,7 @@ from shoal.study.analysis.tables import (
     TrialRow,
     collect_searches,
 )
-from shoal.study.storage.archive import (
-    INCOMPLETE,
-    INFEASIBLE,
-    KIND,
-    list_metrics,
-    open_archive,
-    parse_space,
-)
+from shoal.study.storage import archive
 from shoal.study.storage.store import Connection, sql_identifier, sql_string
 from shoal.study.trials.records import (
     CONFIRM,
@@ -52,7 +45,7 @@ from shoal.study.trials.space import SCALES
 
 def archived_studies(directory: Path) -> list[str]:
     """List the ``[group/]dataset/model`` names in an imported archive."""
-    with open_archive(directory) as connection:
+    with archive.open_archive(directory) as connection:
         found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
     return [name for (name,) in found]
 
@@ -81,11 +74,11 @@ def read_archive(
             f"The archive has the studies {some}. Select one with --study (currently "
             f"{study or 'not given'})."
         )
-    with open_archive(directory) as connection:
+    with archive.open_archive(directory) as connection:
         facts, endings = _searches(connection, study)
         rows, diverged_at = _trials(connection, study, facts)
         columns = _read_evaluations(
-            connection, list_metrics(Path(directory, "tables")), diverged_at
+            connection, archive.list_metrics(Path(directory, "tables")), diverged_at
         )
     return collect_searches({"name": study, "curves": facts}, rows, columns, endings, goal)
 
@@ -104,7 +97,7 @@ def _searches(connection: Connection, study: str) -> tuple[Facts, dict[str, Any]
         f"WHERE study = {sql_string(study)} ORDER BY curve, global_batch, repeat"
     ).fetchall():
         entry = facts.setdefault(curve, {"optimizer": optimizer, "space_at": {}})
-        entry["space_at"][str(batch)] = parse_space(configs)
+        entry["space_at"][str(batch)] = archive.parse_space(configs)
         ours = json.loads(extra) if extra else {"end": steps or None, "state": "done"}
         key = SearchKey(curve=curve, global_batch=batch, repeat=repeat)
         endings[str(key)] = ours["state"], ours["end"], ours.get("draws", draws)
@@ -136,11 +129,13 @@ def _trials(
         outcome = ours["outcome"] if ours else _OUTCOMES.get(status)
         ended = None if outcome is None else Outcome(outcome)
         rows.append(TrialRow(trial, ours.get("attempt", ""), ours.get("engine", ""), ended, place))
-        diverged_at[place] = ours["diverged_at"] if ours else None if status == INFEASIBLE else []
+        diverged_at[place] = (
+            ours["diverged_at"] if ours else None if status == archive.INFEASIBLE else []
+        )
     return rows, diverged_at
 
 
-_OUTCOMES = {INFEASIBLE: "diverged", INCOMPLETE: "preempted"}
+_OUTCOMES = {archive.INFEASIBLE: "diverged", archive.INCOMPLETE: "preempted"}
 
 
 def _unit(
@@ -165,7 +160,7 @@ def _read_evaluations(
     """Read the evaluations of the trials in ``diverged_at``, and mark their divergence."""
     metrics: dict[str, tuple[str, str, str]] = {}
     for name in names:
-        value, kind = sql_identifier(name), sql_identifier(name + KIND)
+        value, kind = sql_identifier(name), sql_identifier(name + archive.KIND)
         metrics[name] = value, kind, f"{value} IS NOT NULL OR {kind} IS NOT NULL"
     places = f"place BETWEEN {min(diverged_at, default=0)} AND {max(diverged_at, default=-1)}"
     source = f"(SELECT *, false AS diverged FROM evaluation_rows WHERE {places})"
@@ -205,7 +200,7 @@ def analyse_archive(
     Raises:
         UsageError: The study or ``split_by`` is unknown, or no search has enough complete trials.
     """
-    metrics = list_metrics(directory / "tables")
+    metrics = archive.list_metrics(directory / "tables")
     if metrics == [TABLE_GOAL.metric]:
         if set(goals) - {TABLE_GOAL}:
             raise UsageError("A table of steps already has its goal. Omit --goal.")

@@ -37,18 +37,13 @@ from typing import Any, NamedTuple
 
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
+from shoal.study.storage import store
 from shoal.study.storage.store import (
-    COLUMNS,
     Connection,
-    list_columns,
-    open_database,
-    read_parts,
-    read_resource,
     sql_identifier,
     sql_list,
     sql_string,
     sql_types,
-    write_parquet,
 )
 
 COMPLETE, INFEASIBLE, INCOMPLETE = "COMPLETE", "INFEASIBLE", "INCOMPLETE"
@@ -305,7 +300,7 @@ def import_archive(directory: Path, out: Path, *, processes: int = 2) -> ImportR
     if not directory.is_dir():
         raise UsageError(f"Cannot import {directory}: no such directory. Pass an unpacked archive.")
     folders, problems = find_searches(directory)
-    with stage_tables(out) as tables, open_database() as (connection, scratch):
+    with stage_tables(out) as tables, store.open_database() as (connection, scratch):
         counts: Counter[str] = Counter()
         for answer in _read_all(folders, tables, scratch, processes):
             problems += [ImportProblem(*problem) for problem in answer["problems"]]
@@ -317,8 +312,8 @@ def import_archive(directory: Path, out: Path, *, processes: int = 2) -> ImportR
                 f"The archive has no readable trial{describe_first(problems)}. Restore its files or pass "
                 "another directory."
             )
-        query = f"{read_parts([str(part) for part in parts])} ORDER BY place"
-        write_parquet(connection, query, tables / "trials.parquet")
+        query = f"{store.read_parts([str(part) for part in parts])} ORDER BY place"
+        store.write_parquet(connection, query, tables / "trials.parquet")
         for part in parts:
             part.unlink()
         rows = (folder.row | {"search": number} for number, folder in enumerate(folders))
@@ -406,9 +401,9 @@ def write_table(
     """Write rows of the table "searches" or "trials" to a Parquet file. Missing keys become NULL."""
     lines = path.with_suffix(".jsonl")
     lines.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    types = sql_types(COLUMNS["archive"][table])
+    types = sql_types(store.COLUMNS["archive"][table])
     source = f"read_json({sql_string(str(lines))}, format = 'newline_delimited', columns = {types})"
-    write_parquet(connection, f"SELECT * FROM {source} ORDER BY 1", path)
+    store.write_parquet(connection, f"SELECT * FROM {source} ORDER BY 1", path)
     lines.unlink()
 
 
@@ -431,8 +426,8 @@ def list_metrics(tables: Path) -> list[str]:
     files = [str(tables / name) for name in _list_parts(tables)]
     if not files:
         return []
-    with open_database() as (connection, _):
-        names = list_columns(connection, read_parts(files))
+    with store.open_database() as (connection, _):
+        names = store.list_columns(connection, store.read_parts(files))
     return sorted(n for n in names if "/" in n and not n.endswith(KIND))
 
 
@@ -444,21 +439,21 @@ def open_archive(directory: Path) -> Iterator[Connection]:
         raise UsageError(
             f"{directory} has no tables/searches.parquet. Create it with `shoal study import`."
         )
-    with open_database() as (connection, _):
+    with store.open_database() as (connection, _):
         connection.execute(_build_views_sql(tables, prefix=f"{tables}/"))
         yield connection
 
 
 def _build_views_sql(tables: Path, prefix: str = "") -> str:
     """Return SQL that creates the views. Without a path ``prefix`` it must run in ``tables/``."""
-    view = COLUMNS["archive"]["evaluations"]
+    view = store.COLUMNS["archive"]["evaluations"]
     metrics = [
         view["one_metric"].format(
             name=sql_string(name), value=sql_identifier(name), kind=sql_identifier(name + KIND)
         )
         for name in list_metrics(tables)
     ]
-    return read_resource("archive_views.sql").format(
+    return store.read_resource("archive_views.sql").format(
         searches=sql_string(f"{prefix}searches.parquet"),
         trials=sql_string(f"{prefix}trials.parquet"),
         parts=sql_list([prefix + name for name in _list_parts(tables)]),

@@ -17,23 +17,15 @@ from typing import Any, NamedTuple
 import duckdb
 
 from shoal._support.processes import die_with_parent
+from shoal.study.storage import archive, store
 from shoal.study.storage.archive import (
     ImportProblem,
-    check_json_size,
-    describe_error,
-    read_metadata,
-    select_metric,
-    write_table,
 )
 from shoal.study.storage.store import (
     Connection,
-    fetch_count,
-    list_columns,
-    open_database,
     sql_identifier,
     sql_string,
     sql_types,
-    write_parquet,
 )
 
 BATCH_BYTES = 24 << 20
@@ -102,7 +94,7 @@ class ShardImporter:
             self._load(trials)
         self._write_evaluations(trials, self._out / f"evaluations-{name}")
         rows = [found.row for found in trials]
-        write_table(self._connection, "trials", rows, self._out / f"trials-{name}")
+        archive.write_table(self._connection, "trials", rows, self._out / f"trials-{name}")
         self.counts["trials"] += len(trials)
 
     def _read(self, path: Path, trial: int) -> _ParsedTrial | None:
@@ -111,13 +103,13 @@ class ShardImporter:
 
         file = path / "metadata.json"
         try:
-            row = read_metadata(check_json_size(file).read_bytes(), trial, warn)
+            row = archive.read_metadata(archive.check_json_size(file).read_bytes(), trial, warn)
             file = path / "measurements.csv"
             table = split_header(file.read_bytes(), warn)
             file = path / "bounds.csv"
             return _ParsedTrial(path, row, table, _read_bounds(file, warn) if row["extra"] else [])
         except (OSError, ValueError, TypeError, RecursionError) as error:
-            warn(f"{describe_error(error)}; trial skipped")
+            warn(f"{archive.describe_error(error)}; trial skipped")
             return None
 
     def _checked(self, trials: list[_ParsedTrial]) -> Iterator[_ParsedTrial]:
@@ -149,7 +141,7 @@ class ShardImporter:
 
     def _write_evaluations(self, trials: list[_ParsedTrial], path: Path) -> None:
         with_bounds = self._load_bounds(trials)
-        measured = set(filter(is_metric, list_columns(self._connection, "lines")))
+        measured = set(filter(is_metric, store.list_columns(self._connection, "lines")))
         columns = ["l.place", "CAST(l.step AS BIGINT) AS step"]
         joins = ""
         for i, metric in enumerate(sorted(measured | with_bounds)):
@@ -163,10 +155,10 @@ class ShardImporter:
                 )
                 kind = f"CASE WHEN {value} IS NULL AND b{i}.value IS NOT NULL THEN '>=' END"
                 value = f"coalesce({value}, CASE WHEN isfinite(b{i}.value) THEN b{i}.value END)"
-            columns.append(select_metric(metric, value, kind))
+            columns.append(archive.select_metric(metric, value, kind))
         query = f"SELECT {', '.join(columns)} FROM lines l{joins} ORDER BY l.place, l.step"
         self.counts["evaluations"] += self._count("count(*)")
-        write_parquet(self._connection, query, path)
+        store.write_parquet(self._connection, query, path)
 
     def _load_bounds(self, trials: list[_ParsedTrial]) -> set[str]:
         """Load the table ``bounds`` and return the metrics in it."""
@@ -181,7 +173,7 @@ class ShardImporter:
         return {metric for _, _, metric, _ in bounds}
 
     def _count(self, aggregate: str) -> int:
-        return fetch_count(self._connection, f"SELECT {aggregate} FROM lines l")
+        return store.fetch_count(self._connection, f"SELECT {aggregate} FROM lines l")
 
 
 def split_header(content: bytes, warn: Callable[[str], None]) -> MeasurementsFile:
@@ -274,7 +266,7 @@ def main(task: Path) -> None:
     """Run a task file and write the result next to it."""
     content = json.loads(task.read_text())
     die_with_parent(content["parent"])
-    with open_database() as (connection, scratch):
+    with store.open_database() as (connection, scratch):
         shard = ShardImporter(Path(content["out"]), connection, scratch)
         for search in content["searches"]:
             shard.search(*search)

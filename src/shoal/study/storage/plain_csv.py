@@ -22,44 +22,25 @@ from pathlib import Path
 
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
+from shoal.study.storage import archive, csv_rows, store
 from shoal.study.storage.archive import (
-    COMPLETE,
-    KIND,
     ImportProblem,
     ImportReport,
-    finish_import,
-    select_metric,
-    stage_tables,
-    write_table,
-)
-from shoal.study.storage.csv_rows import (
-    detect_format,
-    ends_with_newline,
-    list_empty_cells,
-    name_metrics,
-    read_rows,
-    write_plain,
 )
 from shoal.study.storage.store import (
-    COLUMNS,
     Connection,
-    fetch_count,
-    list_columns,
-    open_database,
     sql_identifier,
     sql_string,
-    with_rows,
-    write_parquet,
 )
 
 Key = tuple[str, str, int, int]
 
 _KEYS = ("study", "curve", "global_batch", "repeat")
-_OPTIONAL = COLUMNS["optional"]
+_OPTIONAL = store.COLUMNS["optional"]
 _UNNAMED = "imported"
 # Dataframe libraries write 12 as 12.0 when a column has empty cells.
 _INTEGER_COLUMNS = ("end_step", "end", "draws")
-_STATUSES: dict[str, str] = COLUMNS["statuses"]
+_STATUSES: dict[str, str] = store.COLUMNS["statuses"]
 _RELEASED = {"complete": "", "infeasible": "diverged", "incomplete": "preempted"}
 """Archive statuses as outcomes. A complete trial's outcome depends on the goal."""
 
@@ -91,7 +72,7 @@ def export_csv(study: Path, directory: Path) -> None:
             target = sql_string(str(directory / f"{stem}.csv"))
             connection.execute(f"COPY ({query}) TO {target} (FORMAT csv, HEADER)")
 
-    with_rows(study, write)
+    store.with_rows(study, write)
 
 
 def import_csv(
@@ -108,7 +89,7 @@ def import_csv(
     directory = path.parent
     trials = _by_key(directory / "trials.csv", with_trial=True)
     searches = _by_key(directory / "searches.csv", with_trial=False)
-    with stage_tables(out) as tables, open_database() as (connection, scratch):
+    with archive.stage_tables(out) as tables, store.open_database() as (connection, scratch):
         metrics, problems = _load(connection, path, scratch)
         measured = connection.execute(
             "SELECT study, curve, global_batch, repeat, trial, max(step), "
@@ -123,21 +104,21 @@ def import_csv(
         drawn = Counter(key[:4] for key in trials)
         numbers = {key: number for number, key in enumerate(sorted(drawn))}
         rows = (_build_search(k, n, searches.get(k, {}), drawn[k]) for k, n in numbers.items())
-        write_table(connection, "searches", rows, tables / "searches.parquet")
+        archive.write_table(connection, "searches", rows, tables / "searches.parquet")
         rows = (
             {"place": place, "search": numbers[key[:4]], "trial": key[4], **_build_trial(given)}
             for place, (key, given) in enumerate(sorted(trials.items()))
         )
-        write_table(connection, "trials", rows, tables / "trials.parquet")
+        archive.write_table(connection, "trials", rows, tables / "trials.parquet")
         values = _write_evaluations(connection, metrics, tables)
         report = ImportReport(
             searches=len(drawn),
             trials=len(trials),
-            evaluations=fetch_count(connection, "SELECT count(*) FROM grid"),
+            evaluations=store.fetch_count(connection, "SELECT count(*) FROM grid"),
             values=values,
             problems=[*known_problems, *problems],
         )
-        finish_import(tables, report)
+        archive.finish_import(tables, report)
     return report
 
 
@@ -175,7 +156,7 @@ def _load(
         raise UsageError(f"Cannot read measurements from {path}: no such file.")
     try:
         notes = _load_cells(connection, path, scratch)
-        names = list_columns(connection, "given")
+        names = store.list_columns(connection, "given")
         keys = _key_columns(names)
         notes += _check_keys(connection, path, names)
         used = {*_KEYS, "trial", "step", "diverged", "kind"}
@@ -185,7 +166,7 @@ def _load(
         else:
             spelled = {
                 name: theirs
-                for name, theirs in name_metrics(names).items()
+                for name, theirs in csv_rows.name_metrics(names).items()
                 if name == theirs or _is_numeric(connection, theirs)
             }
             notes += [f"read {theirs} as {n}" for n, theirs in spelled.items() if n != theirs]
@@ -193,7 +174,7 @@ def _load(
             used |= set(spelled.values())
             columns = [
                 f"CAST({sql_identifier(spelled[name])} AS DOUBLE) AS {sql_identifier(name)}, NULL::VARCHAR AS "
-                f"{sql_identifier(name + KIND)}"
+                f"{sql_identifier(name + archive.KIND)}"
                 for name in metrics
             ]
             connection.execute(
@@ -210,7 +191,7 @@ def _load(
             )
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
         raise UsageError(f"{path}: {str(error).splitlines()[0]}") from None
-    bad = fetch_count(
+    bad = store.fetch_count(
         connection, "SELECT count(*) FROM grid WHERE step IS NULL OR step < 0 OR trial IS NULL"
     )
     if bad:
@@ -220,14 +201,14 @@ def _load(
 
 def _is_numeric(connection: Connection, name: str) -> bool:
     cell = sql_identifier(name)
-    return not fetch_count(
+    return not store.fetch_count(
         connection, f"SELECT count({cell}) - count(TRY_CAST({cell} AS DOUBLE)) FROM given"
     )
 
 
 def _count_repeats(connection: Connection, keys: Sequence[str]) -> int:
     distinct = f"SELECT DISTINCT * EXCLUDE (diverged) FROM (SELECT {', '.join(keys)} FROM given)"
-    return fetch_count(
+    return store.fetch_count(
         connection, f"SELECT (SELECT count(*) FROM given) - count(*) FROM ({distinct})"
     )
 
@@ -237,14 +218,16 @@ def _check_keys(connection: Connection, path: Path, names: Sequence[str]) -> lis
     notes: list[str] = []
     is_total = f"regexp_full_match(trim({sql_identifier(names[0])}), '(?i)(grand )?totals?:?')"
     # Several such rows are a curve of that name.
-    if fetch_count(connection, f"SELECT count(*) FROM given WHERE {is_total}") == 1:
+    if store.fetch_count(connection, f"SELECT count(*) FROM given WHERE {is_total}") == 1:
         connection.execute(f"DELETE FROM given WHERE {is_total}")
         notes.append("skipped the summary row")
     count = "SELECT count(*) FROM given WHERE"
-    if bad := fetch_count(connection, f"{count} coalesce(TRY_CAST(global_batch AS BIGINT), 0) < 1"):
+    if bad := store.fetch_count(
+        connection, f"{count} coalesce(TRY_CAST(global_batch AS BIGINT), 0) < 1"
+    ):
         raise UsageError(f"{path}: found {bad} rows without a global_batch >= 1.")
     for name in ("global_batch", "trial", "step"):
-        if rounded := fetch_count(connection, f"{count} TRY_CAST({name} AS DOUBLE) % 1 <> 0"):
+        if rounded := store.fetch_count(connection, f"{count} TRY_CAST({name} AS DOUBLE) % 1 <> 0"):
             notes.append(f"rounded {name} to a whole number in {rounded} rows")
     return notes
 
@@ -258,28 +241,28 @@ def _load_cells(connection: Connection, path: Path, scratch: Path) -> list[str]:
             f"read_csv({sql_string(str(file))}, header = true, all_varchar = true, delim = ',')"
         )
         connection.execute(f"CREATE TABLE given AS SELECT * FROM {source}")
-        cells = {name: sql_identifier(name) for name in list_columns(connection, "given")}
+        cells = {name: sql_identifier(name) for name in store.list_columns(connection, "given")}
         if "global_batch" not in cells:  # DuckDB skipped the header.
             raise UsageError(f"{path}: the rows and the header differ in their number of cells.")
         cleared = (
             f"{cell} = CASE WHEN lower(trim({cell})) NOT IN "
-            f"({', '.join(map(sql_string, list_empty_cells(name)))}) THEN {cell} END"
+            f"({', '.join(map(sql_string, csv_rows.list_empty_cells(name)))}) THEN {cell} END"
             for name, cell in cells.items()
         )
         connection.execute(f"UPDATE given SET {', '.join(cleared)}")
         # Spreadsheets save an empty row as a line of separators.
         connection.execute(f"DELETE FROM given WHERE coalesce({', '.join(cells.values())}) IS NULL")
 
-    form = detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL["evaluations"])
+    form = csv_rows.detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL["evaluations"])
     warning = ""
-    if not ends_with_newline(path):
+    if not csv_rows.ends_with_newline(path):
         warning = "the last line has no newline, so its last value may be cut off"
     if form.is_plain:
         # Try DuckDB first. The slower fallback accepts more and reports line numbers.
         with contextlib.suppress(duckdb.InvalidInputException):
             load(path)
             return [warning]
-    if not write_plain(path, form, scratch / "plain.csv"):
+    if not csv_rows.write_plain(path, form, scratch / "plain.csv"):
         warning = "the last line is cut off; line skipped"
     load(scratch / "plain.csv")
     return [
@@ -310,7 +293,9 @@ def _pivot_metrics(
     found = connection.execute(
         "SELECT DISTINCT metric FROM given WHERE metric IS NOT NULL ORDER BY metric"
     ).fetchall()
-    renamed = {theirs: name for name, theirs in name_metrics([n for (n,) in found]).items()}
+    renamed = {
+        theirs: name for name, theirs in csv_rows.name_metrics([n for (n,) in found]).items()
+    }
     spelled = {renamed.get(name, str(name)): name for (name,) in found}
     metrics = sorted(spelled)
     notes += [f"read {theirs} as {name}" for name, theirs in spelled.items() if name != theirs]
@@ -322,7 +307,7 @@ def _pivot_metrics(
     for name in metrics:
         where = f"FILTER (metric = {sql_string(spelled[name])})"
         columns.append(f"any_value(value) {where} AS {sql_identifier(name)}")
-        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + KIND)}")
+        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + archive.KIND)}")
     by = ", ".join((*_KEYS, "trial", "step"))
     connection.execute(
         f"CREATE TABLE grid AS SELECT {by}, {', '.join(columns)} FROM ("
@@ -337,13 +322,13 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
     if not path.exists():
         return {}
     found: dict[tuple, dict[str, str]] = {}
-    form = detect_format(
+    form = csv_rows.detect_format(
         path, ("global_batch", "trial") if with_trial else ("global_batch",), _OPTIONAL["others"]
     )
-    is_complete = ends_with_newline(path)
-    for number, cells in read_rows(path, form):
+    is_complete = csv_rows.ends_with_newline(path)
+    for number, cells in csv_rows.read_rows(path, form):
         row = {
-            name: "" if cell.lower() in list_empty_cells(name) else cell
+            name: "" if cell.lower() in csv_rows.list_empty_cells(name) else cell
             for name, cell in zip(form.columns, cells, strict=False)
         }
         try:
@@ -411,7 +396,7 @@ def _build_trial(given: Mapping[str, str]) -> dict[str, object]:
         "diverged_at": json.loads(given.get("diverged_at", "[]")),
     }
     return {
-        "status": _STATUSES.get(given.get("status") or outcome, COMPLETE),
+        "status": _STATUSES.get(given.get("status") or outcome, archive.COMPLETE),
         "steps": int(steps) if steps else None,
         "parameters": _select_prefixed(given, "p_"),
         "extra": json.dumps(ours) if "outcome" in given else "",
@@ -424,17 +409,17 @@ def _select_prefixed(row: Mapping[str, str], start: str) -> dict[str, float]:
 
 def _write_evaluations(connection: Connection, metrics: Sequence[str], tables: Path) -> int:
     # A non-finite value can be given in the value column or in the kind column.
-    given = {name: (sql_identifier(name), sql_identifier(name + KIND)) for name in metrics}
-    columns = ", ".join(select_metric(name, *pair) for name, pair in given.items())
+    given = {name: (sql_identifier(name), sql_identifier(name + archive.KIND)) for name in metrics}
+    columns = ", ".join(archive.select_metric(name, *pair) for name, pair in given.items())
     trials, searches = (sql_string(str(tables / f"{n}.parquet")) for n in ("trials", "searches"))
     query = (
         f"SELECT t.place, g.step, {columns} FROM grid g JOIN (SELECT s.*, t.place, t.trial FROM "
         f"read_parquet({trials}) t JOIN read_parquet({searches}) s USING (search)) t "
         f"USING ({', '.join(_KEYS)}, trial) ORDER BY t.place, g.step"
     )
-    write_parquet(connection, query, tables / "evaluations-000000000.parquet")
+    store.write_parquet(connection, query, tables / "evaluations-000000000.parquet")
     counts = (f"count(*) FILTER ({v} IS NOT NULL OR {k} IS NOT NULL)" for v, k in given.values())
-    return fetch_count(connection, f"SELECT {' + '.join(counts)} FROM grid")
+    return store.fetch_count(connection, f"SELECT {' + '.join(counts)} FROM grid")
 
 
 def _escape(column: str) -> str:
