@@ -16,13 +16,11 @@ import pytest
 from shoal.errors import UsageError
 from shoal.report.html import render_figures
 from shoal.report.panels import format_tick
-from shoal.report.text import format_by_curve
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
-from shoal.study.analysis.intervals import ConfidenceInterval
+from shoal.study.analysis.intervals import ConfidenceInterval, CurveNoise
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
-from shoal.study.analysis.validation_noise import CurveNoise
 from shoal.study.pages.study import (
     build_study_figures,
     list_warnings,
@@ -33,6 +31,7 @@ from shoal.study.pages.study import (
     write_comparison,
     write_study_report,
 )
+from shoal.study.pages.text import format_by_curve
 from shoal.study.summary import check_reliability
 from shoal.study.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth

@@ -123,7 +123,7 @@ def load_run(directory: Path) -> RunData:
         events=select(*MEMBERSHIP_EVENTS, *MINOR_EVENTS),
         evaluations=select("evaluate"),
         rounds=select(*ROUND_EVENTS),
-        workers=_summarize_workers(lineage, marked, _micro_batch(config)),
+        workers=_summarize_workers(lineage, marked, config.get("micro_batch")),
         counts=_counts(summary, chain),
         notes=tuple(notes),
         decisions=select("advice", "release"),
@@ -153,11 +153,9 @@ def _read_journal(path: Path, notes: list[str]) -> list[Row]:
     if not path.exists():
         return []
     with path.open("rb") as stream:
-        stream.seek(0, 2)
-        if stream.tell():
-            stream.seek(-1, 2)
-            if stream.read(1) != b"\n":
-                notes.append(f"The last line of {path.name} is incomplete and was skipped.")
+        stream.seek(max(path.stat().st_size - 1, 0))
+        if stream.read(1) not in (b"\n", b""):
+            notes.append(f"The last line of {path.name} is incomplete and was skipped.")
     return [row for row in cast("list[object]", read(path)) if isinstance(row, dict)]
 
 
@@ -170,11 +168,6 @@ def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[
     chain = committed_rows(whole, since)
     ids = {row["row"] for row in chain}
     return chain, [row for row in whole if row["row"] in ids]
-
-
-def _micro_batch(config: Row) -> int | None:
-    value = config.get("micro_batch")
-    return value if isinstance(value, int) and value > 0 else None
 
 
 def _has_finished(events: Sequence[Row]) -> bool:
@@ -313,7 +306,7 @@ def _locate_events(events: Sequence[Row], steps: StepColumns, start: float) -> l
 
 
 def _summarize_workers(
-    rows: Iterable[Row], events: Sequence[Row], micro_batch: int | None
+    rows: Iterable[Row], events: Sequence[Row], micro_batch: object
 ) -> tuple[WorkerActivity, ...]:
     """Summarize workers in order of appearance. Sample counts require ``micro_batch``."""
     own: dict[str, list[Row]] = {}
@@ -326,7 +319,7 @@ def _summarize_workers(
         WorkerActivity(
             name=name,
             steps=len(steps),
-            samples=_count_worker_samples(steps, micro_batch) if micro_batch else None,
+            samples=_count_worker_samples(steps, micro_batch),
             spells=_find_spans(steps),
             came=came.get(name, "from the start" if to_float(steps[0]["step"]) <= 1 else "joined"),
             went=went.get(name, "present at the end"),
@@ -351,10 +344,12 @@ def _describe_membership(events: Sequence[Row]) -> tuple[dict[str, str], dict[st
     return came, went
 
 
-def _count_worker_samples(rows: Sequence[Row], micro_batch: int) -> int:
-    """Sum the worker's share of each step."""
+def _count_worker_samples(rows: Sequence[Row], micro_batch: object) -> int | None:
+    """Sum the worker's share of each step, if the run recorded its micro-batch."""
     from shoal.data.shares import shares
 
+    if not isinstance(micro_batch, int) or micro_batch < 1:
+        return None
     cuts: dict[tuple[int, int], list[int]] = {}
     total = 0
     for row in rows:
@@ -393,19 +388,16 @@ def count_samples(chain: Sequence[Row]) -> dict[str, int]:
     row has no positions.
     """
     used = repeated = missed = 0
-    spans: list[tuple[int, int]] = []
     epoch = math.nan
-    passes: list[list[tuple[int, int]]] = [spans]
+    passes: list[list[tuple[int, int]]] = []
     for row in chain:
         begin, end = to_float(row.get("from")), to_float(row.get("to"))
         if math.isnan(begin) or math.isnan(end):
             return {}
-        new_epoch = to_float(row.get("epoch")) != epoch and spans and begin < spans[-1][1]
+        if not passes or (to_float(row.get("epoch")) != epoch and begin < passes[-1][-1][1]):
+            passes.append([])
         epoch = to_float(row.get("epoch"))
-        if new_epoch:
-            spans = []
-            passes.append(spans)
-        spans.append((int(begin), int(end)))
+        passes[-1].append((int(begin), int(end)))
     for place, spans in enumerate(passes):
         reach = 0 if place else min((begin for begin, _ in spans), default=0)
         for begin, end in sorted(spans):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -122,17 +122,6 @@ def _describe_sample_use(run: RunData) -> str:
         epochs = len(set(run.steps.epoch[np.isfinite(run.steps.epoch)]))
         return "every sample used exactly once" + (" per epoch" if epochs > 1 else "")
     return f"{format_count(repeated)} samples repeated and {format_count(missed)} missed"
-
-
-def format_by_curve(places: Iterable[tuple[str, int]]) -> str:
-    """Format (curve, batch) pairs as ``nesterov at 2; sgd at 4, 8``."""
-    found: dict[str, list[int]] = {}
-    for curve, batch in places:
-        found.setdefault(curve, []).append(batch)
-    return "; ".join(
-        f"{curve} at {', '.join(f'{batch:,}' for batch in sorted(batches))}"
-        for curve, batches in sorted(found.items())
-    )
 
 
 def flatten_settings(

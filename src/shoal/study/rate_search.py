@@ -59,8 +59,11 @@ def tune(
     left = extensions
     while True:
         new = [(m, rate) for m in methods for rate in tried if rate not in scores[m]]
-        for (method, rate), score in zip(new, trials(new), strict=True):
-            scores[method][rate] = _finite(score)
+        for (method, rate), (error, loss) in zip(new, trials(new), strict=True):
+            scores[method][rate] = (
+                error if isfinite(error) else inf,
+                loss if isfinite(loss) else inf,
+            )
         best = {m: choose(found) for m, found in scores.items()}
         low = any(rate == tried[0] for rate in best.values())
         high = any(rate == tried[-1] for rate in best.values())
@@ -93,8 +96,3 @@ def search_rate(score: Callable[[float], float], rate: float, *, most: int) -> d
 
     scores = tune([None], [rate, 2 * rate], trials, extensions=most - 2).scores[None]
     return {each: value for value, each in sorted(scores.values())}
-
-
-def _finite(score: Score) -> Score:
-    error, loss = score
-    return (error if isfinite(error) else inf, loss if isfinite(loss) else inf)

@@ -11,9 +11,9 @@ import pytest
 from scipy import stats
 
 from shoal.study.analysis.compare import compare_curves
+from shoal.study.analysis.intervals import validation_noise
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
-from shoal.study.analysis.validation_noise import validation_noise
 from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import Budget, Goal, SearchKey

@@ -7,9 +7,9 @@ import math
 import numpy as np
 import pytest
 
+from shoal.study.analysis.intervals import validation_noise
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import SampleOutcomes, SearchData
-from shoal.study.analysis.validation_noise import validation_noise
 from shoal.study.trials.records import Curve, Evaluation, Measured
 from tests.study.planted import METRIC, Planted, Truth
 
@@ -90,7 +90,7 @@ def test_a_goal_in_a_loss_has_validation_noise_too(made):
 
 def test_the_measured_set_gives_the_measured_steps(made):
     """A resample that contains each sample once equals the original set."""
-    from shoal.study.analysis import validation_noise as module
+    from shoal.study.analysis import intervals as module
 
     pairs, samples = made
     for data, summary in pairs:

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
@@ -29,7 +29,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.fit import FitEstimate, TradeoffFit
 from shoal.study.analysis.intervals import (
     ConfidenceInterval,
-    PooledSpread,
+    list_log_steps,
     pooled_spread,
     rounding_sd,
 )
@@ -125,11 +125,11 @@ def compare_steps(
     places = [[*cells(one)], [*cells(two)]]
     voided = set(void)
     one, two = ([s for s in rows if s.key not in voided and not s.is_short] for rows in (one, two))
-    groups_one, groups_two = _logs(one), _logs(two)
+    groups_one, groups_two = list_log_steps(one), list_log_steps(two)
     censored = {(s.key.curve, s.key.global_batch) for s in (*one, *two) if s.steps is None}
     spread = pooled_spread([*groups_one.values(), *groups_two.values()])
     if spread is not None:
-        spread = PooledSpread(max(spread.sd, rounding_sd([*one, *two])), spread.freedom)
+        spread = spread._replace(sd=max(spread.sd, rounding_sd([*one, *two])))
     found: list[RatioComparison] = []
     for a, b in ((a, b) for a, b in itertools.product(*places) if a[1] == b[1]):
         what = f"S at {a[1]}"
@@ -140,26 +140,16 @@ def compare_steps(
             note = f"{' and '.join(missed)} did not reach the goal in every search"
             found.append(RatioComparison(what=what, note=note))
         else:
-            found.append(_compare_logs(what, groups_one[a], groups_two[b], spread))
+            difference = float(np.mean(groups_one[a]) - np.mean(groups_two[b]))
+            if spread is None:
+                note = "no batch was searched twice"
+                found.append(RatioComparison(what=what, ratio=math.exp(difference), note=note))
+                continue
+            error = spread.sd * math.sqrt(1 / len(groups_one[a]) + 1 / len(groups_two[b]))
+            found.append(
+                compare_log_difference(what, difference, error, spread.freedom, sd=spread.sd)
+            )
     return found
-
-
-def _logs(rows: Sequence[SearchSummary]) -> dict[tuple[str, int], list[float]]:
-    return {
-        place: [math.log(max(s.steps, 1)) for s in group if s.steps is not None]
-        for place, group in cells(rows).items()
-    }
-
-
-def _compare_logs(
-    what: str, one: Sequence[float], two: Sequence[float], spread: PooledSpread | None
-) -> RatioComparison:
-    difference = float(np.mean(one) - np.mean(two))
-    if spread is None:
-        note = "no batch was searched twice"
-        return RatioComparison(what=what, ratio=math.exp(difference), note=note)
-    error = spread.sd * math.sqrt(1 / len(one) + 1 / len(two))
-    return compare_log_difference(what, difference, error, spread.freedom, sd=spread.sd)
 
 
 def compare_fits(first: TradeoffFit, second: TradeoffFit) -> list[RatioComparison]:

@@ -176,9 +176,6 @@ def interval_terms(
     return terms, (density_a - density_b) / sigma, weighted_a - weighted_b
 
 
-LEVEL = 0.95
-
-
 @dataclass(frozen=True, kw_only=True)
 class FitEstimate:
     """A fitted value and its 95 % profile-likelihood interval, whose ends may be 0 or infinite."""
@@ -217,7 +214,6 @@ class TradeoffFit:
         left_out: The reason for each excluded search.
     """
 
-    curve: str
     refusal: str
     s_min: FitEstimate
     e_min: FitEstimate
@@ -279,7 +275,6 @@ def fit_curve(
     mean = {p.global_batch: m for p, m in zip(points, likelihood.mean(*best[:2]), strict=True)}
     residuals = np.array([p.log_steps - mean[p.global_batch] for p in reached])
     return TradeoffFit(
-        curve=rows[0].key.curve,
         refusal=refusal(math.exp(best.log_b_crit), batches),
         s_min=_estimate(likelihood, best, "s_min"),
         e_min=_estimate(likelihood, best, "e_min"),
@@ -342,10 +337,10 @@ def find_least_sigma(points: Sequence[FitPoint]) -> float:
     return max(0.25 * float(np.median(widths)), 1e-3) if widths else 1e-2
 
 
-def profile_threshold(count: int, level: float = LEVEL) -> float:
-    """Return the drop in twice the log-likelihood that bounds a profile interval."""
+def profile_threshold(count: int) -> float:
+    """Return the drop in twice the log-likelihood that bounds a 95 % profile interval."""
     freedom = max(count - 2, 1)
-    quantile = float(stats.t.ppf(0.5 + level / 2, freedom))
+    quantile = float(stats.t.ppf(0.975, freedom))
     return count * math.log1p(quantile**2 / freedom)
 
 

@@ -19,9 +19,11 @@ from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import (
     ConfirmationResult,
+    CurveNoise,
     RepeatedSteps,
     repeated_steps,
     summarize_confirmations,
+    validation_noise,
 )
 from shoal.study.analysis.optima import (
     BatchOptimum,
@@ -35,7 +37,6 @@ from shoal.study.analysis.optima import (
 from shoal.study.analysis.regimes import ScalingRegimes, describe_regimes, find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.analysis.validation_noise import CurveNoise, validation_noise
 from shoal.study.spec import StudySpec
 from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
 

@@ -61,10 +61,8 @@ def _as_name(value: object) -> str:
 def _optimizers(study: StudyTables) -> dict[str, str]:
     """Name each curve's directory after its optimizer, or after the curve if that is ambiguous."""
     curves: Any = study.spec.get("curves", {})
-    names = {
-        curve: archive.released_optimizer(str(curves.get(curve, {}).get("optimizer", curve)))
-        for curve in study.curves()
-    }
+    ours = {curve: str(curves.get(curve, {}).get("optimizer", curve)) for curve in study.curves()}
+    names = {curve: archive.RELEASED_OPTIMIZERS.get(name, name) for curve, name in ours.items()}
     taken = list(names.values())
     return {c: name if taken.count(name) == 1 else c for c, name in names.items()}
 
@@ -114,7 +112,9 @@ def _write_trial(place: Path, data: SearchData, i: int, facts: Mapping[str, Any]
         "trial_id": trial.id,
         "status": _status(curve, outcome, facts["train_steps"]),
         "steps": max(curve.step, 0),
-        "parameters": archive.released_parameters(trial.parameters),
+        "parameters": {
+            archive.RELEASED_PARAMETERS.get(n, n): v for n, v in trial.parameters.items()
+        },
         "_internal_study_name": "/".join(str(facts[k]) for k in ("dataset", "model", "optimizer")),
         "_internal_trial_id": trial.id,
         archive.EXTENSION_KEY: ours,

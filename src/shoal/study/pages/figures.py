@@ -31,7 +31,6 @@ from shoal.report.panels import (
     Panel,
     assign_styles,
 )
-from shoal.report.text import format_by_curve
 from shoal.study.advise.advice import Advice, advise_workers
 from shoal.study.advise.step_time import StepTime
 from shoal.study.advise.steps import select_curve
@@ -43,7 +42,7 @@ from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.regimes import format_rounded
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import cells
-from shoal.study.pages.text import describe_chart
+from shoal.study.pages.text import describe_chart, format_by_curve
 from shoal.study.trials.records import Outcome
 
 BATCH = Axis("batch (samples)", log=2)

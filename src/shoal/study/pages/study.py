@@ -14,7 +14,7 @@ from shoal._support.fs import atomic_write
 from shoal.errors import UsageError
 from shoal.report.html import require_packages, write_page
 from shoal.report.tables import MISSING, Column, Table, to_csv
-from shoal.report.text import format_by_curve, format_count, format_number
+from shoal.report.text import format_count, format_number
 from shoal.study.analysis.boundaries import BoundaryCheck
 from shoal.study.analysis.compare import RatioComparison, compare_curves
 from shoal.study.analysis.fit import FitEstimate, LackOfFit
@@ -25,7 +25,7 @@ from shoal.study.analysis.regimes import RegimeLimit, format_rounded
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.pages.figures import build_study_figures, plot_normalized, plot_saved_advice
-from shoal.study.pages.text import describe_table
+from shoal.study.pages.text import describe_table, format_by_curve
 
 _format_ratio = partial(format_number, digits=3)
 
@@ -223,7 +223,8 @@ def tabulate_fits(goal: GoalAnalysis) -> Table[str]:
 
 
 def _format_with_interval(value: float, low: float, high: float) -> str:
-    return f"{format_rounded(value)}\n({format_rounded(low)} to {format_rounded(high) if math.isfinite(high) else '…'})"
+    end = format_rounded(high) if math.isfinite(high) else "…"
+    return f"{format_rounded(value)}\n({format_rounded(low)} to {end})"
 
 
 def _format_estimate(estimate: FitEstimate) -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 from shoal.report.html import PageFigure
 from shoal.report.panels import Chart
 from shoal.report.tables import Column, ItemT, Table
+from shoal.study.analysis.grouping import group_pairs
 
 _TEXT = tomllib.loads(Path(__file__).with_name("text.toml").read_text(encoding="utf-8"))
 
@@ -29,3 +30,9 @@ def describe_table(
     """Build the table ``name``, which is also its HTML anchor."""
     words = {key: text.format(**fields) for key, text in _TEXT["tables"][name].items()}
     return Table(list(items), columns, id=name, **words)
+
+
+def format_by_curve(places: Iterable[tuple[str, int]]) -> str:
+    """Format (curve, batch) pairs as ``nesterov at 2; sgd at 4, 8``."""
+    groups = group_pairs((curve, f"{batch:,}") for curve, batch in sorted(places))
+    return "; ".join(f"{curve} at {', '.join(batches)}" for curve, batches in groups.items())

@@ -13,10 +13,10 @@ import numpy as np
 
 from shoal._support.format import format_bytes, format_duration
 from shoal.errors import UsageError
+from shoal.study.analysis.intervals import validation_noise
 from shoal.study.analysis.results import settings_of
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import read_study
-from shoal.study.analysis.validation_noise import validation_noise
 from shoal.study.confirmation import DEFAULT_CONFIRM_SEEDS
 from shoal.study.design import ASSUMED_B_CRIT, assumed_end, assumed_steps
 from shoal.study.engines.eager import estimate_state_bytes

@@ -56,8 +56,8 @@ _PARAMETERS: dict[str, str] = {
     "learning_rate_decay_steps": "decay_steps",
     "end_learning_rate_factor": "end_factor",
 }
-_RELEASED_PARAMETERS: dict[str, str] = {ours: theirs for theirs, ours in _PARAMETERS.items()}
-_OPTIMIZERS = {"heavy_ball": "momentum", "nesterov": "nesterov_momentum"}
+RELEASED_PARAMETERS: dict[str, str] = {ours: theirs for theirs, ours in _PARAMETERS.items()}
+RELEASED_OPTIMIZERS = {"heavy_ball": "momentum", "nesterov": "nesterov_momentum"}
 _SCALES = {name: f"{name.upper()}_SCALE" for name in ("linear", "log", "reverse_log")}
 _OUR_SCALES = {theirs: ours for ours, theirs in _SCALES.items()}
 KIND = " kind"
@@ -230,14 +230,6 @@ def read_metadata(content: bytes, trial: int, warn: Callable[[str], None]) -> di
     return row
 
 
-def released_parameters(parameters: Mapping[str, float]) -> dict[str, float]:
-    return {_RELEASED_PARAMETERS.get(name, name): value for name, value in parameters.items()}
-
-
-def released_optimizer(optimizer: str) -> str:
-    return _OPTIMIZERS.get(optimizer, optimizer)
-
-
 def parameter_configs(space: Mapping[str, Mapping[str, object]]) -> dict[str, object]:
     """Convert a serialized search space to the archive's ``parameter_configs``."""
     found: dict[str, object] = {}
@@ -252,7 +244,7 @@ def parameter_configs(space: Mapping[str, Mapping[str, object]]) -> dict[str, ob
             config = {"type": "DOUBLE", "scale": _SCALES[kind]}
         if kind != "discrete":
             config |= {"min_value": facts["min"], "max_value": facts["max"]}
-        found[_RELEASED_PARAMETERS.get(name, name)] = config
+        found[RELEASED_PARAMETERS.get(name, name)] = config
     return found
 
 

@@ -135,16 +135,8 @@ def read_manifest(directory: Path) -> CompactionManifest:
             return CompactionManifest()
         number, path = manifests[0]
         with contextlib.suppress(FileNotFoundError):
-            content = json.loads(path.read_text())
-            return CompactionManifest(
-                number=number, covered=content["covered"], parts=content["parts"]
-            )
+            return CompactionManifest(number=number, **json.loads(path.read_text()))
     raise ShoalError(f"The tables in {directory} changed repeatedly while being read. Try again.")
-
-
-def list_manifests(directory: Path) -> list[tuple[int, Path]]:
-    """List the manifests' numbers and paths, newest first."""
-    return list_numbered(directory / "tables", "manifest.", ".json")
 
 
 def find_uncompacted(directory: Path, covered: Mapping[str, int]) -> list[JournalRange]:
@@ -430,10 +422,6 @@ def _remove_superseded(directory: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def _names(manifest: CompactionManifest) -> set[str]:
-    return {name for names in manifest.parts.values() for name in names}
-
-
 def _remove_parts(directory: Path, names: set[str]) -> None:
     for name in names:
         (directory / "tables" / name).unlink(missing_ok=True)
@@ -452,3 +440,12 @@ def _write_temporary(path: Path, content: str) -> Path:
             fresh.unlink()
         raise
     return fresh
+
+
+def list_manifests(directory: Path) -> list[tuple[int, Path]]:
+    """List the manifests' numbers and paths, newest first."""
+    return list_numbered(directory / "tables", "manifest.", ".json")
+
+
+def _names(manifest: CompactionManifest) -> set[str]:
+    return {name for names in manifest.parts.values() for name in names}
