@@ -26,8 +26,6 @@ FAINT = "#a9b4c4"
 GRID = "#e7eaef"
 MUTED = "#6b7686"
 NARROW_BELOW = 6.0  # inches; narrower figures use the phone layout
-_FEW_TICKS = 3
-_MAX_LABEL_CHARS = 80
 SERIES = (INK, "#a6611a", "#7b5ea7", "#4d4d4d")
 
 
@@ -55,6 +53,9 @@ EVENT_STYLES: Mapping[str, EventStyle] = {
 COLORS = (INK, "#a6611a", "#00836b", "#7b5ea7", "#0069b4", "#8c6d1f")
 MARKERS = ("v", "o", "s", "D", "P", "X")
 REACHED, MISSED, DIVERGED, BEST = "#2369bd", "#c8281e", "#1b1b1b", "#f2c230"
+
+_FEW_TICKS = 3
+_MAX_LABEL_CHARS = 80
 
 
 @dataclass(frozen=True)

@@ -15,15 +15,7 @@ from shoal._support.names import format_csv
 from shoal.launcher.outputs.noise_scale import format_noise
 from shoal.report.figures import overview, sample_range
 from shoal.report.html import NARROW_INCHES, WIDE_INCHES, PageFigure, render_svg, write_page
-from shoal.report.run import (
-    COLUMNS,
-    Row,
-    RunData,
-    as_list,
-    list_finite,
-    load_run,
-    to_float,
-)
+from shoal.report.run import COLUMNS, Row, RunData, as_list, list_finite, load_run, to_float
 from shoal.report.tables import MISSING, Column, Table
 from shoal.report.text import (
     flatten_settings,

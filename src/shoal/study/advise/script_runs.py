@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from shoal._support.format import format_duration as format_time
+from shoal._support.format import format_duration
 from shoal._support.fs import atomic_write
 from shoal._support.journal import Journal, read
 from shoal.distributed.control.metric_names import name_metric
@@ -31,12 +31,8 @@ from shoal.report.run import StepColumns, find_run, load_run
 from shoal.report.tables import Column, Table
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise import advice, short_runs
-from shoal.study.advise.advice import (
-    Forecast,
-)
-from shoal.study.advise.short_runs import (
-    ScalingEstimate,
-)
+from shoal.study.advise.advice import Forecast
+from shoal.study.advise.short_runs import ScalingEstimate
 from shoal.study.advise.step_time import StepTime
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
@@ -175,7 +171,7 @@ def measure_script(
             log(f"The script's own run ends at a loss of {final_loss:.4g}.")
             if not earlier:
                 seconds = short_runs.count_trainings(most_rates) * own.steps * own.step_seconds
-                log(f"The shortened runs train for up to {format_time(seconds, coarse=True)}.")
+                log(f"The shortened runs train for up to {format_duration(seconds, coarse=True)}.")
             try:
                 estimate = short_runs.estimate_scaling(
                     train, batch, own.steps, final_loss, most_rates=most_rates

@@ -4,12 +4,10 @@ The confidence interval is a t-interval on log S over the searches. S is a minim
 over the trials of one search is invalid: it never falls below S. S_conf is the median over the
 seeds, and :mod:`shoal.study.confirmation` gives its motivation.
 
-The validation set is bootstrapped.
-Per-sample outcomes are stored near each goal. Every resample is shared by all trials, batch sizes
-and curves, and S is recomputed from it. Evaluations far from the goal are left unchanged.
-
-Because the noise is shared, it mostly shifts whole curves. Only the remainder between batch sizes
-affects the regime limits.
+The validation set is bootstrapped from the per-sample outcomes that are stored near each goal. Every
+resample is shared by all trials, batch sizes and curves, and S is recomputed from it. Evaluations
+far from the goal are left unchanged. Because the noise is shared, it mostly shifts whole curves. Only
+the remainder between batch sizes affects the regime limits.
 
 Source: Choi et al. 2019 repeat each search five times and show the range. Shallue et al. 2019 give
 no intervals.

@@ -7,32 +7,19 @@ from dataclasses import astuple, dataclass, field
 from functools import cached_property, partial
 
 from shoal.errors import UsageError
-from shoal.study.analysis import boundaries, budgets
+from shoal.study.analysis import boundaries, budgets, intervals, optima
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
-from shoal.study.analysis.budgets import (
-    BestError,
-    BudgetAudit,
-    BudgetStep,
-    ExpectedBest,
-)
+from shoal.study.analysis.budgets import BestError, BudgetAudit, BudgetStep, ExpectedBest
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.grouping import group_pairs
 from shoal.study.analysis.intervals import (
     ConfirmationResult,
     CurveNoise,
     RepeatedSteps,
-    repeated_steps,
-    summarize_confirmations,
-    validation_noise,
 )
 from shoal.study.analysis.optima import (
     BatchOptimum,
     ScalingExponent,
-    effective_lr,
-    find_optima,
-    fit_exponents,
-    learning_rate,
-    momentum_of,
 )
 from shoal.study.analysis.regimes import ScalingRegimes, describe_regimes, find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
@@ -77,7 +64,7 @@ class CurveRow:
     winner: int | None
     lr: float | None
     momentum: float | None
-    effective_lr: float | None
+    optima.effective_lr: float | None
     parameters: Mapping[str, float] = field(default_factory=dict[str, float])
     test_metric: float | None
     feasible: int
@@ -110,9 +97,9 @@ def build_row(
         steps_confirmed_by_two=result.confirmed,
         steps_confirmed=steps_confirmed,
         winner=result.winner,
-        lr=learning_rate(parameters) if has_lr else None,
-        momentum=momentum_of(parameters) if parameters else None,
-        effective_lr=effective_lr(parameters) if has_lr else None,
+        lr=optima.learning_rate(parameters) if has_lr else None,
+        momentum=optima.momentum_of(parameters) if parameters else None,
+        effective_lr=optima.effective_lr(parameters) if has_lr else None,
         parameters=parameters,
         test_metric=result.test_metric.value if result.test_metric else None,
         feasible=result.feasible,
@@ -199,18 +186,18 @@ class GoalAnalysis:
 
     @cached_property
     def optima(self) -> tuple[BatchOptimum, ...]:
-        return tuple(find_optima(self._tuned))
+        return tuple(optima.find_optima(self._tuned))
 
     @cached_property
     def exponents(self) -> dict[str, list[ScalingExponent]]:
         """The exponents fitted over all batch sizes."""
-        return fit_exponents(self._tuned)
+        return optima.fit_exponents(self._tuned)
 
     @cached_property
     def rising(self) -> dict[str, list[ScalingExponent]]:
         """The exponents fitted up to a usable B_crit, beyond which the best rate levels off."""
         limits = {curve: fit.b_crit.value for curve, fit in self.usable_fits.items()}
-        return fit_exponents(
+        return optima.fit_exponents(
             s for s in self._tuned if s.key.global_batch <= limits.get(s.key.curve, 0)
         )
 
@@ -288,7 +275,7 @@ def analyse(
     sensitivity = [
         step for data in searches for step in budgets.budget_sensitivity(data, first.goal, settings)
     ]
-    _, curve_noise = validation_noise(
+    _, curve_noise = intervals.validation_noise(
         zip(searches, first.summaries, strict=True),
         {data.key: tables.samples(data.key) for data in searches},
         settings,
@@ -323,9 +310,9 @@ def _analyse_goal(
     voided = boundaries.find_invalid_searches(summaries, parameters)
     reasons = limited | dict.fromkeys(voided, "void: the decay's length is at its lower edge")
     sound = [s for s in summaries if s.key not in voided]
-    confirmed = summarize_confirmations(confirmations, goal, sound)
+    confirmed = intervals.summarize_confirmations(confirmations, goal, sound)
     reruns = {(c.curve, c.global_batch, c.repeat): c.steps for c in confirmed}
-    cells = repeated_steps(summaries, void=voided)
+    cells = intervals.repeated_steps(summaries, void=voided)
     by_curve = group_pairs((cell.curve, cell) for cell in cells)
     fit = partial(fit_curve, edge_limited=reasons, train_samples=settings.train_samples)
     fits = {curve: fit(s for s in summaries if s.key.curve == curve) for curve in by_curve}

@@ -31,15 +31,7 @@ from shoal.study.analysis.tables import (
 )
 from shoal.study.storage import archive
 from shoal.study.storage.store import Connection, sql_identifier, sql_string
-from shoal.study.trials.records import (
-    CONFIRM,
-    TABLE_GOAL,
-    Budget,
-    Goal,
-    Outcome,
-    SearchKey,
-    Trial,
-)
+from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Budget, Goal, Outcome, SearchKey, Trial
 from shoal.study.trials.space import SCALES
 
 

@@ -38,13 +38,7 @@ from typing import Any, NamedTuple
 from shoal._support.fs import write_json
 from shoal.errors import ShoalError, UsageError
 from shoal.study.storage import store
-from shoal.study.storage.store import (
-    Connection,
-    sql_identifier,
-    sql_list,
-    sql_string,
-    sql_types,
-)
+from shoal.study.storage.store import Connection, sql_identifier, sql_list, sql_string, sql_types
 
 COMPLETE, INFEASIBLE, INCOMPLETE = "COMPLETE", "INFEASIBLE", "INCOMPLETE"
 STATUSES = (COMPLETE, INFEASIBLE, INCOMPLETE)

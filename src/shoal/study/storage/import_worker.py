@@ -18,15 +18,8 @@ import duckdb
 
 from shoal._support.processes import die_with_parent
 from shoal.study.storage import archive, store
-from shoal.study.storage.archive import (
-    ImportProblem,
-)
-from shoal.study.storage.store import (
-    Connection,
-    sql_identifier,
-    sql_string,
-    sql_types,
-)
+from shoal.study.storage.archive import ImportProblem
+from shoal.study.storage.store import Connection, sql_identifier, sql_string, sql_types
 
 BATCH_BYTES = 24 << 20
 MEMORY_LIMIT = "500MB"

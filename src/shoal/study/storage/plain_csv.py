@@ -23,15 +23,8 @@ from pathlib import Path
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
 from shoal.study.storage import archive, csv_rows, store
-from shoal.study.storage.archive import (
-    ImportProblem,
-    ImportReport,
-)
-from shoal.study.storage.store import (
-    Connection,
-    sql_identifier,
-    sql_string,
-)
+from shoal.study.storage.archive import ImportProblem, ImportReport
+from shoal.study.storage.store import Connection, sql_identifier, sql_string
 
 Key = tuple[str, str, int, int]
 
