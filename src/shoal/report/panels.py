@@ -11,7 +11,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from shoal._support.names import safe_id
 
@@ -183,14 +183,6 @@ class Axis:
             axes.set(**{f"{which}lim": self.limits})
 
 
-class Series(NamedTuple):
-    """A call of the matplotlib ``Axes`` method ``kind``."""
-
-    kind: str
-    data: tuple[Any, ...]
-    style: Mapping[str, Any]
-
-
 @dataclass
 class Panel:
     """Two axes and what is drawn on them.
@@ -198,6 +190,7 @@ class Panel:
     Attributes:
         empty: Shown if :meth:`plot` got no point.
         has_legend: Whether the panel lists its own series, instead of the chart's legend.
+        series: Calls of matplotlib's ``Axes``, as (method, arguments, keywords).
         xs: With ``ys``, the coordinates that logarithmic axes span.
     """
 
@@ -206,13 +199,13 @@ class Panel:
     title: str = ""
     empty: str = ""
     has_legend: bool = False
-    series: list[Series] = field(default_factory=list)
+    series: list[tuple[str, tuple[Any, ...], Mapping[str, Any]]] = field(default_factory=list)
     xs: list[float] = field(default_factory=list)
     ys: list[float] = field(default_factory=list)
 
     def add(self, kind: str, *data: Any, **style: Any) -> None:
         """Add any ``Axes`` call, such as ``"bar"`` or ``"axhline"``. Log axes need not span it."""
-        self.series.append(Series(kind, data, style))
+        self.series.append((kind, data, style))
 
     def plot(self, points: Iterable[tuple[float, float]], **style: Any) -> None:
         """Add a line through (x, y) points, with the keywords of ``Axes.plot``."""

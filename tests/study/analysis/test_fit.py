@@ -114,7 +114,7 @@ def test_censored_searches_pull_the_fit_up():
     whole = fit_curve(rows)
     kept_only = fit_curve([r for r in rows if not r.is_censored])
     assert whole is not None and kept_only is not None
-    assert whole.censored == len(censored)
+    assert whole.searches - kept_only.searches == len(censored)
     assert whole.e_min.value > kept_only.e_min.value
     assert abs(math.log(whole.e_min.value / 12_800)) < abs(math.log(kept_only.e_min.value / 12_800))
 
@@ -153,7 +153,7 @@ def test_short_and_edge_limited_searches_are_left_out_by_name():
         "sgd-b8-r2": "short: 7 feasible trials in 60 draws",
         str(edge): "boundary: lr at its lower side",
     }
-    assert fit.searches == 21 and fit.censored == 0
+    assert fit.searches == 21
     without = fit_curve([r for r in rows[:-1] if r.key != edge])
     assert without is not None and without.b_crit.value == fit.b_crit.value
 

@@ -186,11 +186,10 @@ class FitEstimate:
 
 @dataclass(frozen=True, kw_only=True)
 class LackOfFit:
-    """A lack-of-fit F test. ``spread`` is the sd of ln S within batch sizes."""
+    """A lack-of-fit F test. ``ratio`` is the F statistic."""
 
     ratio: float
     p_value: float
-    spread: float
 
     @property
     def is_evident(self) -> bool:
@@ -210,7 +209,7 @@ class TradeoffFit:
         rms: RMS residual of ln S over the searches that reached the goal.
         lack_of_fit: None without repeats.
         batches: Ascending batch sizes at which a search reached the goal.
-        searches: Number of searches used, including the ``censored`` ones.
+        searches: Number of searches used, including censored ones.
         left_out: The reason for each excluded search.
     """
 
@@ -223,7 +222,6 @@ class TradeoffFit:
     lack_of_fit: LackOfFit | None
     batches: tuple[int, ...]
     searches: int
-    censored: int
     left_out: Mapping[str, str] = field(default_factory=dict)
     train_samples: int | None = None
 
@@ -284,7 +282,6 @@ def fit_curve(
         lack_of_fit=_lack_of_fit(points, mean),
         batches=tuple(batches),
         searches=len(points),
-        censored=len(points) - len(reached),
         left_out=left_out,
         train_samples=train_samples,
     )
@@ -381,4 +378,4 @@ def _lack_of_fit(points: Sequence[FitPoint], mean: Mapping[int, float]) -> LackO
     squares = sum(len(v) * (float(np.mean(v)) - mean[b]) ** 2 for b, v in whole.items())
     ratio = squares / (len(whole) - 2) / spread.sd**2
     p_value = float(stats.f.sf(ratio, len(whole) - 2, spread.freedom))
-    return LackOfFit(ratio=float(ratio), p_value=p_value, spread=spread.sd)
+    return LackOfFit(ratio=float(ratio), p_value=p_value)

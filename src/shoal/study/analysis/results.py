@@ -64,7 +64,7 @@ class CurveRow:
     winner: int | None
     lr: float | None
     momentum: float | None
-    optima.effective_lr: float | None
+    effective_lr: float | None
     parameters: Mapping[str, float] = field(default_factory=dict[str, float])
     test_metric: float | None
     feasible: int

@@ -27,19 +27,16 @@ _SPLITS = ("train/", "val/", "test/")
 CUT_OFF = "the last line has no newline and may be cut off; line skipped"
 
 
-class MeasurementsFile(NamedTuple):
-    """A ``measurements.csv``: its header and its complete lines."""
-
-    header: tuple[str, ...]
-    body: bytes
-
-
 class _ParsedTrial(NamedTuple):
-    """A trial's directory, its row in the table of trials, its measurements and its bounds."""
+    """A trial's directory, its row in the table of trials, its measurements and its bounds.
+
+    ``header`` and ``body`` are the first and the other complete lines of ``measurements.csv``.
+    """
 
     path: Path
     row: dict[str, Any]
-    table: MeasurementsFile
+    header: tuple[str, ...]
+    body: bytes
     bounds: list[tuple[int, str, float]]
 
 
@@ -67,7 +64,7 @@ class ShardImporter:
             if found := self._read(Path(path, str(trial)), trial):
                 found.row.update(place=place, search=number)
                 self._batch.append(found)
-                self._batch_bytes += len(found.table.body)
+                self._batch_bytes += len(found.body)
                 if self._batch_bytes >= BATCH_BYTES:
                     self.flush()
 
@@ -98,9 +95,10 @@ class ShardImporter:
         try:
             row = archive.read_metadata(archive.check_json_size(file).read_bytes(), trial, warn)
             file = path / "measurements.csv"
-            table = split_header(file.read_bytes(), warn)
+            header, body = split_header(file.read_bytes(), warn)
             file = path / "bounds.csv"
-            return _ParsedTrial(path, row, table, _read_bounds(file, warn) if row["extra"] else [])
+            bounds = _read_bounds(file, warn) if row["extra"] else []
+            return _ParsedTrial(path, row, header, body, bounds)
         except (OSError, ValueError, TypeError, RecursionError) as error:
             warn(f"{archive.describe_error(error)}; trial skipped")
             return None
@@ -108,21 +106,21 @@ class ShardImporter:
     def _checked(self, trials: list[_ParsedTrial]) -> Iterator[_ParsedTrial]:
         for found in trials:
             try:
-                body = normalize_lines(found.table)
+                body = normalize_lines(found.header, found.body)
             except (ValueError, csv.Error) as error:
                 path = str(found.path / "measurements.csv")
                 self.problems.append(ImportProblem(path, f"{error}; trial skipped"))
                 continue
-            yield found._replace(table=found.table._replace(body=body))
+            yield found._replace(body=body)
 
     def _load(self, trials: list[_ParsedTrial]) -> None:
         """Load the raw measurements into the table ``lines``."""
         sources: list[str] = []
-        for i, header in enumerate(dict.fromkeys(found.table.header for found in trials)):
-            group = [found for found in trials if found.table.header == header]
+        for i, header in enumerate(dict.fromkeys(found.header for found in trials)):
+            group = [found for found in trials if found.header == header]
             path = self._scratch / f"{i}.csv"
             with path.open("wb") as file:
-                file.writelines(prefix_lines(one.row["place"], one.table.body) for one in group)
+                file.writelines(prefix_lines(one.row["place"], one.body) for one in group)
             columns = {"place": "INTEGER", "step": "DOUBLE"}
             columns |= {name: "DOUBLE" if is_metric(name) else "VARCHAR" for name in header[1:]}
             taken = ", ".join(sql_identifier(n) for n in columns if columns[n] != "VARCHAR")
@@ -169,7 +167,7 @@ class ShardImporter:
         return store.fetch_count(self._connection, f"SELECT {aggregate} FROM lines l")
 
 
-def split_header(content: bytes, warn: Callable[[str], None]) -> MeasurementsFile:
+def split_header(content: bytes, warn: Callable[[str], None]) -> tuple[tuple[str, ...], bytes]:
     """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
     head, end, body = content.partition(b"\n")
     try:
@@ -192,7 +190,7 @@ def split_header(content: bytes, warn: Callable[[str], None]) -> MeasurementsFil
     warnings += [f"column {name!r} is not named split/metric; skipped" for name in unknown]
     if warnings:
         warn("; ".join(warnings))
-    return MeasurementsFile(header, body)
+    return header, body
 
 
 def is_metric(column: str) -> bool:
@@ -207,20 +205,20 @@ def prefix_lines(place: int, body: bytes) -> bytes:
     return mark + body[:-1].replace(b"\n", b"\n" + mark) + b"\n"
 
 
-def normalize_lines(table: MeasurementsFile) -> bytes:
+def normalize_lines(header: tuple[str, ...], body: bytes) -> bytes:
     """Validate and rewrite each line for the fast reader. ``ValueError`` names the first bad line."""
     lines: list[str] = []
-    reader = csv.reader(io.StringIO(table.body.decode("utf-8"), newline=""))
+    reader = csv.reader(io.StringIO(body.decode("utf-8"), newline=""))
     for number, row in enumerate(reader, start=2):
         if not row:
             continue
-        if len(row) != len(table.header):
-            raise ValueError(f"line {number} has {len(row)} columns, expected {len(table.header)}")
+        if len(row) != len(header):
+            raise ValueError(f"line {number} has {len(row)} columns, expected {len(header)}")
         try:
             step = float(row[0])
             values = [
                 _number(cell) if is_metric(name) else None
-                for name, cell in zip(table.header[1:], row[1:], strict=True)
+                for name, cell in zip(header[1:], row[1:], strict=True)
             ]
         except ValueError as error:
             raise ValueError(f"line {number}: {error}") from None
