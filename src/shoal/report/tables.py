@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from operator import attrgetter, itemgetter
 from typing import Any, Generic, TypeVar
 
@@ -139,15 +139,16 @@ def to_csv(records: Iterable[object]) -> str:
 def flatten(record: Any) -> dict[str, str | int]:
     """Convert a mapping or a dataclass instance to CSV cells.
 
-    A nested mapping gets the columns ``NAME.KEY``, and a named tuple ``NAME_FIELD``.
+    A nested mapping gets the columns ``NAME.KEY``, and a named tuple or dataclass ``NAME_FIELD``.
     Other sequences are joined with semicolons.
     """
     found: dict[str, str | int] = {}
     for name, value in (record if isinstance(record, Mapping) else vars(record)).items():
         if isinstance(value, Mapping):
             found |= flatten({f"{name}.{key}": part for key, part in value.items()})
-        elif hasattr(value, "_fields"):
-            found |= flatten({f"{name}_{key}": part for key, part in value._asdict().items()})
+        elif is_dataclass(value) or hasattr(value, "_fields"):
+            parts = vars(value) if is_dataclass(value) else value._asdict()
+            found |= flatten({f"{name}_{key}": part for key, part in parts.items()})
         elif isinstance(value, (tuple, list)):
             found[name] = "; ".join(str(_format_cell(part)) for part in value)
         else:
