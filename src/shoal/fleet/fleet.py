@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from numbers import Integral
 from pathlib import Path
 from types import CodeType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
@@ -32,21 +32,20 @@ from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.plain_loop.batch_counter import BatchCounter
 from shoal.fleet.plain_loop.loop import PlainLoop
 from shoal.fleet.plain_loop.optimizer_proxy import OptimizerProxy
-from shoal.fleet.rounds.output_model import Which, check_which
-from shoal.fleet.rounds.score import LossSum, ProbeScorer
 from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.sources.fingerprint import DataCheck
 from shoal.fleet.sources.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
-from shoal.fleet.sources.shard_source import ShardSource
-from shoal.fleet.sources.source import BatchSource, EpochBatches
+from shoal.fleet.sources.source import BatchSource, EpochBatches, ShardSource
 from shoal.fleet.state import bucket_files
 from shoal.fleet.state.plain_values import make_stateful
 from shoal.fleet.state.weights import write_weights
 from shoal.fleet.step.batch_policy import BatchPolicy
-from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.sync.scoring import check_probe
+
+if TYPE_CHECKING:
+    from shoal.fleet.rounds.output_model import Which
+    from shoal.fleet.rounds.score import LossSum
 
 Collate = Callable[[list[Any]], Any]
 _OPEN_FLEETS: set[Fleet] = set()
@@ -284,14 +283,8 @@ class Fleet:
         Raises:
             UsageError: called twice in one epoch, or after :meth:`epochs` has ended.
         """
-        source = self.source(
-            dataset,
-            local_batch=local_batch,
-            micro_batch=micro_batch,
-            num_workers=num_workers,
-            collate=collate,
-            **options,
-        )
+        options |= {"num_workers": num_workers, "collate": collate}
+        source = self.source(dataset, local_batch=local_batch, micro_batch=micro_batch, **options)
         source.require_whole_steps()
         return EpochBatches(
             self._batches(source, BatchCounter(), _find_call()),
@@ -374,9 +367,7 @@ class Fleet:
         return max(self.workers, getattr(self._world, "min_workers", 1))
 
     def _count_earlier_batches(self, source: BatchSource, workers: int) -> int:
-        if isinstance(
-            self._session.executor, LocalStepExecutor
-        ):  # Only sync points count its steps.
+        if self._session.steps_alone:  # Only sync points count its steps.
             return self._index_in_epoch + 1
         steps = self._progress.step - self._progress.epoch_start_step
         return steps * -(-source.batching.count_micro_batches(workers) // workers)
@@ -745,9 +736,15 @@ class Fleet:
         self, dataset: Any, local_batch: int, collate: Collate | None, which: Which | None
     ) -> Evaluator:
         self._check_between_steps("evaluate")
-        check_which(which, self._rounds.rule if self._rounds else None)
+        self._check_which(which)
         chunk = check_count("local_batch", local_batch)
         return Evaluator(self._strategy, dataset, local_batch=chunk, collate=collate, which=which)
+
+    def _check_which(self, which: Which | None) -> None:
+        if which is not None:
+            from shoal.fleet.rounds.output_model import check_which
+
+            check_which(which, self._rounds.rule if self._rounds else None)
 
     def probe(
         self,
@@ -773,6 +770,9 @@ class Fleet:
                 "fleet.probe() has no effect with sync=AllReduce(), whose replicas are equal. Pass "
                 "shoal.init(sync=shoal.sync.Leader(...)), or remove the call."
             )
+        from shoal.fleet.rounds.score import ProbeScorer
+        from shoal.sync.scoring import check_probe
+
         if indices is not None:
             check_probe(indices, test)
         elif len(test):
@@ -817,7 +817,7 @@ class Fleet:
                 model of the kind that ``which`` names.
         """
         if self.is_primary:
-            check_which(which, self._rounds.rule if self._rounds else None)
+            self._check_which(which)
             with self.long_operation():
                 write_weights(self._strategy.output_model(which, exchange=False), Path(path))
                 bucket_files.keep(Path(path))
@@ -863,8 +863,8 @@ class Fleet:
                 self._rounds.flat.release()
             session.recorder.close()
             self._trackers.close(failed=not is_clean and not session.world.left)
-        if is_clean and self._loop.write_error:
-            raise ShoalError(f"{self._loop.write_error}. Free some space, and resume to write it.")
+        if is_clean and (write_error := self._loop.results.write_error):
+            raise ShoalError(f"{write_error}. Free some space, and resume to write it.")
 
     def _close_at_exit(self) -> None:
         try:

@@ -1,54 +1,32 @@
-"""Sync rules: the algorithms by which replicas exchange gradients or weights."""
+"""Sync rules: the algorithms by which replicas exchange gradients or weights.
 
-from shoal.sync.allreduce import AllReduce
-from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, Signals, SyncRule
-from shoal.sync.bmuf import BMUF
-from shoal.sync.diloco import DiLoCo
-from shoal.sync.downpour import Downpour
-from shoal.sync.eamsgd import EAMSGD
-from shoal.sync.easgd import EASGD
-from shoal.sync.independent import Independent
-from shoal.sync.leader import Leader
-from shoal.sync.leader_gated import LeaderGated
-from shoal.sync.local_sgd import LocalSGD
-from shoal.sync.lookahead import Lookahead
-from shoal.sync.powersgd import PowerSGD
-from shoal.sync.pulling import pull_scalings
-from shoal.sync.registry import RULES, ShippedRule, by_name
-from shoal.sync.sgp import SGP
-from shoal.sync.slowmo import SlowMo
-from shoal.sync.sparse_loco import SparseLoCo
-from shoal.sync.stacked import Stacked
-from shoal.sync.states import remap_rows, reseat
+Names are imported on first use, so an all-reduce run loads no other rule.
+"""
 
-__all__ = [
-    "BMUF",
-    "EAMSGD",
-    "EASGD",
-    "RULES",
-    "SGP",
-    "AllReduce",
-    "DiLoCo",
-    "Downpour",
-    "Event",
-    "Exchange",
-    "Independent",
-    "Leader",
-    "LeaderGated",
-    "LocalSGD",
-    "Lookahead",
-    "Outcome",
-    "PowerSGD",
-    "Pull",
-    "RuleCapabilities",
-    "ShippedRule",
-    "Signals",
-    "SlowMo",
-    "SparseLoCo",
-    "Stacked",
-    "SyncRule",
-    "by_name",
-    "pull_scalings",
-    "remap_rows",
-    "reseat",
-]
+from typing import TYPE_CHECKING
+
+from shoal._support.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from shoal.sync.allreduce import AllReduce
+    from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, Signals, SyncRule
+    from shoal.sync.bmuf import BMUF
+    from shoal.sync.diloco import DiLoCo
+    from shoal.sync.downpour import Downpour
+    from shoal.sync.eamsgd import EAMSGD
+    from shoal.sync.easgd import EASGD
+    from shoal.sync.independent import Independent
+    from shoal.sync.leader import Leader
+    from shoal.sync.leader_gated import LeaderGated
+    from shoal.sync.local_sgd import LocalSGD
+    from shoal.sync.lookahead import Lookahead
+    from shoal.sync.powersgd import PowerSGD
+    from shoal.sync.pulling import pull_scalings
+    from shoal.sync.registry import RULES, ShippedRule, by_name
+    from shoal.sync.sgp import SGP
+    from shoal.sync.slowmo import SlowMo
+    from shoal.sync.sparse_loco import SparseLoCo
+    from shoal.sync.stacked import Stacked
+    from shoal.sync.states import remap_rows, reseat
+
+__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]

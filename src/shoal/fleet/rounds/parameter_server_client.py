@@ -1,22 +1,35 @@
 """Pull from and push to the parameter server asynchronously.
 
-A client that cannot reach the primary requests a sync point, where workers choose a new one
-(:mod:`.parameter_server_failover`). It then resumes its round.
+A client that cannot reach the primary requests a sync point, where workers choose a new one.
+It then resumes its round.
 
 A push carries the positions that the server lacks, and a pull returns the server's coverage. Whichever
 workers die, the server's value and its coverage therefore include the same pushes.
 
 Updates that are not finite never reach the server. Their samples are discarded at the next sync point,
 because a sample that overflows every time would keep its epoch from ending if it were trained again.
+
+*Failover* chooses the worker that hosts the server, and recovers when it fails.
+At each sync point, the lowest staying rank becomes the primary, and the next takes a backup. A primary
+that exits in between hands the server over itself. If it is killed, the newest cached copy takes over.
+That copy can lack at most the last push of each live worker, so all resend theirs under the same sequence
+number. The pushes of a dead worker that no surviving copy has are missing from the copy's coverage, so
+their samples are trained again.
+
+Each agreement starts a new *term*. A primary that missed one sees the newer term in the supervisor's
+status rows and steps down, and the server rejects the pushes of a client that missed one.
+
+Invariant: a term has at most one primary at a time. The agreement follows from each member's
+``ServerReport`` alone, so if a peer dies during it, the others repeat it with new reports.
 """
 
 from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import replace
-from typing import Protocol
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import KW_ONLY, dataclass, replace
+from functools import partial
 
 from torch import Tensor
 
@@ -29,27 +42,169 @@ from shoal.distributed.transfer.parameter_server import (
 )
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import ExchangeFailed
-from shoal.fleet.rounds.async_leader import StatusStore
+from shoal.fleet.rounds.async_leader import AsyncRounds, StatusStore
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
-from shoal.fleet.rounds.messages import Message
+from shoal.fleet.rounds.messages import Message, ServerReport
 from shoal.fleet.rounds.parameter_server import ParameterServer
-from shoal.fleet.rounds.parameter_server_failover import ParameterServerFailover
 from shoal.fleet.rounds.transport import HttpTransport
 from shoal.sync.asynchronous import AsyncExchange
 from shoal.sync.base import Event
 from shoal.sync.scoring import finite_rows
-from shoal.sync.traffic import TransferRecord
+
+
+@dataclass(eq=False, repr=False)
+class ParameterServerFailover:
+    """One worker's side of the failover protocol.
+
+    Args:
+        connect: Opens a full-precision connection to a worker, by name and address.
+        push_again: Resends this worker's last push. May raise ExchangeFailed.
+
+    Attributes:
+        primary: The primary's name; empty before the first sync point.
+        address: The address of its weight server.
+        known_version: The newest server version that this worker knows of.
+    """
+
+    server_state: ParameterServer
+    status_store: StatusStore
+    name: str
+    _: KW_ONLY
+    connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]]
+    push_again: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.primary = ""
+        self.address = ""
+        self.known_version = 0
+        self._backups: list[tuple[str, str]] = []
+        self._agreed_in: FleetExchange | None = None
+        # Set from the loss of a primary until all pushes have been resent.
+        self._loss = ServerReport()
+
+    def forget(self) -> None:
+        """Reset after loading another worker's state."""
+        self.primary = ""
+        self.address = ""
+        self._backups = []
+        self._loss = ServerReport()
+        self.known_version = 0
+
+    def report(self) -> ServerReport:
+        """Return this worker's view of the server, for a sync point."""
+        return replace(
+            self._loss,
+            is_primary=self.server_state.is_primary,
+            term=self.server_state.term,
+            known_version=self.known_version,
+        )
+
+    @property
+    def is_demoted(self) -> bool:
+        """Whether the others have chosen a primary at a sync point that this worker missed."""
+        return any(
+            ServerReport.decode(posted.row).term > self.server_state.term
+            for posted in self.status_store.rows().values()
+        )
+
+    def agree(self, exchange: FleetExchange, *, step: int) -> tuple[Event, ...]:
+        """Choose the primary and move the server there. This collective call is safe to repeat.
+
+        The caller must confirm the exchange afterwards. After a recovery, the new primary returns a
+        ``server_lost`` event.
+        """
+        if exchange is self._agreed_in:
+            return ()
+        sync_point = exchange.sync_point
+        names = sync_point.membership.names
+        reports = ServerReport.read_all(sync_point)
+        if self.server_state.is_primary and not reports[self.name].is_primary:
+            raise ExchangeFailed("This worker became the primary after sending its report.")
+        versions = {name: one.server_version for name, one in exchange.known.items()}
+        heard = max((reports[name].known_version for name in versions), default=0)
+        stay = [name for name in names if name not in sync_point.leaving]
+        primary = stay[0] if stay else names[0]
+        newest = max(versions, key=versions.__getitem__, default=None)
+        hosts = [name for name in versions if reports[name].is_primary]
+        had = max(hosts, key=versions.__getitem__, default=None)
+        if had is not None:
+            self._loss = reports[had]  # an earlier attempt may not have resent all pushes
+        elif newest is not None:
+            self._loss = ServerReport(replaced_by=worker_number(newest), lost_version=heard)
+        self.server_state.term = 1 + max((reports[name].term for name in versions), default=0)
+        if had != primary:
+            if self.name == primary:
+                self._take_over(had or newest or primary, exchange)
+            exchange.needs_confirmation = True
+            exchange.confirm()
+            self.known_version = 0
+        self.server_state.confirm(is_primary=self.name == primary)
+        self.primary = primary
+        self.address = exchange.reports[primary].address
+        self._backups = [(n, exchange.reports[n].address) for n in stay if n != self.name]
+        events = self._replay_pushes(exchange, step)
+        if len(stay) > 1 and versions and (had != primary or versions.get(stay[1], -1) < heard):
+            exchange.needs_confirmation = True
+            if self.name == stay[1]:
+                self.server_state.take(self._fetch_state(primary, exchange))
+        if self.name == primary:
+            self.status_store.post(ServerReport(term=self.server_state.term).encode())
+        self._agreed_in = exchange
+        return events
+
+    def _take_over(self, source: str, exchange: FleetExchange) -> None:
+        is_own = source == self.name
+        view = self.server_state.view() if is_own else self._fetch_state(source, exchange)
+        assert view is not None, "a rule places its variable in init"
+        self.server_state.take(replace(view, value=view.value.cpu()), is_primary=True)
+
+    def _fetch_state(self, source: str, exchange: FleetExchange) -> ParameterServerState:
+        view = self.server_state.view()
+        assert view is not None, "every worker was given a view when it came"
+        try:
+            with self.connect(source, exchange.reports[source].address) as connection:
+                return connection.fetch(view.value)
+        except TransferError as error:
+            raise ExchangeFailed(
+                f"Could not fetch the parameter server's state from {source}: {error}"
+            ) from error
+
+    def _replay_pushes(self, exchange: FleetExchange, step: int) -> tuple[Event, ...]:
+        loss = self._loss
+        if loss.replaced_by is None:
+            return ()
+        self.push_again()
+        exchange.needs_confirmation = True
+        exchange.confirm()
+        self._loss = ServerReport()
+        if self.name != self.primary:
+            return ()
+        version = self.server_state.version
+        missing = max(0, loss.lost_version - version)
+        values = {"worker": loss.replaced_by, "version": version, "missing": missing}
+        values["visits"] = version  # the key of 0.2.0 and earlier
+        return (Event(kind="server_lost", step=step, values=values),)
+
+    def hand_over(self) -> bool:
+        """Pass the server to the first reachable backup. Return False if there is none.
+
+        Later requests to this worker are rejected, which makes their senders request a sync point.
+        """
+        if not self._backups or self.is_demoted:
+            return True
+        view = self.server_state.release()
+        if view is None:
+            return True
+        for name, address in self._backups:
+            with suppress(TransferError), self.connect(name, address) as connection:
+                connection.hand_over(view, self.server_state.term)
+                return True
+        return False
 
 
 class ServerLost(Exception):
     """The primary is unreachable or no longer hosts the parameter server."""
-
-
-class _ServerConnection(Protocol):
-    def fetch(self, like: Tensor) -> ParameterServerState: ...
-
-    def push(self, push: Push, /) -> int: ...
 
 
 class _LocalConnection:
@@ -102,7 +257,23 @@ class ParameterServerExchange(AsyncExchange):
         return self._answers[self._asked - 1]
 
 
-class ParameterServerClient:
+@dataclass
+class _LastRound:
+    """What a client keeps of its last pull and push.
+
+    Attributes:
+        pulled: The server's coverage at the pull.
+        is_open: Whether the push awaits a reply.
+        is_rejected: Whether the server drops the push.
+    """
+
+    pulled: Coverage = EMPTY
+    push: Push | None = None
+    is_open: bool = False
+    is_rejected: bool = False
+
+
+class ParameterServerClient(AsyncRounds):
     """Runs one worker's asynchronous rounds under a parameter server rule.
 
     It keeps two model-sized vectors for failover: the last value pulled and the last update pushed. The
@@ -122,8 +293,9 @@ class ParameterServerClient:
         self._rounds = rounds
         self._transport = transport
         self._name = name
-        self._token = token
-        self._idle = idle_seconds
+        self._open_connection = partial(
+            ParameterServerConnection, token=token, idle_seconds=idle_seconds
+        )
         self._server_state = rounds.server_state
         transport.server.variable = self._server_state
         rounds.server_variable = self.center
@@ -136,15 +308,12 @@ class ParameterServerClient:
         )
         # Worker names repeat after a resume, so they cannot identify clients.
         self._client = uuid.uuid4().hex[:8]
-        self._connection: _ServerConnection = _LocalConnection(self._server_state)
+        self._connection: ParameterServerConnection | _LocalConnection = _LocalConnection(
+            self._server_state
+        )
         self._pending_exchange: ParameterServerExchange | None = None
-        # The last push: its sequence number, its content, whether it awaits a reply, and whether the
-        # server drops it.
-        self._number = 0
-        self._sent: Push | None = None
-        self._is_open = False
-        self._is_rejected = False
-        self._pulled = EMPTY
+        self._number = 0  # of the last push
+        self._last = _LastRound()
         self.fetched_at = 0
         self.pushed_as = 0
         """Server versions at the last pull and after the last push."""
@@ -154,10 +323,7 @@ class ParameterServerClient:
     def forget(self) -> None:
         """Drop pending work after loading another worker's state."""
         self._pending_exchange = None
-        self._sent = None
-        self._is_open = False
-        self._is_rejected = False
-        self._pulled = EMPTY
+        self._last = _LastRound()
         self._failover.forget()
 
     def report(self) -> Message:
@@ -210,11 +376,11 @@ class ParameterServerClient:
             raise ServerLost(str(error)) from error
         self._pending_exchange = None
         rounds = self._rounds
-        if self._is_rejected or any(event.kind == "replaced" for event in events):
-            rounds.dropped |= rounds.coverage - self._pulled
+        if self._last.is_rejected or any(event.kind == "replaced" for event in events):
+            rounds.dropped |= rounds.coverage - self._last.pulled
             rounds.coverage = EMPTY
-        self._is_rejected = False
-        rounds.coverage |= self._pulled
+        self._last.is_rejected = False
+        rounds.coverage |= self._last.pulled
         return events
 
     def flush(self, names: Sequence[str]) -> tuple[Event, ...]:
@@ -225,13 +391,6 @@ class ParameterServerClient:
     def is_interrupted(self) -> bool:
         """Whether an interrupted round must finish before the weights change."""
         return self._pending_exchange is not None
-
-    def apply_arrived(self) -> tuple[Event, ...]:
-        """Do nothing, because server rounds finish before they return."""
-        return ()
-
-    def close(self) -> None:
-        """Do nothing, because connections last only one round."""
 
     @contextmanager
     def _connect_to_primary(self) -> Iterator[None]:
@@ -251,31 +410,33 @@ class ParameterServerClient:
         self.fetched_at = view.version
         self._failover.known_version = self.fetched_at
         self._server_state.cache_pull(view)
-        self._pulled = view.coverage
+        self._last.pulled = view.coverage
         return view.value
 
     def _push(self, change: Tensor) -> None:
-        self._number += not self._is_open
-        self._is_open = True
-        self._is_rejected |= not bool(finite_rows(change).all())
-        self._sent = Push(
+        self._number += not self._last.is_open
+        self._last.is_open = True
+        self._last.is_rejected |= not bool(finite_rows(change).all())
+        self._last.push = Push(
             sender=self._client,
             number=self._number,
             change=change,
             coverage=self._rounds.coverage - self._server_state.coverage,
             term=self._server_state.term,
         )
-        self.pushed_as = self._connection.push(self._sent)
+        self.pushed_as = self._connection.push(self._last.push)
         self._failover.known_version = self.pushed_as
-        self._is_open = False
+        self._last.is_open = False
 
     def _push_again(self) -> None:
         """Resend the last push after a failover. Its sequence number prevents double counting."""
-        if self._sent is None:
+        if self._last.push is None:
             return
         try:
             with self._connect_to_primary():
-                version = self._connection.push(replace(self._sent, term=self._server_state.term))
+                version = self._connection.push(
+                    replace(self._last.push, term=self._server_state.term)
+                )
         except (TransferError, PrimaryChanged) as error:
             raise ExchangeFailed(f"Could not resend the last push: {error}") from error
         self.pushed_as = version
@@ -285,17 +446,13 @@ class ParameterServerClient:
     def _connect(
         self, worker: str, address: str, *, wire: str
     ) -> Iterator[ParameterServerConnection]:
-        connection = ParameterServerConnection(
-            address, self._token, wire=wire, idle_seconds=self._idle
-        )
+        connection = self._open_connection(address, wire=wire)
         try:
             yield connection
         finally:
             connection.close()
             ends = worker_number(self._name), worker_number(worker)
-            traffic = self._rounds.traffic
-            traffic.add(TransferRecord(kind="push", workers=ends, size=connection.pushed_bytes))
-            traffic.add(
-                TransferRecord(kind="fetch", workers=ends[::-1], size=connection.fetched_bytes)
-            )
-            self._transport.count_connection(connection)
+            sent, received = connection.pushed_bytes, connection.fetched_bytes
+            self._rounds.traffic.record("push", ends, sent)
+            self._rounds.traffic.record("fetch", ends[::-1], received)
+            self._transport.add(sent=sent, received=received, socket=connection.socket.sent_bytes)

@@ -1,20 +1,23 @@
-"""Device placement, memory layout and mixed precision."""
+"""Device placement, memory layout and mixed precision.
+
+Dynamic loss scaling for float16 has the defaults of ``torch.amp.GradScaler``.
+"""
 
 from __future__ import annotations
 
-import copy
 import ctypes
-import dataclasses
 import logging
 import sys
-from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from shoal._support.torch_internals import input_metadata_of
-from shoal.errors import UsageError
+from shoal._support.trees import map_children, map_tensors
+from shoal.errors import DivergedError, UsageError
 from shoal.fleet.step.overrides import MethodOverrides
 
 logger = logging.getLogger(__name__)
@@ -22,6 +25,8 @@ logger = logging.getLogger(__name__)
 AUTOCAST_DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _ENTRY_POINTS = ("forward", "training_step", "validation_step", "test_step", "predict_step")
 _MATMUL_NODES = ("AddmmBackward", "MmBackward", "ConvolutionBackward")
+_GROWTH_INTERVAL_STEPS = 2000
+_SMALLEST, _LARGEST = 2.0**-24, 2.0**64
 
 
 def to_device(batch: Any, device: torch.device) -> Any:
@@ -32,7 +37,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
         return batch.to(device, non_blocking=True)
     if callable(move := getattr(batch, "to", None)):
         return move(device)
-    return _map_children(lambda child: to_device(child, device), batch)
+    return map_children(lambda child: to_device(child, device), batch)
 
 
 def upload(values: Sequence[float] | Tensor, target: Tensor) -> None:
@@ -112,10 +117,13 @@ def install_autocast(
     Parameters, gradients and their reduction keep their dtype.
     """
 
+    def to_float32(tensor: Tensor) -> Tensor:
+        return tensor.float() if tensor.dtype == dtype else tensor
+
     def run(module: nn.Module, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with torch.autocast(device_type, dtype=dtype):
             output = method(*args, **kwargs)
-        return _to_float32(output, dtype)
+        return map_tensors(to_float32, output)
 
     for name in _ENTRY_POINTS:
         if callable(getattr(type(model), name, None)):
@@ -158,38 +166,22 @@ def walk_graph(loss: Tensor) -> Iterator[Any]:
             yield node
 
 
-def _to_float32(value: Any, dtype: torch.dtype) -> Any:
-    if isinstance(value, Tensor):
-        return value.float() if value.dtype == dtype else value
-    return _map_children(lambda child: _to_float32(child, dtype), value)
+@dataclass(frozen=True)
+class LossScale:
+    """The factor on the loss, and the number of steps since it last changed."""
 
+    value: float = 2.0**16
+    good_steps: int = 0
 
-def _map_children(function: Callable[[Any], Any], value: Any) -> Any:
-    """Apply ``function`` to the items of a container, keeping its type. Return other values as is."""
-    kind: Any = type(value)
-    if isinstance(value, Mapping):
-        items = {key: function(item) for key, item in value.items()}
-        if kind is dict:
-            return items
-        if not isinstance(value, MutableMapping):
-            try:
-                return kind(items)
-            except TypeError:
-                return items
-        fields = getattr(kind, "__dataclass_fields__", None)
-        if fields is not None and all(key in fields for key in items):
-            return kind(**items)  # torch.compile can trace this for a transformers ModelOutput.
-        mapping = copy.copy(value)
-        for key, item in items.items():
-            mapping[key] = item
-        return mapping
-    if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return kind(*[function(item) for item in value])
-    if isinstance(value, (list, tuple)):
-        return kind([function(item) for item in value])
-    if dataclasses.is_dataclass(kind):
-        instance = copy.copy(value)
-        for field in dataclasses.fields(kind):
-            object.__setattr__(instance, field.name, function(getattr(value, field.name)))
-        return instance
-    return value
+    def update(self, *, overflowed: bool) -> LossScale:
+        """Return the next step's scale, or raise DivergedError if no scale helps."""
+        if overflowed and self.value <= _SMALLEST:
+            raise DivergedError(
+                f"The gradients are not finite even with a loss scale of {self.value:.1g}. Use "
+                'precision="bf16" or "fp32", or a smaller lr (with keep_lr=False when resuming).'
+            )
+        if overflowed:
+            return LossScale(self.value / 2)
+        if self.good_steps + 1 == _GROWTH_INTERVAL_STEPS:
+            return LossScale(min(self.value * 2, _LARGEST))
+        return LossScale(self.value, self.good_steps + 1)

@@ -26,6 +26,7 @@ from shoal.launcher.membership.restart_policy import (
     classify_exit,
 )
 from shoal.launcher.outputs.writer import RunOutputs
+from shoal.launcher.texts import explain
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import WorkerGroup
@@ -40,10 +41,6 @@ _OUT_OF_MEMORY = re.compile(r"MemoryError|out of memory|can't allocate memory", 
 _MEMORY_ADVICE = (
     "To use less memory at the same batch size, pass micro_batch=N to fleet.batches, which then "
     "accumulates gradients over passes of N samples. With a trainer, use its gradient accumulation."
-)
-_MISSING_RESULTS = (
-    "The last checkpoint, the final model or the script's own output may be missing. Use --resume "
-    "to write them."
 )
 
 
@@ -102,15 +99,9 @@ class RunShutdown:
             m.code == RESUMABLE and m.exited_at is not None and m.exited_at >= since
             for m in members
         ):
-            self.message = self.message or (
-                "Some workers were killed before they had left, so the final checkpoint may be "
-                "missing. --resume uses the last complete one. Raise --drain-seconds to wait longer."
-            )
+            self.message = self.message or explain("some_killed_early")
             return code
-        self.message = self.message or (
-            "Workers were killed before they could leave gracefully. Use --resume to "
-            "continue from the last checkpoint."
-        )
+        self.message = self.message or explain("all_killed_early")
         return self._forced_exit_code
 
 
@@ -142,7 +133,7 @@ class ExitHandler:
 
     def pending_restarts(self, now: float) -> int:
         """Return the number of restarts that are still backing off."""
-        if self.registry.is_ending:
+        if self.registry.state.is_ending:
             self._restart_times.clear()
         self._restart_times = [due for due in self._restart_times if due > now]
         return len(self._restart_times)
@@ -155,7 +146,7 @@ class ExitHandler:
 
     def fail(self, code: int, message: str) -> None:
         """Stop the run with this exit code and message, unless it has already failed."""
-        if not self.shutdown.fail(code, message, already_stopping=self.registry.stopping):
+        if not self.shutdown.fail(code, message, already_stopping=self.registry.state.stopping):
             return
         seconds = self.config.drain_seconds if code == RESUMABLE else FAILURE_DRAIN_SECONDS
         self.stop(code, min(seconds, self.config.drain_seconds))
@@ -201,8 +192,7 @@ class ExitHandler:
         if model_error:
             self._missing_model = (
                 time.time() - _CLOCK_SLACK_SECONDS,
-                f"{model_error}. If the disk is full, free some space and use --resume. If safetensors "
-                "cannot store the model, have the script write that file itself.",
+                explain("model_unwritable", model_error=model_error),
             )
         elif model_error is not None:
             self._missing_model = None
@@ -215,7 +205,7 @@ class ExitHandler:
 
     def on_local_exit(self, member: WorkerRecord, code: int, now: float) -> None:
         registry, log = self.registry, self.outputs.log_path(member.name)
-        stopping = registry.stopping
+        stopping = registry.state.stopping
         training = [m.name for m in registry.alive() if m.is_training]
         others_train = bool(training) and member.name not in self._has_script_error
         decision = classify_exit(
@@ -239,7 +229,7 @@ class ExitHandler:
             registry.grow(-1)
         if decision.stop_code is not None:
             self.fail(decision.stop_code, last_line(log))
-        elif registry.finished and decision.reason in ("crash", "killed", "hang"):
+        elif registry.state.finished and decision.reason in ("crash", "killed", "hang"):
             self._fail_after_finish(member, decision)
         elif decision.replace and not stopping:
             # Workers that are too few to train only wait for this one's replacement.
@@ -270,45 +260,33 @@ class ExitHandler:
         if self.registry.another_group_trains(member):
             return
         if alone or member.group is not None:  # otherwise a local worker reports it in detail
-            self.fail(
-                FAILURE,
-                f"{member.name} on {member.host} hit a non-finite loss. See its log on that "
-                "machine.",
-            )
+            self.fail(FAILURE, explain("remote_divergence", member=member))
 
     def _check_remote_results(self, member: WorkerRecord) -> None:
         """Fail a finished run if a remote script raised or the writer of the results was lost."""
         code = member.code or SUCCESS
-        if not self.registry.finished or code in (SUCCESS, RESUMABLE):
+        if not self.registry.state.finished or code in (SUCCESS, RESUMABLE):
             return
         has_raised = code > 0 and member.name in self._past_loop
         if (has_raised or member.name in self._writers) and self.shutdown.exit_code is None:
-            message = (
-                f"{member.name} on {member.host} exited with code {code} after training finished. See "
-                f"its log on that machine. {_MISSING_RESULTS}"
-            )
+            message = explain("remote_exit_after_finish", member=member, code=code)
             self.shutdown.fail(FAILURE, message, already_stopping=False)
 
     def on_last_exit(self) -> None:
         """Fail a run that lacks its final model, or whose last worker failed on another machine."""
         registry = self.registry
-        if registry.stopping:
+        if registry.state.stopping:
             return
         last = max(registry.members(), key=lambda member: member.exited_at or 0.0)
-        if last.host and last.code and not registry.finished:
+        if last.host and last.code and not registry.state.finished:
             self.fail(
                 RESUMABLE if last.code < 0 or last.code == RESUMABLE else FAILURE,
-                f"The last worker, {last.name} on {last.host}, exited with code {last.code} before "
-                "training finished. See its log on that machine, and continue with --resume.",
+                explain("last_worker_failed", last=last),
             )
         members = registry.members()
         copies = sum(m.code == SUCCESS and m.leave_requested_at is None for m in members)
         if copies > 1 and all(m.connected_at is None for m in members):
-            self.fail(
-                FAILURE,
-                f"The script never called shoal.init, so {copies} workers each ran all of it and may "
-                "have overwritten each other's files. Port it, or run it with --workers 1.",
-            )
+            self.fail(FAILURE, explain("never_initialized", copies=copies))
         if self._missing_model is not None and self.shutdown.exit_code is None:
             since, message = self._missing_model
             with contextlib.suppress(OSError):  # the script may have written the file itself
@@ -323,7 +301,7 @@ class ExitHandler:
         fields.update(member.group_field)
         if member.code is not None and member.code < 0:
             fields["signal"] = _SIGNAL_NAMES.get(-member.code, f"signal {-member.code}")
-        if not self.registry.is_ending and self._survivors.counts(member, reason):
+        if not self.registry.state.is_ending and self._survivors.counts(member, reason):
             fields["survivor"] = True
         self.outputs.record(
             "worker_exited",
@@ -335,26 +313,18 @@ class ExitHandler:
         )
         ran_alone = member.code == SUCCESS or member.killed == "hang"
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
-            if member.code == SUCCESS and self.registry.ever_committed:
+            if member.code == SUCCESS and self.registry.state.ever_committed:
                 self._report_exit_in_setup(member)
             elif not self._warned_no_init:
                 self._warned_no_init = True
-                self.outputs.note(
-                    f"Warning: {member.name} ended without calling shoal.init, so nothing it trained "
-                    "was synchronized or checkpointed. Call shoal.init(model, optimizer) and train "
-                    "with fleet.batches, fleet.backward and fleet.step."
-                )
+                self.outputs.note(explain("ended_without_init", name=member.name))
 
     def _report_exit_in_setup(self, member: WorkerRecord) -> None:
         """Explain a later worker whose script ended before ``shoal.init``, although others have trained."""
         log = self.outputs.log_path(member.name)
         output = "in its log on that machine" if member.host else last_line(log)
-        text = (
-            f"{member.name} exited with code 0 before it reached shoal.init, so it did not join. A "
-            "replacement runs the script's set-up again, including rank 0's, so that code must accept "
-            f"the files of the running job. Its last output: {output}"
-        )
-        if len(self.registry.active()) < self.config.minimum and not self.registry.finished:
+        text = explain("exit_in_setup", name=member.name, output=output)
+        if len(self.registry.active()) < self.config.minimum and not self.registry.state.finished:
             self.fail(FAILURE, text)  # The others write a checkpoint instead of waiting.
         else:
             self.outputs.note(text)
@@ -370,10 +340,7 @@ class ExitHandler:
             message = last_traceback(self.outputs.log_path(member.name))
         elif member.name in self._writers or not self._succeeded:
             how = "hung" if decision.reason == "hang" else "was killed"
-            message = (
-                f"{member.name} {how} after training finished but before its script did. "
-                f"{_MISSING_RESULTS}"
-            )
+            message = explain("lost_after_finish", name=member.name, how=how)
         else:
             return
         self.shutdown.fail(FAILURE, message, already_stopping=False)
@@ -417,7 +384,7 @@ class ExitHandler:
     ) -> None:
         registry, config = self.registry, self.config
         give_up = is_unrecoverable or self._policy.is_script_broken(
-            by_exception=decision.is_crash, ever_committed=registry.ever_committed
+            by_exception=decision.is_crash, ever_committed=registry.state.ever_committed
         )
         self._max_commits = max([self._max_commits, *(m.commits for m in registry.members())])
         due = self._schedule_restart(member, decision, now)
@@ -426,7 +393,11 @@ class ExitHandler:
             self.outputs.record("respawn", worker=member.name, delay_seconds=due - now)
             return
         registry.grow(-1)
-        if not give_up and registry.ever_committed and len(registry.active()) >= config.minimum:
+        if (
+            not give_up
+            and registry.state.ever_committed
+            and len(registry.active()) >= config.minimum
+        ):
             self.outputs.note(f"{member.name} is not replaced: too many failures (--max-restarts).")
         elif decision.is_crash:
             traceback = last_traceback(self.outputs.log_path(member.name))
@@ -435,8 +406,7 @@ class ExitHandler:
             code = FAILURE if decision.reason == "diverged" else RESUMABLE
             self.fail(code, last_line(self.outputs.log_path(member.name)))
         else:
-            why = why or (
-                f"Workers were killed more often than --max-restarts {config.max_restarts} "
-                f"allows. The system may have killed them for lack of memory. {_MEMORY_ADVICE}"
+            why = why or explain(
+                "killed_too_often", limit=config.max_restarts, advice=_MEMORY_ADVICE
             )
-            self.fail(RESUMABLE if registry.ever_committed else FAILURE, why)
+            self.fail(RESUMABLE if registry.state.ever_committed else FAILURE, why)

@@ -26,7 +26,7 @@ from shoal._support.fs import atomic_write
 from shoal._support.journal import Journal, read
 from shoal.distributed.control.metric_names import name_metric
 from shoal.errors import ResumableStop, UsageError
-from shoal.launcher.outputs.goal import list_reports
+from shoal.launcher.outputs.summary import list_reports
 from shoal.report.run import StepColumns, find_run, load_run
 from shoal.report.tables import Column, Table
 from shoal.scaling.recorded import RecordedSchedule
