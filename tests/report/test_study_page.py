@@ -15,26 +15,23 @@ import pytest
 
 from shoal.errors import UsageError
 from shoal.report.html import render_figures
-from shoal.report.plotting import format_tick
-from shoal.report.text import format_by_curve
+from shoal.report.panels import format_tick
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
-from shoal.study.analysis.intervals import ConfidenceInterval
+from shoal.study.analysis.intervals import ConfidenceInterval, CurveNoise
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
-from shoal.study.analysis.validation_noise import CurveNoise
 from shoal.study.pages.study import (
     build_study_figures,
     list_warnings,
-    write_comparison,
-    write_study_report,
-)
-from shoal.study.pages.tables import (
     tabulate_fits,
     tabulate_ranges,
     tabulate_steps,
     tabulate_validation_noise,
+    write_comparison,
+    write_study_report,
 )
+from shoal.study.pages.text import format_by_curve
 from shoal.study.summary import check_reliability
 from shoal.study.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
@@ -74,7 +71,6 @@ def study() -> StudyAnalysis:
         planted.settings,
         name="planted <study>",
         parameters=planted.parameters,
-        resamples=0,
     )
 
 
@@ -86,9 +82,7 @@ def full() -> StudyAnalysis:
         repeats=1,
         budget=Budget(feasible=8, draws=30, steps=1000, full=True),
     )
-    return analyse(
-        planted.tables(), planted.settings, name="full", parameters=planted.parameters, resamples=0
-    )
+    return analyse(planted.tables(), planted.settings, name="full", parameters=planted.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -338,7 +332,7 @@ def test_boundary_optima_produce_warnings(study: StudyAnalysis):
     }
     changed = replace(study, goals=(replace(study.main, edges=flagged), *study.goals[1:]))
     assert any("boundary of their range: sgd at 1, 4." in note for note in list_warnings(changed))
-    assert changed.exit_status == 3
+    assert changed.main.at_boundary
     reported = "\n".join(check_reliability(changed))
     assert "sgd at batch 4: boundary: lr at its upper side" in reported
     assert "sgd at batch 1: boundary: lr at its lower side" in reported and "recenter" in reported
@@ -397,7 +391,7 @@ def test_a_study_without_any_result_still_has_its_page(tmp_path: Path):
         repeats=1,
         budget=Budget(feasible=6, draws=20, steps=60),
     )
-    found = analyse(planted.tables(), planted.settings, parameters=planted.parameters, resamples=0)
+    found = analyse(planted.tables(), planted.settings, parameters=planted.parameters)
     text = write_study_report(found, tmp_path).read_text()
     assert "No search reached the goal within" in text
 

@@ -50,6 +50,8 @@ class Column(Generic[ItemT]):
 class Table(Generic[ItemT]):
     """One row per item. All columns but the first are right-aligned. ``id`` is the HTML anchor.
 
+    The first column and those whose titles are in ``keys`` identify a row.
+
     Example:
         >>> columns = [Column("name", str), Column("letters", len, "{:.1f}")]
         >>> Table(["sgd", "adam"], columns).lines()
@@ -61,6 +63,7 @@ class Table(Generic[ItemT]):
     title: str = ""
     note: str = ""
     id: str = ""
+    keys: Sequence[str] = ()
 
     @staticmethod
     def of_rows(
@@ -68,13 +71,13 @@ class Table(Generic[ItemT]):
         rows: Iterable[Sequence[Any]],
         format: Callable[[Any], str] = str,
         missing: str = MISSING,
-        **words: str,
+        **fields: Any,
     ) -> Table[Sequence[Any]]:
-        """Build a table from rows of values. ``words`` are its title, note and id."""
+        """Build a table from rows of values. ``fields`` are its title, note, id and keys."""
         columns: list[Column[Any]] = [
             Column(name, itemgetter(i), format, missing) for i, name in enumerate(head)
         ]
-        return Table(list(rows), columns, **words)
+        return Table(list(rows), columns, **fields)
 
     @property
     def head(self) -> list[str]:
@@ -94,7 +97,7 @@ class Table(Generic[ItemT]):
         """Render the title, the table and the note for a terminal of ``width`` columns.
 
         No value is cut. If the table is too wide, column titles wrap, the widest first. If it still
-        is, the columns continue in further blocks, which repeat the first column.
+        is, the columns continue in further blocks, which repeat those that identify a row.
         """
         rows = [[escape_controls(cell.replace("\n", " ")) for cell in row] for row in self.rows]
         cells = [[row[i] for row in rows] for i in range(len(self.columns))]
@@ -108,7 +111,7 @@ class Table(Generic[ItemT]):
         for i in range(1, len(widths)):
             used = sum(widths[k] + len(_GAP) for k in blocks[-1])
             if width is not None and len(blocks[-1]) > 1 and used + widths[i] > width:
-                blocks.append([0])
+                blocks.append([k for k in range(i) if not k or self.head[k] in self.keys])
             blocks[-1].append(i)
         lines = _wrap(self.title, width)
         for block in blocks:
@@ -119,9 +122,6 @@ class Table(Generic[ItemT]):
                 right = [cell.rjust(widths[i]) for cell, i in zip(rest, block[1:], strict=True)]
                 lines.append(_GAP.join([first.ljust(widths[0]), *right]).rstrip())
         return lines + _wrap(self.note, width)
-
-    def csv(self) -> str:
-        return format_csv([self.head, *(map(_format_cell, row) for row in self.values)])
 
 
 def _wrap(text: str, width: int | None) -> list[str]:

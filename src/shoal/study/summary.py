@@ -12,8 +12,8 @@ from typing import Any
 
 from shoal.errors import UsageError
 from shoal.study.analysis.boundaries import RangeLocation
-from shoal.study.analysis.fit import RESAMPLES, TradeoffFit
-from shoal.study.analysis.noise_scale import NoiseScale
+from shoal.study.analysis.fit import TradeoffFit
+from shoal.study.analysis.noise_scale import NoiseScale, noise_scale_of_winner
 from shoal.study.analysis.regimes import ScalingRegimes
 from shoal.study.analysis.results import (
     GoalAnalysis,
@@ -29,6 +29,7 @@ from shoal.study.directory import StudyDirectory
 from shoal.study.execution.extension import FinishedSearches
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study
+from shoal.study.storage.store import compact
 from shoal.study.storage.user_results import BATCH_DOUBT, STEP_DOUBT
 from shoal.study.trials.records import TABLE_GOAL, Goal, SearchKey
 
@@ -47,7 +48,7 @@ class StudySummary:
     @property
     def not_to_be_used(self) -> bool:
         """Whether an optimum is at a boundary, which makes the result unreliable."""
-        return self.analysis.exit_status != 0
+        return bool(self.analysis.main.at_boundary)
 
     def lines(self, report: Path) -> list[str]:
         """Format the findings, the warnings and the report's path as lines of text."""
@@ -122,8 +123,6 @@ def summarize_study(
     Raises:
         UsageError: There are no measurements, or an optional dependency is missing.
     """
-    from shoal.study.storage.compaction import compact
-
     compact(directory.path)
     directory, spec, analysis = load_analysis(directory.path, goals=goals)
     scales = noise_scales(spec, analysis) if noise_scale else None
@@ -144,8 +143,6 @@ def noise_scales(spec: StudySpec, analysis: StudyAnalysis) -> dict[str, NoiseSca
     Raises:
         UsageError: No such curve reached the first goal.
     """
-    from shoal.study.analysis.noise_scale import noise_scale_of_winner
-
     found: dict[str, NoiseScale] = {}
     for name, curve in spec.curves.items():
         reached = [s for s in analysis.main.winners_of(name) if s.steps]
@@ -337,7 +334,6 @@ def load_for_comparison(
     studies: Sequence[str] = (),
     trials: int | None = None,
     train_samples: Sequence[int] = (),
-    resamples: int = RESAMPLES,
 ) -> dict[str, StudyAnalysis]:
     """Analyze several studies and archives for comparison.
 
@@ -367,9 +363,9 @@ def load_for_comparison(
         )
     found = [(path, load_analysis(path, goals=goals)[2]) for path in paths if not is_archive(path)]
     if trials is None and imported:
-        counted = [study for _, study in found] + [load(resamples=0) for _, load in imported]
+        counted = [study for _, study in found] + [load() for _, load in imported]
         trials = min(study.settings.budget.feasible for study in counted)
-    found += [(path, load(trials=trials, resamples=resamples)) for path, load in imported]
+    found += [(path, load(trials=trials)) for path, load in imported]
     found.sort(key=lambda entry: paths.index(entry[0]))
     names = [study.name for _, study in found]
     return {

@@ -18,8 +18,7 @@ from shoal.study.analysis.budgets import (
 from shoal.study.analysis.results import analyse
 from shoal.study.analysis.search_summary import summarise
 from shoal.study.analysis.tables import StudyTables
-from shoal.study.pages.study import list_warnings
-from shoal.study.pages.tables import tabulate_late_divergence
+from shoal.study.pages.study import list_warnings, tabulate_late_divergence
 from shoal.study.trials.records import Budget, Curve, Outcome
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth
 
@@ -88,7 +87,6 @@ def test_late_divergence_excludes_only_that_trial(tables):
         StudyTables.of([changed, *others]),
         FULL.settings,
         parameters=FULL.parameters,
-        resamples=0,
     )
     values = {e.key: e.value for e in found.best_errors if e.unit == "steps"}
     assert values.keys() == {data.key for data in tables} and None not in values.values()

@@ -15,8 +15,8 @@ from shoal.study.analysis.compare import (
     compare_fits,
     compare_log_difference,
     compare_steps,
+    explain_unequal_budgets,
     repeats_needed,
-    require_equal_budgets,
 )
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.search_summary import AnalysisSettings
@@ -109,13 +109,13 @@ def test_unequal_budgets_are_refused():
     base = AnalysisSettings(
         goals=goal, budget=Budget(feasible=20, draws=40, steps=100), grid=(0, 1)
     )
-    require_equal_budgets(base, base)
-    with pytest.raises(UsageError, match="20 and 40 trials"):
-        require_equal_budgets(base, replace(base, budget=Budget(feasible=40, draws=40, steps=100)))
-    with pytest.raises(UsageError, match="max_steps"):
-        require_equal_budgets(base, replace(base, budget=Budget(feasible=20, draws=40, steps=200)))
-    with pytest.raises(UsageError, match="grid"):
-        require_equal_budgets(base, replace(base, grid=(0, 2)))
+    assert not explain_unequal_budgets(base, base)
+    for change, reason in (
+        ({"budget": Budget(feasible=40, draws=40, steps=100)}, "20 and 40 trials"),
+        ({"budget": Budget(feasible=20, draws=40, steps=200)}, "max_steps"),
+        ({"grid": (0, 2)}, "grid"),
+    ):
+        assert reason in explain_unequal_budgets(base, replace(base, **change))
 
 
 def test_a_censored_side_has_no_verdict():
@@ -150,7 +150,7 @@ def test_single_searches_have_a_ratio_and_no_verdict():
 
 def test_fits_compare_and_normalise():
     one, two = pair(3.0, 0.05)
-    first, second = fit_curve(one, resamples=0), fit_curve(two, resamples=0)
+    first, second = fit_curve(one), fit_curve(two)
     assert first is not None and second is not None
     found = {c.what: c for c in compare_fits(first, second)}
     assert set(found) == {"E_min", "S_min", "B_crit"}
@@ -159,6 +159,6 @@ def test_fits_compare_and_normalise():
     assert found["B_crit"].verdict in (RatioVerdict.EQUIVALENT, RatioVerdict.NOT_RESOLVED)
     # After normalising, the small batches of both curves lie on 1/B.
     assert first.steps(1) / first.e_min.value == pytest.approx(1 + 1 / first.b_crit.value)
-    refused = fit_curve(curve([1, 2, 4, 8]), resamples=0)
+    refused = fit_curve(curve([1, 2, 4, 8]))
     assert refused is not None
     assert [c.what for c in compare_fits(first, refused)] == ["E_min"]

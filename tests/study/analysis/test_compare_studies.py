@@ -11,13 +11,16 @@ from typing import Any
 
 import pytest
 
-from shoal.study.analysis.compare import RatioVerdict
-from shoal.study.analysis.compare_studies import CurveComparison, compare_studies
+from shoal.study.analysis.compare import (
+    CurveComparison,
+    RatioVerdict,
+    compare_curves,
+    compare_studies,
+)
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
-from shoal.study.pages.curves import plot_samples
-from shoal.study.pages.searches import plot_optima
-from shoal.study.pages.tables import tabulate_steps
+from shoal.study.pages.figures import plot_optima, plot_samples
+from shoal.study.pages.study import tabulate_steps
 from shoal.study.summary import noise_scales
 from shoal.study.trials.records import Budget, Goal
 from shoal.study.trials.space import Log, Space
@@ -35,9 +38,7 @@ BASE = Planted(
 
 
 def analysed(study: Planted) -> StudyAnalysis:
-    return analyse(
-        study.tables(), study.settings, name="planted", parameters=study.parameters, resamples=0
-    )
+    return analyse(study.tables(), study.settings, name="planted", parameters=study.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +147,6 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
         StudyTables.of([*searches, *again]),
         planted.settings,
         parameters={name: ["decay_steps"] for name in planted.truths},
-        resamples=0,
     )
     assert {(key.curve, key.global_batch) for key in study.main.void} == {("one", 1), ("two", 1)}
     assert {entry.global_batch for entry in study.main.optima} == {512}
@@ -156,7 +156,7 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     reached = [row[5] for row in tabulate_steps(study.main).rows]
     assert reached == ["0 of 0", "2 of 2"] * 2
     monkeypatch.setattr(
-        "shoal.study.analysis.noise_scale.noise_scale_of_winner", lambda _, __, search: search.key
+        "shoal.study.summary.noise_scale_of_winner", lambda _, __, search: search.key
     )
     spec: Any = SimpleNamespace(curves={"one": SimpleNamespace(stacked_kind="sgd")}, resolved=None)
     along: Any = noise_scales(spec, study)["one"]
@@ -164,7 +164,7 @@ def test_void_searches_have_no_verdict_and_no_optimum(monkeypatch: pytest.Monkey
     for figure in plot_optima(study):
         assert {row["global_batch"] for row in figure.rows} == {512}
         figure.draw(9.2)
-    (inside,) = study.main.comparisons.values()
+    (inside,) = compare_curves(study.main).values()
     across = next(p for p in compare_studies({"a": study, "b": study}) if p.one[1] == "two")
     for rows, names in ((inside, "one and two"), (across.comparisons, "a: two and b: two")):
         verdicts = {entry.what: entry for entry in rows}

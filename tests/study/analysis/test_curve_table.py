@@ -13,10 +13,10 @@ from shoal.errors import UsageError
 from shoal.report.tables import to_csv
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
 from shoal.study.analysis.budgets import BestError
-from shoal.study.analysis.curve_table import build_row
+from shoal.study.analysis.compare import compare_curves
 from shoal.study.analysis.fit import FitEstimate
 from shoal.study.analysis.intervals import ConfidenceInterval
-from shoal.study.analysis.results import analyse, searched_parameters, settings_of
+from shoal.study.analysis.results import analyse, build_row, searched_parameters, settings_of
 from shoal.study.analysis.search_summary import AnalysisSettings, summarise
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.analysis.tables import SearchData, StudyTables
@@ -44,7 +44,7 @@ def tables() -> StudyTables:
 
 @pytest.fixture(scope="module")
 def analysis(tables):
-    return analyse(tables, STUDY.settings, name="planted", parameters=STUDY.parameters, resamples=0)
+    return analyse(tables, STUDY.settings, name="planted", parameters=STUDY.parameters)
 
 
 def test_every_search_has_its_row_and_the_csv_holds_them(analysis):
@@ -69,8 +69,8 @@ def test_csv_of_keys_intervals_and_odd_values():
     assert to_csv([row]) == (
         "key_curve,key_global_batch,key_repeat,metric,unit,budget,value\na,2,0,val/x,steps,3,inf\n"
     )
-    estimate = FitEstimate(value=1.5, profile=ConfidenceInterval(1.0, math.inf), bootstrap=None)
-    assert to_csv([estimate]) == "value,profile_low,profile_high,bootstrap\n1.5,1,inf,\n"
+    estimate = FitEstimate(value=1.5, profile=ConfidenceInterval(1.0, math.inf))
+    assert to_csv([estimate]) == "value,profile_low,profile_high\n1.5,1,inf\n"
     assert to_csv([{"a": True, "b": None, "c": 1 / 3}]) == "a,b,c\nyes,,0.3333333333\n"
 
 
@@ -192,8 +192,7 @@ def test_the_whole_analysis(analysis, tables):
     for row in analysis.main.rows:
         assert easier[(row.curve, row.global_batch, row.repeat)] <= row.steps
     assert analysis.best_errors == (), "not a full study"
-    assert set(analysis.main.comparisons) == {("heavy", "sgd")}
-    assert analysis.exit_status in (0, 3)
+    assert set(compare_curves(analysis.main)) == {("heavy", "sgd")}
     for lead, rest in analysis.main.findings.values():
         assert lead.endswith(".") and rest.endswith(".")
     with pytest.raises(UsageError, match="no measurements yet"):
@@ -206,13 +205,13 @@ def test_boundary_checks_need_unit_coordinates(tables):
         for d in tables
         if d.key.curve == "sgd"
     ]
-    found = analyse(StudyTables.of(bare), STUDY.settings, parameters={"sgd": ["lr"]}, resamples=0)
+    found = analyse(StudyTables.of(bare), STUDY.settings, parameters={"sgd": ["lr"]})
     assert {e.place for edges in found.main.edges.values() for e in edges} == {
         RangeLocation.UNKNOWN
     }
-    none = analyse(StudyTables.of(bare), STUDY.settings, resamples=0)
+    none = analyse(StudyTables.of(bare), STUDY.settings)
     assert all(edges == [] for edges in none.main.edges.values())
-    assert none.exit_status == 0
+    assert not none.main.at_boundary
 
 
 def test_settings_come_from_the_spec():

@@ -10,9 +10,11 @@ import numpy as np
 import pytest
 from scipy import stats
 
+from shoal.study.analysis.compare import compare_curves
+from shoal.study.analysis.intervals import validation_noise
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import read_study
-from shoal.study.storage.compaction import compact
+from shoal.study.storage.store import compact
 from shoal.study.storage.study_writer import StudyWriter
 from shoal.study.trials.records import Budget, Goal, SearchKey
 from shoal.study.trials.space import Log, Space
@@ -58,7 +60,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def analysis(directory: Path) -> StudyAnalysis:
-    return analyse(read_study(directory), STUDY.settings, parameters=STUDY.parameters, resamples=40)
+    return analyse(read_study(directory), STUDY.settings, parameters=STUDY.parameters)
 
 
 @pytest.fixture(scope="module")
@@ -155,7 +157,7 @@ def test_edges(analysis, searches):
         )
         else 0
     )
-    assert analysis.exit_status == expected
+    assert bool(analysis.main.at_boundary) == (expected == 3)
 
 
 def test_fits_and_regimes(analysis, searches):
@@ -171,7 +173,6 @@ def test_fits_and_regimes(analysis, searches):
             continue
         expected = rederive_fits.fit(terms)
         assert fit.searches == len(terms)
-        assert fit.censored == sum(math.isinf(t[2]) for t in terms)
         for name in ("s_min", "e_min", "b_crit"):
             assert getattr(fit, name).value == pytest.approx(expected[name], rel=2e-3)
         assert fit.sigma == pytest.approx(expected["sigma"], rel=5e-3)
@@ -231,7 +232,6 @@ def test_lack_of_fit(analysis, searches):
         assert fit.lack_of_fit.ratio == pytest.approx(ratio, rel=0.05)
         chance = stats.f.sf(fit.lack_of_fit.ratio, len(groups) - 2, freedom)
         assert fit.lack_of_fit.p_value == pytest.approx(chance)
-        assert fit.lack_of_fit.spread == pytest.approx(math.sqrt(within / freedom))
 
 
 def test_optima_and_exponents(analysis, searches):
@@ -264,7 +264,7 @@ def test_optima_and_exponents(analysis, searches):
 def test_expected_best_and_fewer_trials(analysis, raw, searches):
     goal = analysis.main
     mine = searches[goal.goal.value]
-    from shoal.study.analysis.expected_best import expected_best
+    from shoal.study.analysis.budgets import expected_best
 
     found = expected_best(goal.summaries, [1, 3, 4])
     cells = rederive.by_cell(mine)
@@ -296,7 +296,7 @@ def test_confirmations(analysis, raw):
 def test_comparisons(analysis, searches):
     mine = searches[STUDY.goals[0].value]
     cells = rederive.by_cell(mine)
-    rows = {c.what: c for c in analysis.main.comparisons[("heavy", "sgd")]}
+    rows = {c.what: c for c in compare_curves(analysis.main)[("heavy", "sgd")]}
     squares = freedom = 0.0
     for cell in cells.values():
         logs = [math.log(s.steps) for s in cell if s.steps is not None]
@@ -347,7 +347,7 @@ def test_best_errors_of_a_full_study(tmp_path):
         budget=Budget(feasible=TRIALS, draws=50, steps=400, full=True),
     )
     full.write(tmp_path)
-    found = analyse(read_study(tmp_path), full.settings, parameters=full.parameters, resamples=0)
+    found = analyse(read_study(tmp_path), full.settings, parameters=full.parameters)
     raw = rederive.Raw(rederive.journal_rows(tmp_path))
     assert found.best_errors
     for entry in found.best_errors:
@@ -388,24 +388,25 @@ def test_validation_noise(tmp_path, of_losses):
                 rows.samples(
                     key, o.trial, o.step, o.metric, o.values, attempt=f"new-{o.trial}", segment=2
                 )
-    found = analyse(read_study(tmp_path), small.settings, parameters=small.parameters, resamples=0)
-    assert len(found.validation) == 4
+    found = analyse(read_study(tmp_path), small.settings, parameters=small.parameters)
+    tables = read_study(tmp_path)
+    samples = {key: tables.samples(key) for key in tables.searches}
+    pairs = zip(tables, found.main.summaries, strict=True)
+    noises, _ = validation_noise(pairs, samples, small.settings)
+    assert len(noises) == 4
     written = rederive.journal_rows(tmp_path)
     raw = rederive.Raw(written)
     draws = np.random.default_rng(0).multinomial(SAMPLES, np.full(SAMPLES, 1 / SAMPLES), size=200)
     logs = {}
-    for entry in found.validation:
+    for entry in noises:
         place = (entry.key.curve, entry.key.global_batch, entry.key.repeat)
         search = rederive.Search(raw, place, METRIC, 0.1, 6, list(small.grid))
         mine = [r for r in written if r["kind"] == "samples" and r["search"] == str(entry.key)]
         steps = np.array(
             [s if (s := search.with_validation_set(d, mine)) else math.inf for d in draws]
         )
-        assert entry.steps == search.steps
-        assert entry.missed == pytest.approx(np.mean(np.isinf(steps)))
         reached = np.log(steps[np.isfinite(steps)])
         assert entry.sd == pytest.approx(np.std(reached, ddof=1))
-        assert tuple(entry.interval) == (np.sort(steps)[4], np.sort(steps)[194])
         logs[place] = np.log(steps)
     (curve,) = found.curve_noise
     rows_ = np.stack(list(logs.values()))

@@ -8,22 +8,27 @@ import re
 import pytest
 
 from shoal.errors import UsageError
-from shoal.study.analysis.finding import describe_regimes, format_batch_size
 from shoal.study.analysis.fit import fit_curve
 from shoal.study.analysis.intervals import repeated_steps
-from shoal.study.analysis.regimes import find_regimes, observed_least_from, observed_perfect_to
+from shoal.study.analysis.regimes import (
+    describe_regimes,
+    find_regimes,
+    format_batch_size,
+    observed_least_from,
+    observed_perfect_to,
+)
 from tests.study.analysis.test_fit import POWERS, curve, made
 
 
 def found(rows):
-    fit, cells = fit_curve(rows, resamples=0), repeated_steps(rows)
+    fit, cells = fit_curve(rows), repeated_steps(rows)
     borders = find_regimes(fit, cells)
     return borders, describe_regimes(borders, fit, cells)
 
 
 def test_borders_follow_the_fit():
     rows = curve(POWERS, repeats=3, sd=0.02)
-    fit = fit_curve(rows, resamples=0)
+    fit = fit_curve(rows)
     borders, _ = found(rows)
     assert fit is not None and borders.perfect_to is not None
     assert borders.perfect_to.value == pytest.approx(1.2 * 1 + 0.2 * fit.b_crit.value)

@@ -2,36 +2,128 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple, dataclass, field
 from functools import cached_property, partial
 
 from shoal.errors import UsageError
-from shoal.study.analysis import boundaries, budgets
+from shoal.study.analysis import boundaries, budgets, intervals, optima
 from shoal.study.analysis.boundaries import BoundaryCheck, RangeLocation
-from shoal.study.analysis.budgets import BestError, BudgetAudit
-from shoal.study.analysis.compare import RatioComparison, compare_fits, compare_steps
-from shoal.study.analysis.confirmation import ConfirmationResult, summarize_confirmations
-from shoal.study.analysis.curve_table import CurveRow, build_row
-from shoal.study.analysis.expected_best import (
-    BudgetStep,
-    ExpectedBest,
-    budget_sensitivity,
-    expected_best,
-    still_falls,
-)
-from shoal.study.analysis.finding import describe_regimes
-from shoal.study.analysis.fit import RESAMPLES, TradeoffFit, fit_curve
+from shoal.study.analysis.budgets import BestError, BudgetAudit, BudgetStep, ExpectedBest
+from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.grouping import group_pairs
-from shoal.study.analysis.intervals import RepeatedSteps, repeated_steps
-from shoal.study.analysis.optima import BatchOptimum, ScalingExponent, find_optima, fit_exponents
-from shoal.study.analysis.regimes import ScalingRegimes, find_regimes
+from shoal.study.analysis.intervals import (
+    ConfirmationResult,
+    CurveNoise,
+    RepeatedSteps,
+)
+from shoal.study.analysis.optima import (
+    BatchOptimum,
+    ScalingExponent,
+)
+from shoal.study.analysis.regimes import ScalingRegimes, describe_regimes, find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.analysis.validation_noise import CurveNoise, ValidationNoise, validation_noise
 from shoal.study.spec import StudySpec
 from shoal.study.trials.records import CONFIRM, TABLE_GOAL, Goal, SearchKey
+
+
+@dataclass(frozen=True, kw_only=True)
+class CurveRow:
+    """The result of one search for one goal. The field names are the CSV columns.
+
+    Attributes:
+        reach: "reached", "not reached", "short" or "unfinished".
+        steps: S, or None unless reached. The true crossing lies in (previous, steps].
+        censored_at: The lower bound on S if the goal was not reached.
+        samples: B S.
+        steps_every_second: S on every second grid point.
+        steps_confirmed_by_two: S if two consecutive points must meet the goal.
+        steps_confirmed: S_conf, if this search's winner was confirmed.
+        winner: Id of the winning trial, which the next four fields describe.
+        test_metric: The test value at the winner's crossing. It is never used for selection.
+        feasible: Feasible trials at S, or at the horizon if S is unknown.
+        draws: Trials in the prefix P at that step.
+        diverged: Trials that diverged by the horizon.
+        crossers: Feasible trials that reached the goal by the horizon.
+    """
+
+    curve: str
+    global_batch: int
+    repeat: int
+    metric: str
+    goal: float
+    reach: str
+    steps: int | None
+    previous: int | None
+    censored_at: int | None
+    samples: int | None
+    steps_every_second: int | None
+    steps_confirmed_by_two: int | None
+    steps_confirmed: float | None
+    winner: int | None
+    lr: float | None
+    momentum: float | None
+    effective_lr: float | None
+    parameters: Mapping[str, float] = field(default_factory=dict[str, float])
+    test_metric: float | None
+    feasible: int
+    draws: int
+    diverged: int
+    crossers: int
+    flags: tuple[str, ...]
+
+
+def build_row(
+    summary: SearchSummary,
+    edges: Sequence[BoundaryCheck] = (),
+    is_void: bool = False,
+    steps_confirmed: float | None = None,
+) -> CurveRow:
+    """Build the row of a search, given its own boundary checks."""
+    result = summary.result
+    parameters = dict(summary.winner.trial.parameters) if summary.winner else {}
+    has_lr = parameters and summary.has_learning_rates
+    return CurveRow(
+        **vars(summary.key),
+        metric=summary.goal.metric,
+        goal=summary.goal.value,
+        reach=str(result.reach),
+        steps=result.steps,
+        previous=summary.previous if result.steps is not None else None,
+        censored_at=summary.censored_at if summary.is_censored else None,
+        samples=result.steps * summary.key.global_batch if result.steps is not None else None,
+        steps_every_second=result.every_second,
+        steps_confirmed_by_two=result.confirmed,
+        steps_confirmed=steps_confirmed,
+        winner=result.winner,
+        lr=optima.learning_rate(parameters) if has_lr else None,
+        momentum=optima.momentum_of(parameters) if parameters else None,
+        effective_lr=optima.effective_lr(parameters) if has_lr else None,
+        parameters=parameters,
+        test_metric=result.test_metric.value if result.test_metric else None,
+        feasible=result.feasible,
+        draws=result.draws,
+        diverged=sum(t.diverged is not None and not t.has_crossed for t in summary.trials),
+        crossers=len(summary.best(len(summary.trials))),
+        flags=tuple(_flags(summary, edges, is_void)),
+    )
+
+
+def _flags(summary: SearchSummary, edges: Sequence[BoundaryCheck], is_void: bool) -> list[str]:
+    flags: list[str] = []
+    result = summary.result
+    if result.steps is None:
+        flags.append(result.words)
+    if result.steps == 0:
+        flags.append("met at step 0: the goal is too easy")
+    elif result.is_too_coarse:
+        flags.append("below 20 steps: too few to resolve")
+    if is_void:
+        flags.append("void: the decay's length is at its lower edge")
+    flags += [edge.words for edge in edges if edge.side]
+    flags += [f"{edge.parameter} insensitive" for edge in edges if edge.is_insensitive]
+    return flags
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,34 +186,24 @@ class GoalAnalysis:
 
     @cached_property
     def optima(self) -> tuple[BatchOptimum, ...]:
-        return tuple(find_optima(self._tuned))
+        return tuple(optima.find_optima(self._tuned))
 
     @cached_property
     def exponents(self) -> dict[str, list[ScalingExponent]]:
         """The exponents fitted over all batch sizes."""
-        return fit_exponents(self._tuned)
+        return optima.fit_exponents(self._tuned)
 
     @cached_property
     def rising(self) -> dict[str, list[ScalingExponent]]:
         """The exponents fitted up to a usable B_crit, beyond which the best rate levels off."""
         limits = {curve: fit.b_crit.value for curve, fit in self.usable_fits.items()}
-        return fit_exponents(
+        return optima.fit_exponents(
             s for s in self._tuned if s.key.global_batch <= limits.get(s.key.curve, 0)
         )
 
     @cached_property
     def expected(self) -> tuple[ExpectedBest, ...]:
-        return tuple(expected_best(s for s in self.summaries if s.key not in self.void))
-
-    @cached_property
-    def comparisons(self) -> dict[tuple[str, str], list[RatioComparison]]:
-        """The comparisons of each pair of curves."""
-        found: dict[tuple[str, str], list[RatioComparison]] = {}
-        for one, two in itertools.combinations(self.curves, 2):
-            found[one, two] = compare_steps(self.of(one), self.of(two), void=self.void)
-            if (first := self.fits[one]) and (second := self.fits[two]):
-                found[one, two] += compare_fits(first, second)
-        return found
+        return tuple(budgets.expected_best(s for s in self.summaries if s.key not in self.void))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,7 +216,7 @@ class StudyAnalysis:
         still_falls: Points where the second half of the trials lowered S by over 10 %.
         best_errors: Empty unless the study is ``full``.
         audits: Empty unless the study is ``full``.
-        validation: Empty if no per-sample outcomes are stored.
+        curve_noise: Empty if no per-sample outcomes are stored.
     """
 
     name: str
@@ -145,18 +227,12 @@ class StudyAnalysis:
     still_falls: tuple[tuple[str, int], ...]
     best_errors: tuple[BestError, ...]
     audits: tuple[BudgetAudit, ...] = ()
-    validation: tuple[ValidationNoise, ...] = ()
     curve_noise: tuple[CurveNoise, ...] = ()
 
     @property
     def main(self) -> GoalAnalysis:
         """The results for the first goal."""
         return self.goals[0]
-
-    @property
-    def exit_status(self) -> int:
-        """3 if an optimum lies at the boundary of its range, else 0."""
-        return 3 if self.main.at_boundary else 0
 
 
 def settings_of(spec: StudySpec, *, train_samples: int | None) -> AnalysisSettings:
@@ -180,7 +256,6 @@ def analyse(
     *,
     name: str = "",
     parameters: Mapping[str, Sequence[str]] | None = None,
-    resamples: int = RESAMPLES,
 ) -> StudyAnalysis:
     """Analyze a finished or running study. Boundary checks need ``parameters``.
 
@@ -195,12 +270,12 @@ def analyse(
     goals: list[GoalAnalysis] = []
     for goal in settings.goals:
         summaries = [summarise(data, goal, settings) for data in searches]
-        goals.append(_analyse_goal(goal, summaries, settings, names, confirmations, resamples))
+        goals.append(_analyse_goal(goal, summaries, settings, names, confirmations))
     first = goals[0]
     sensitivity = [
-        step for data in searches for step in budget_sensitivity(data, first.goal, settings)
+        step for data in searches for step in budgets.budget_sensitivity(data, first.goal, settings)
     ]
-    noises, curve_noise = validation_noise(
+    _, curve_noise = intervals.validation_noise(
         zip(searches, first.summaries, strict=True),
         {data.key: tables.samples(data.key) for data in searches},
         settings,
@@ -217,12 +292,9 @@ def analyse(
         goals=tuple(goals),
         parameters={curve: tuple(values) for curve, values in names.items()},
         sensitivity=tuple(sensitivity),
-        still_falls=tuple(cell for cell, steps in by_cell.items() if still_falls(steps)),
+        still_falls=tuple(cell for cell, steps in by_cell.items() if budgets.still_falls(steps)),
         best_errors=tuple(_best_errors(tables, settings, first, finished)),
-        audits=tuple(map(budgets.audit, finished))
-        if settings.budget.full and settings.grid
-        else (),
-        validation=tuple(noises),
+        audits=tuple(budgets.audit(s) for s in finished if settings.budget.full and settings.grid),
         curve_noise=tuple(curve_noise),
     )
 
@@ -233,19 +305,16 @@ def _analyse_goal(
     settings: AnalysisSettings,
     parameters: Mapping[str, Sequence[str]],
     confirmations: Sequence[SearchData],
-    resamples: int,
 ) -> GoalAnalysis:
     limited = boundaries.find_boundary_searches(summaries, parameters)
     voided = boundaries.find_invalid_searches(summaries, parameters)
     reasons = limited | dict.fromkeys(voided, "void: the decay's length is at its lower edge")
     sound = [s for s in summaries if s.key not in voided]
-    confirmed = summarize_confirmations(confirmations, goal, sound)
+    confirmed = intervals.summarize_confirmations(confirmations, goal, sound)
     reruns = {(c.curve, c.global_batch, c.repeat): c.steps for c in confirmed}
-    cells = repeated_steps(summaries, void=voided)
+    cells = intervals.repeated_steps(summaries, void=voided)
     by_curve = group_pairs((cell.curve, cell) for cell in cells)
-    fit = partial(
-        fit_curve, edge_limited=reasons, train_samples=settings.train_samples, resamples=resamples
-    )
+    fit = partial(fit_curve, edge_limited=reasons, train_samples=settings.train_samples)
     fits = {curve: fit(s for s in summaries if s.key.curve == curve) for curve in by_curve}
     regimes = {curve: find_regimes(fits[curve], own) for curve, own in by_curve.items()}
     rows: list[CurveRow] = []

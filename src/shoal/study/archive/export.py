@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -18,47 +17,25 @@ from typing import Any
 from shoal._support.names import format_csv, safe_filename
 from shoal.errors import UsageError
 from shoal.study.analysis.tables import SearchData, StudyTables
-from shoal.study.storage.archive_layout import (
-    COMPLETE,
-    EXTENSION_KEY,
-    INCOMPLETE,
-    INFEASIBLE,
-    parameter_configs,
-    released_optimizer,
-    released_parameters,
-)
+from shoal.study.storage import archive
 from shoal.study.trials.records import CONFIRM, Curve
 
-_NAME = re.compile(r"[A-Za-z0-9_.-]+")
 
-
-def export(
-    study: StudyTables,
-    directory: str | os.PathLike[str],
-    *,
-    dataset: str | None = None,
-    model: str | None = None,
-) -> int:
+def export(study: StudyTables, directory: Path) -> int:
     """Export a study and return the number of trials written.
 
-    ``dataset`` defaults to the workload's name and ``model`` to the study's.
+    The archive's dataset is named after the workload, and its model after the study.
 
     Raises:
-        UsageError: The directory is not empty, the study has no trials, or a name is invalid.
+        UsageError: The directory is not empty, or the study has no trials.
     """
-    directory = Path(directory)
     if directory.exists() and any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty. Export to another directory.")
     searches = [key for key in study.searches if key.repeat != CONFIRM]
     if not searches:
         raise UsageError("The study has no trials, so there is nothing to export. Run it first.")
-    dataset = dataset or _as_name(study.spec.get("workload", "dataset"))
-    model = model or _as_name(study.spec.get("name", "model"))
-    for field, name in (("dataset", dataset), ("model", model)):
-        if not _NAME.fullmatch(name) or name.strip(".") == "":
-            raise UsageError(
-                f"The {field} name {name!r} may contain only letters, digits, _, . and -."
-            )
+    dataset = _as_name(study.spec.get("workload", "dataset"))
+    model = _as_name(study.spec.get("name", "model"))
     several = len({key.repeat for key in searches}) > 1
     optimizers = _optimizers(study)
     for data in map(study.__getitem__, searches):
@@ -84,10 +61,8 @@ def _as_name(value: object) -> str:
 def _optimizers(study: StudyTables) -> dict[str, str]:
     """Name each curve's directory after its optimizer, or after the curve if that is ambiguous."""
     curves: Any = study.spec.get("curves", {})
-    names = {
-        curve: released_optimizer(str(curves.get(curve, {}).get("optimizer", curve)))
-        for curve in study.curves()
-    }
+    ours = {curve: str(curves.get(curve, {}).get("optimizer", curve)) for curve in study.curves()}
+    names = {curve: archive.RELEASED_OPTIMIZERS.get(name, name) for curve, name in ours.items()}
     taken = list(names.values())
     return {c: name if taken.count(name) == 1 else c for c, name in names.items()}
 
@@ -101,8 +76,8 @@ def _describe_search(spec: Mapping[str, Any], data: SearchData) -> dict[str, Any
     return {
         "early_stopping": not budget.get("full"),
         "train_steps": budget.get("max_steps", last) if data.end is None else data.end,
-        "parameter_configs": parameter_configs(space),
-        EXTENSION_KEY: {
+        "parameter_configs": archive.parameter_configs(space),
+        archive.EXTENSION_KEY: {
             "group": "",
             "curve": data.key.curve,
             "repeat": data.key.repeat,
@@ -115,10 +90,10 @@ def _describe_search(spec: Mapping[str, Any], data: SearchData) -> dict[str, Any
 
 def _status(curve: Curve, outcome: str | None, steps: int) -> str:
     if outcome == "diverged" or curve.diverged_at is not None:
-        return INFEASIBLE
+        return archive.INFEASIBLE
     if outcome in ("crashed", "preempted") or curve.step < steps:
-        return INCOMPLETE
-    return COMPLETE
+        return archive.INCOMPLETE
+    return archive.COMPLETE
 
 
 def _write_trial(place: Path, data: SearchData, i: int, facts: Mapping[str, Any]) -> None:
@@ -137,10 +112,12 @@ def _write_trial(place: Path, data: SearchData, i: int, facts: Mapping[str, Any]
         "trial_id": trial.id,
         "status": _status(curve, outcome, facts["train_steps"]),
         "steps": max(curve.step, 0),
-        "parameters": released_parameters(trial.parameters),
+        "parameters": {
+            archive.RELEASED_PARAMETERS.get(n, n): v for n, v in trial.parameters.items()
+        },
         "_internal_study_name": "/".join(str(facts[k]) for k in ("dataset", "model", "optimizer")),
         "_internal_trial_id": trial.id,
-        EXTENSION_KEY: ours,
+        archive.EXTENSION_KEY: ours,
     }
     (place / "metadata.json").write_text(json.dumps(metadata))
     measurements, bounds = _tables(curve)
@@ -155,15 +132,11 @@ def _tables(curve: Curve) -> tuple[str, str]:
     rows: list[list[object]] = [["step", *names]]
     bounds: list[list[object]] = [["step", "metric", "value", "bound"]]
     for evaluation in curve.evaluations:
-        cells: list[str] = []
-        for name in names:
-            measured = evaluation.metrics.get(name)
-            if measured is None:
-                cells.append("")
-            elif measured.bound == "=" or not math.isfinite(measured.value):
-                cells.append(repr(float(measured.value)))
+        cells = dict.fromkeys(names, "")
+        for name, (value, bound) in sorted(evaluation.metrics.items()):
+            if bound == "=" or not math.isfinite(value):
+                cells[name] = repr(float(value))
             else:
-                cells.append("")
-                bounds.append([evaluation.step, name, repr(float(measured.value)), measured.bound])
-        rows.append([evaluation.step, *cells])
+                bounds.append([evaluation.step, name, repr(float(value)), bound])
+        rows.append([evaluation.step, *cells.values()])
     return format_csv(rows), format_csv(bounds) if len(bounds) > 1 else ""

@@ -6,7 +6,9 @@ Run as ``python -m shoal.study.storage.import_worker TASK.json``. The result goe
 from __future__ import annotations
 
 import csv
+import io
 import json
+import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -15,32 +17,26 @@ from typing import Any, NamedTuple
 import duckdb
 
 from shoal._support.processes import die_with_parent
-from shoal.study.storage.archive import select_metric, write_table
-from shoal.study.storage.archive_layout import (
-    CUT_OFF,
-    ImportProblem,
-    MeasurementsFile,
-    check_json_size,
-    describe_error,
-    is_metric,
-    normalize_lines,
-    prefix_lines,
-    read_metadata,
-    split_header,
-)
-from shoal.study.storage.statements import sql_identifier, sql_string, sql_types
-from shoal.study.storage.store import fetch_count, list_columns, open_database, write_parquet
+from shoal.study.storage import archive, store
+from shoal.study.storage.archive import ImportProblem
+from shoal.study.storage.store import Connection, sql_identifier, sql_string, sql_types
 
 BATCH_BYTES = 24 << 20
 MEMORY_LIMIT = "500MB"
+_SPLITS = ("train/", "val/", "test/")
+CUT_OFF = "the last line has no newline and may be cut off; line skipped"
 
 
 class _ParsedTrial(NamedTuple):
-    """A trial's directory, its row in the table of trials, its measurements and its bounds."""
+    """A trial's directory, its row in the table of trials, its measurements and its bounds.
+
+    ``header`` and ``body`` are the first and the other complete lines of ``measurements.csv``.
+    """
 
     path: Path
     row: dict[str, Any]
-    table: MeasurementsFile
+    header: tuple[str, ...]
+    body: bytes
     bounds: list[tuple[int, str, float]]
 
 
@@ -51,7 +47,7 @@ class ShardImporter:
         counts: The imported trials, evaluations and values, as in an ``ImportReport``.
     """
 
-    def __init__(self, out: Path, connection: duckdb.DuckDBPyConnection, scratch: Path) -> None:
+    def __init__(self, out: Path, connection: Connection, scratch: Path) -> None:
         self.problems: list[ImportProblem] = []
         self.counts = {"trials": 0, "evaluations": 0, "values": 0}
         self._out = out
@@ -68,7 +64,7 @@ class ShardImporter:
             if found := self._read(Path(path, str(trial)), trial):
                 found.row.update(place=place, search=number)
                 self._batch.append(found)
-                self._batch_bytes += len(found.table.body)
+                self._batch_bytes += len(found.body)
                 if self._batch_bytes >= BATCH_BYTES:
                     self.flush()
 
@@ -88,7 +84,7 @@ class ShardImporter:
             self._load(trials)
         self._write_evaluations(trials, self._out / f"evaluations-{name}")
         rows = [found.row for found in trials]
-        write_table(self._connection, "trials", rows, self._out / f"trials-{name}")
+        archive.write_table(self._connection, "trials", rows, self._out / f"trials-{name}")
         self.counts["trials"] += len(trials)
 
     def _read(self, path: Path, trial: int) -> _ParsedTrial | None:
@@ -97,35 +93,34 @@ class ShardImporter:
 
         file = path / "metadata.json"
         try:
-            row = read_metadata(check_json_size(file).read_bytes(), trial, warn)
+            row = archive.read_metadata(archive.check_json_size(file).read_bytes(), trial, warn)
             file = path / "measurements.csv"
-            table = split_header(file.read_bytes(), warn)
+            header, body = split_header(file.read_bytes(), warn)
             file = path / "bounds.csv"
-            return _ParsedTrial(path, row, table, _read_bounds(file, warn) if row["extra"] else [])
+            bounds = _read_bounds(file, warn) if row["extra"] else []
+            return _ParsedTrial(path, row, header, body, bounds)
         except (OSError, ValueError, TypeError, RecursionError) as error:
-            warn(f"{describe_error(error)}; trial skipped")
+            warn(f"{archive.describe_error(error)}; trial skipped")
             return None
 
     def _checked(self, trials: list[_ParsedTrial]) -> Iterator[_ParsedTrial]:
         for found in trials:
             try:
-                body = normalize_lines(found.table)
+                body = normalize_lines(found.header, found.body)
             except (ValueError, csv.Error) as error:
                 path = str(found.path / "measurements.csv")
                 self.problems.append(ImportProblem(path, f"{error}; trial skipped"))
                 continue
-            yield found._replace(table=found.table._replace(body=body))
+            yield found._replace(body=body)
 
     def _load(self, trials: list[_ParsedTrial]) -> None:
         """Load the raw measurements into the table ``lines``."""
-        groups: dict[tuple[str, ...], list[_ParsedTrial]] = {}
-        for found in trials:
-            groups.setdefault(found.table.header, []).append(found)
         sources: list[str] = []
-        for i, (header, group) in enumerate(groups.items()):
+        for i, header in enumerate(dict.fromkeys(found.header for found in trials)):
+            group = [found for found in trials if found.header == header]
             path = self._scratch / f"{i}.csv"
             with path.open("wb") as file:
-                file.writelines(prefix_lines(one.row["place"], one.table.body) for one in group)
+                file.writelines(prefix_lines(one.row["place"], one.body) for one in group)
             columns = {"place": "INTEGER", "step": "DOUBLE"}
             columns |= {name: "DOUBLE" if is_metric(name) else "VARCHAR" for name in header[1:]}
             taken = ", ".join(sql_identifier(n) for n in columns if columns[n] != "VARCHAR")
@@ -137,7 +132,7 @@ class ShardImporter:
 
     def _write_evaluations(self, trials: list[_ParsedTrial], path: Path) -> None:
         with_bounds = self._load_bounds(trials)
-        measured = set(filter(is_metric, list_columns(self._connection, "lines")))
+        measured = set(filter(is_metric, store.list_columns(self._connection, "lines")))
         columns = ["l.place", "CAST(l.step AS BIGINT) AS step"]
         joins = ""
         for i, metric in enumerate(sorted(measured | with_bounds)):
@@ -151,10 +146,10 @@ class ShardImporter:
                 )
                 kind = f"CASE WHEN {value} IS NULL AND b{i}.value IS NOT NULL THEN '>=' END"
                 value = f"coalesce({value}, CASE WHEN isfinite(b{i}.value) THEN b{i}.value END)"
-            columns.append(select_metric(metric, value, kind))
+            columns.append(archive.select_metric(metric, value, kind))
         query = f"SELECT {', '.join(columns)} FROM lines l{joins} ORDER BY l.place, l.step"
         self.counts["evaluations"] += self._count("count(*)")
-        write_parquet(self._connection, query, path)
+        store.write_parquet(self._connection, query, path)
 
     def _load_bounds(self, trials: list[_ParsedTrial]) -> set[str]:
         """Load the table ``bounds`` and return the metrics in it."""
@@ -169,7 +164,75 @@ class ShardImporter:
         return {metric for _, _, metric, _ in bounds}
 
     def _count(self, aggregate: str) -> int:
-        return fetch_count(self._connection, f"SELECT {aggregate} FROM lines l")
+        return store.fetch_count(self._connection, f"SELECT {aggregate} FROM lines l")
+
+
+def split_header(content: bytes, warn: Callable[[str], None]) -> tuple[tuple[str, ...], bytes]:
+    """Split off the header without parsing the body. Raise ``ValueError`` for a bad header."""
+    head, end, body = content.partition(b"\n")
+    try:
+        names = next(csv.reader([head.decode("utf-8").strip("\r\ufeff")]))
+    except csv.Error:
+        names = []
+    header = tuple(name.strip() for name in names)
+    if not end or header[:1] != ("step",):
+        raise ValueError("the first line must be a header that begins with step")
+    if len(set(header)) < len(header):
+        raise ValueError("a column appears twice")
+    if b"\r" in body:
+        body = body.replace(b"\r\n", b"\n")
+    warnings: list[str] = []
+    if body and not body.endswith(b"\n"):
+        # A truncated number would still parse, so drop the line.
+        warnings.append(CUT_OFF)
+        body = body[: body.rfind(b"\n") + 1]
+    unknown = [name for name in header[1:] if not is_metric(name)]
+    warnings += [f"column {name!r} is not named split/metric; skipped" for name in unknown]
+    if warnings:
+        warn("; ".join(warnings))
+    return header, body
+
+
+def is_metric(column: str) -> bool:
+    return column.startswith(_SPLITS)
+
+
+def prefix_lines(place: int, body: bytes) -> bytes:
+    """Prepend the trial's index to each line."""
+    if not body:
+        return body
+    mark = b"%d," % place
+    return mark + body[:-1].replace(b"\n", b"\n" + mark) + b"\n"
+
+
+def normalize_lines(header: tuple[str, ...], body: bytes) -> bytes:
+    """Validate and rewrite each line for the fast reader. ``ValueError`` names the first bad line."""
+    lines: list[str] = []
+    reader = csv.reader(io.StringIO(body.decode("utf-8"), newline=""))
+    for number, row in enumerate(reader, start=2):
+        if not row:
+            continue
+        if len(row) != len(header):
+            raise ValueError(f"line {number} has {len(row)} columns, expected {len(header)}")
+        try:
+            step = float(row[0])
+            values = [
+                _number(cell) if is_metric(name) else None
+                for name, cell in zip(header[1:], row[1:], strict=True)
+            ]
+        except ValueError as error:
+            raise ValueError(f"line {number}: {error}") from None
+        if not (math.isfinite(step) and step == int(step) and step >= 0):
+            raise ValueError(f"line {number}: step {row[0]} is not a non-negative integer")
+        cells = ["" if value is None else repr(value) for value in values]
+        lines.append(",".join([str(int(step)), *cells]) + "\n")
+    return "".join(lines).encode()
+
+
+def _number(cell: str) -> float | None:
+    if "_" in cell:  # float() would accept it as a digit separator
+        raise ValueError(f"could not convert string to float: {cell!r}")
+    return float(cell) if cell.strip() else None
 
 
 def _read_csv(path: Path, columns: Mapping[str, str], *, quote: str) -> str:
@@ -194,7 +257,7 @@ def main(task: Path) -> None:
     """Run a task file and write the result next to it."""
     content = json.loads(task.read_text())
     die_with_parent(content["parent"])
-    with open_database() as (connection, scratch):
+    with store.open_database() as (connection, scratch):
         shard = ShardImporter(Path(content["out"]), connection, scratch)
         for search in content["searches"]:
             shard.search(*search)

@@ -16,65 +16,37 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from shoal._support.names import FORMULA_START, unescape_cell
 from shoal.errors import UsageError
-from shoal.study.storage.archive import (
-    KIND,
-    ImportReport,
-    finish_import,
-    select_metric,
-    stage_tables,
-    write_table,
-)
-from shoal.study.storage.archive_layout import COMPLETE, ImportProblem
-from shoal.study.storage.csv_rows import (
-    detect_format,
-    ends_with_newline,
-    list_empty_cells,
-    name_metrics,
-    read_rows,
-    write_plain,
-)
-from shoal.study.storage.statements import COLUMNS, sql_identifier, sql_string
-from shoal.study.storage.store import (
-    fetch_count,
-    list_columns,
-    open_database,
-    with_rows,
-    write_parquet,
-)
-
-if TYPE_CHECKING:
-    import duckdb
+from shoal.study.storage import archive, csv_rows, store
+from shoal.study.storage.archive import ImportProblem, ImportReport
+from shoal.study.storage.store import Connection, sql_identifier, sql_string
 
 Key = tuple[str, str, int, int]
 
 _KEYS = ("study", "curve", "global_batch", "repeat")
-_OPTIONAL = COLUMNS["optional"]
+_OPTIONAL = store.COLUMNS["optional"]
 _UNNAMED = "imported"
 # Dataframe libraries write 12 as 12.0 when a column has empty cells.
 _INTEGER_COLUMNS = ("end_step", "end", "draws")
-_STATUSES: dict[str, str] = COLUMNS["statuses"]
+_STATUSES: dict[str, str] = store.COLUMNS["statuses"]
 _RELEASED = {"complete": "", "infeasible": "diverged", "incomplete": "preempted"}
 """Archive statuses as outcomes. A complete trial's outcome depends on the goal."""
 
 
-def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str]) -> None:
+def export_csv(study: Path, directory: Path) -> None:
     """Export a study to ``directory``. Raise ``UsageError`` if one of the files exists."""
-    directory = Path(directory)
     directory.mkdir(parents=True, exist_ok=True)
     for name in ("evaluations.csv", "trials.csv", "searches.csv"):
         if (directory / name).exists():
             raise UsageError(f"{directory} already has a {name}. Choose another directory.")
-    name = Path(study).resolve().name
+    name = study.resolve().name
 
-    def write(connection: duckdb.DuckDBPyConnection) -> None:
+    def write(connection: Connection) -> None:
         keys = f"{_escape(sql_string(name))} AS study, {_escape('curve')} AS curve, global_batch, repeat"
         parameters = connection.execute(
             "SELECT map_keys(parameters), len(unit) FROM trials ORDER BY len(unit) DESC"
@@ -93,14 +65,11 @@ def export_csv(study: str | os.PathLike[str], directory: str | os.PathLike[str])
             target = sql_string(str(directory / f"{stem}.csv"))
             connection.execute(f"COPY ({query}) TO {target} (FORMAT csv, HEADER)")
 
-    with_rows(Path(study), write)
+    store.with_rows(study, write)
 
 
 def import_csv(
-    directory: str | os.PathLike[str],
-    out: str | os.PathLike[str],
-    *,
-    known_problems: Sequence[ImportProblem] = (),
+    directory: Path, out: Path, *, known_problems: Sequence[ImportProblem] = ()
 ) -> ImportReport:
     """Import CSV files into ``out/tables``, in the same format as ``import_archive``.
 
@@ -109,11 +78,11 @@ def import_csv(
     Raises:
         UsageError: A file is missing or invalid, or ``out/tables`` exists.
     """
-    path = Path(directory) if Path(directory).is_file() else Path(directory, "evaluations.csv")
+    path = directory if directory.is_file() else Path(directory, "evaluations.csv")
     directory = path.parent
     trials = _by_key(directory / "trials.csv", with_trial=True)
     searches = _by_key(directory / "searches.csv", with_trial=False)
-    with stage_tables(Path(out)) as tables, open_database() as (connection, scratch):
+    with archive.stage_tables(out) as tables, store.open_database() as (connection, scratch):
         metrics, problems = _load(connection, path, scratch)
         measured = connection.execute(
             "SELECT study, curve, global_batch, repeat, trial, max(step), "
@@ -128,21 +97,21 @@ def import_csv(
         drawn = Counter(key[:4] for key in trials)
         numbers = {key: number for number, key in enumerate(sorted(drawn))}
         rows = (_build_search(k, n, searches.get(k, {}), drawn[k]) for k, n in numbers.items())
-        write_table(connection, "searches", rows, tables / "searches.parquet")
+        archive.write_table(connection, "searches", rows, tables / "searches.parquet")
         rows = (
             {"place": place, "search": numbers[key[:4]], "trial": key[4], **_build_trial(given)}
             for place, (key, given) in enumerate(sorted(trials.items()))
         )
-        write_table(connection, "trials", rows, tables / "trials.parquet")
+        archive.write_table(connection, "trials", rows, tables / "trials.parquet")
         values = _write_evaluations(connection, metrics, tables)
         report = ImportReport(
             searches=len(drawn),
             trials=len(trials),
-            evaluations=fetch_count(connection, "SELECT count(*) FROM grid"),
+            evaluations=store.fetch_count(connection, "SELECT count(*) FROM grid"),
             values=values,
             problems=[*known_problems, *problems],
         )
-        finish_import(tables, report)
+        archive.finish_import(tables, report)
     return report
 
 
@@ -171,7 +140,7 @@ def _unmatched(directory: Path, listed: set[tuple], measured: set[tuple]) -> lis
 
 
 def _load(
-    connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
+    connection: Connection, path: Path, scratch: Path
 ) -> tuple[list[str], list[ImportProblem]]:
     """Load one row per evaluation into the table ``grid``. Return the metrics and any problems."""
     import duckdb
@@ -180,7 +149,7 @@ def _load(
         raise UsageError(f"Cannot read measurements from {path}: no such file.")
     try:
         notes = _load_cells(connection, path, scratch)
-        names = list_columns(connection, "given")
+        names = store.list_columns(connection, "given")
         keys = _key_columns(names)
         notes += _check_keys(connection, path, names)
         used = {*_KEYS, "trial", "step", "diverged", "kind"}
@@ -190,7 +159,7 @@ def _load(
         else:
             spelled = {
                 name: theirs
-                for name, theirs in name_metrics(names).items()
+                for name, theirs in csv_rows.name_metrics(names).items()
                 if name == theirs or _is_numeric(connection, theirs)
             }
             notes += [f"read {theirs} as {n}" for n, theirs in spelled.items() if n != theirs]
@@ -198,7 +167,7 @@ def _load(
             used |= set(spelled.values())
             columns = [
                 f"CAST({sql_identifier(spelled[name])} AS DOUBLE) AS {sql_identifier(name)}, NULL::VARCHAR AS "
-                f"{sql_identifier(name + KIND)}"
+                f"{sql_identifier(name + archive.KIND)}"
                 for name in metrics
             ]
             connection.execute(
@@ -215,7 +184,7 @@ def _load(
             )
     except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
         raise UsageError(f"{path}: {str(error).splitlines()[0]}") from None
-    bad = fetch_count(
+    bad = store.fetch_count(
         connection, "SELECT count(*) FROM grid WHERE step IS NULL OR step < 0 OR trial IS NULL"
     )
     if bad:
@@ -223,40 +192,40 @@ def _load(
     return metrics, [ImportProblem(str(path), note) for note in notes if note]
 
 
-def _is_numeric(connection: duckdb.DuckDBPyConnection, name: str) -> bool:
+def _is_numeric(connection: Connection, name: str) -> bool:
     cell = sql_identifier(name)
-    return not fetch_count(
+    return not store.fetch_count(
         connection, f"SELECT count({cell}) - count(TRY_CAST({cell} AS DOUBLE)) FROM given"
     )
 
 
-def _count_repeats(connection: duckdb.DuckDBPyConnection, keys: Sequence[str]) -> int:
+def _count_repeats(connection: Connection, keys: Sequence[str]) -> int:
     distinct = f"SELECT DISTINCT * EXCLUDE (diverged) FROM (SELECT {', '.join(keys)} FROM given)"
-    return fetch_count(
+    return store.fetch_count(
         connection, f"SELECT (SELECT count(*) FROM given) - count(*) FROM ({distinct})"
     )
 
 
-def _check_keys(
-    connection: duckdb.DuckDBPyConnection, path: Path, names: Sequence[str]
-) -> list[str]:
+def _check_keys(connection: Connection, path: Path, names: Sequence[str]) -> list[str]:
     """Drop a spreadsheet's total, refuse missing batch sizes and report rounded keys."""
     notes: list[str] = []
     is_total = f"regexp_full_match(trim({sql_identifier(names[0])}), '(?i)(grand )?totals?:?')"
     # Several such rows are a curve of that name.
-    if fetch_count(connection, f"SELECT count(*) FROM given WHERE {is_total}") == 1:
+    if store.fetch_count(connection, f"SELECT count(*) FROM given WHERE {is_total}") == 1:
         connection.execute(f"DELETE FROM given WHERE {is_total}")
         notes.append("skipped the summary row")
     count = "SELECT count(*) FROM given WHERE"
-    if bad := fetch_count(connection, f"{count} coalesce(TRY_CAST(global_batch AS BIGINT), 0) < 1"):
+    if bad := store.fetch_count(
+        connection, f"{count} coalesce(TRY_CAST(global_batch AS BIGINT), 0) < 1"
+    ):
         raise UsageError(f"{path}: found {bad} rows without a global_batch >= 1.")
     for name in ("global_batch", "trial", "step"):
-        if rounded := fetch_count(connection, f"{count} TRY_CAST({name} AS DOUBLE) % 1 <> 0"):
+        if rounded := store.fetch_count(connection, f"{count} TRY_CAST({name} AS DOUBLE) % 1 <> 0"):
             notes.append(f"rounded {name} to a whole number in {rounded} rows")
     return notes
 
 
-def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path) -> list[str]:
+def _load_cells(connection: Connection, path: Path, scratch: Path) -> list[str]:
     """Load the cells as strings into the table ``given``. Return warnings, which may be empty."""
     import duckdb
 
@@ -265,28 +234,28 @@ def _load_cells(connection: duckdb.DuckDBPyConnection, path: Path, scratch: Path
             f"read_csv({sql_string(str(file))}, header = true, all_varchar = true, delim = ',')"
         )
         connection.execute(f"CREATE TABLE given AS SELECT * FROM {source}")
-        cells = {name: sql_identifier(name) for name in list_columns(connection, "given")}
+        cells = {name: sql_identifier(name) for name in store.list_columns(connection, "given")}
         if "global_batch" not in cells:  # DuckDB skipped the header.
             raise UsageError(f"{path}: the rows and the header differ in their number of cells.")
         cleared = (
             f"{cell} = CASE WHEN lower(trim({cell})) NOT IN "
-            f"({', '.join(map(sql_string, list_empty_cells(name)))}) THEN {cell} END"
+            f"({', '.join(map(sql_string, csv_rows.list_empty_cells(name)))}) THEN {cell} END"
             for name, cell in cells.items()
         )
         connection.execute(f"UPDATE given SET {', '.join(cleared)}")
         # Spreadsheets save an empty row as a line of separators.
         connection.execute(f"DELETE FROM given WHERE coalesce({', '.join(cells.values())}) IS NULL")
 
-    form = detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL["evaluations"])
+    form = csv_rows.detect_format(path, ("global_batch", "trial", "step"), _OPTIONAL["evaluations"])
     warning = ""
-    if not ends_with_newline(path):
+    if not csv_rows.ends_with_newline(path):
         warning = "the last line has no newline, so its last value may be cut off"
     if form.is_plain:
         # Try DuckDB first. The slower fallback accepts more and reports line numbers.
         with contextlib.suppress(duckdb.InvalidInputException):
             load(path)
             return [warning]
-    if not write_plain(path, form, scratch / "plain.csv"):
+    if not csv_rows.write_plain(path, form, scratch / "plain.csv"):
         warning = "the last line is cut off; line skipped"
     load(scratch / "plain.csv")
     return [
@@ -309,7 +278,7 @@ def _key_columns(names: Sequence[str]) -> list[str]:
 
 
 def _pivot_metrics(
-    connection: duckdb.DuckDBPyConnection,
+    connection: Connection,
     names: Sequence[str],
     keys: Sequence[str],
     notes: list[str],
@@ -317,7 +286,9 @@ def _pivot_metrics(
     found = connection.execute(
         "SELECT DISTINCT metric FROM given WHERE metric IS NOT NULL ORDER BY metric"
     ).fetchall()
-    renamed = {theirs: name for name, theirs in name_metrics([n for (n,) in found]).items()}
+    renamed = {
+        theirs: name for name, theirs in csv_rows.name_metrics([n for (n,) in found]).items()
+    }
     spelled = {renamed.get(name, str(name)): name for (name,) in found}
     metrics = sorted(spelled)
     notes += [f"read {theirs} as {name}" for name, theirs in spelled.items() if name != theirs]
@@ -329,7 +300,7 @@ def _pivot_metrics(
     for name in metrics:
         where = f"FILTER (metric = {sql_string(spelled[name])})"
         columns.append(f"any_value(value) {where} AS {sql_identifier(name)}")
-        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + KIND)}")
+        columns.append(f"any_value(kind) {where} AS {sql_identifier(name + archive.KIND)}")
     by = ", ".join((*_KEYS, "trial", "step"))
     connection.execute(
         f"CREATE TABLE grid AS SELECT {by}, {', '.join(columns)} FROM ("
@@ -344,13 +315,13 @@ def _by_key(path: Path, *, with_trial: bool) -> dict[tuple, dict[str, str]]:
     if not path.exists():
         return {}
     found: dict[tuple, dict[str, str]] = {}
-    form = detect_format(
+    form = csv_rows.detect_format(
         path, ("global_batch", "trial") if with_trial else ("global_batch",), _OPTIONAL["others"]
     )
-    is_complete = ends_with_newline(path)
-    for number, cells in read_rows(path, form):
+    is_complete = csv_rows.ends_with_newline(path)
+    for number, cells in csv_rows.read_rows(path, form):
         row = {
-            name: "" if cell.lower() in list_empty_cells(name) else cell
+            name: "" if cell.lower() in csv_rows.list_empty_cells(name) else cell
             for name, cell in zip(form.columns, cells, strict=False)
         }
         try:
@@ -418,7 +389,7 @@ def _build_trial(given: Mapping[str, str]) -> dict[str, object]:
         "diverged_at": json.loads(given.get("diverged_at", "[]")),
     }
     return {
-        "status": _STATUSES.get(given.get("status") or outcome, COMPLETE),
+        "status": _STATUSES.get(given.get("status") or outcome, archive.COMPLETE),
         "steps": int(steps) if steps else None,
         "parameters": _select_prefixed(given, "p_"),
         "extra": json.dumps(ours) if "outcome" in given else "",
@@ -429,21 +400,19 @@ def _select_prefixed(row: Mapping[str, str], start: str) -> dict[str, float]:
     return {name[len(start) :]: float(v) for name, v in row.items() if name.startswith(start) and v}
 
 
-def _write_evaluations(
-    connection: duckdb.DuckDBPyConnection, metrics: Sequence[str], tables: Path
-) -> int:
+def _write_evaluations(connection: Connection, metrics: Sequence[str], tables: Path) -> int:
     # A non-finite value can be given in the value column or in the kind column.
-    given = {name: (sql_identifier(name), sql_identifier(name + KIND)) for name in metrics}
-    columns = ", ".join(select_metric(name, *pair) for name, pair in given.items())
+    given = {name: (sql_identifier(name), sql_identifier(name + archive.KIND)) for name in metrics}
+    columns = ", ".join(archive.select_metric(name, *pair) for name, pair in given.items())
     trials, searches = (sql_string(str(tables / f"{n}.parquet")) for n in ("trials", "searches"))
     query = (
         f"SELECT t.place, g.step, {columns} FROM grid g JOIN (SELECT s.*, t.place, t.trial FROM "
         f"read_parquet({trials}) t JOIN read_parquet({searches}) s USING (search)) t "
         f"USING ({', '.join(_KEYS)}, trial) ORDER BY t.place, g.step"
     )
-    write_parquet(connection, query, tables / "evaluations-000000000.parquet")
+    store.write_parquet(connection, query, tables / "evaluations-000000000.parquet")
     counts = (f"count(*) FILTER ({v} IS NOT NULL OR {k} IS NOT NULL)" for v, k in given.values())
-    return fetch_count(connection, f"SELECT {' + '.join(counts)} FROM grid")
+    return store.fetch_count(connection, f"SELECT {' + '.join(counts)} FROM grid")
 
 
 def _escape(column: str) -> str:
