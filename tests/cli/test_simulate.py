@@ -51,7 +51,7 @@ def invoke(arguments):
     from typer.testing import CliRunner
 
     app = typer.Typer()
-    simulate.register(app)
+    app.command("simulate")(simulate.simulate)
     app.callback()(lambda: None)
     found = CliRunner().invoke(app, ["simulate", *arguments])
     return found.exit_code, found.stdout, found.stderr

@@ -11,11 +11,11 @@ import torch
 
 import shoal
 from shoal.distributed.static import StaticWorld
-from shoal.distributed.transfer.serialization import state_hash
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.init import _device
 from shoal.testing.processes import Child, ChildFailed, WorkerProcesses, reserve_port
 from tests.distributed.toy import Toy, Trainer, rows
+from tests.state_hash import state_hash
 
 pytestmark = pytest.mark.processes
 

@@ -65,7 +65,7 @@ class FailsOnce:
 
 def state_hash(fleet: shoal.Fleet) -> str:
     """A hash of everything a joiner would receive."""
-    from shoal.distributed.transfer.serialization import state_hash as hashed
+    from tests.state_hash import state_hash as hashed
 
     return hashed(fleet._replica.snapshot())
 

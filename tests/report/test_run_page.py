@@ -276,7 +276,7 @@ def test_number_formatting() -> None:
 def verb(*arguments: str):
     app = typer.Typer()
     app.callback()(lambda: None)
-    report_verb.register(app)
+    app.command("report")(report_verb.report)
     return CliRunner().invoke(app, ["report", *arguments])
 
 

@@ -11,7 +11,7 @@ import json
 import math
 import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from shoal.errors import UsageError
@@ -200,24 +200,6 @@ def _open_for_writing(path: Path) -> int:
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(fd), os.stat(path)):
                 return fd
-        os.close(fd)
-
-
-@contextlib.contextmanager
-def without_writer(path: Path) -> Iterator[bool]:
-    """Block writers of an existing journal and yield True.
-
-    Yields False if the journal has a writer or the file system does not support locks.
-    """
-    fd = os.open(path, os.O_RDONLY | getattr(os, "O_CLOEXEC", 0))
-    try:
-        try:
-            _lock(fd, exclusive=True)
-        except OSError:
-            yield False
-            return
-        yield os.path.samestat(os.fstat(fd), os.stat(path))
-    finally:
         os.close(fd)
 
 

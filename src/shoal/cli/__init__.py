@@ -62,7 +62,11 @@ def application(names: Sequence[str] = SUBCOMMANDS) -> typer.Typer:
         """Elastic data-parallel training for PyTorch."""
 
     for name in names:
-        importlib.import_module(f"shoal.cli.{name}").register(app)
+        module = importlib.import_module(f"shoal.cli.{name}")
+        if hasattr(module, "register"):  # for subcommands, or its own way of parsing
+            module.register(app)
+        else:
+            app.command(name)(getattr(module, name))
     return app
 
 

@@ -63,7 +63,12 @@ def advise(
     link_workers: int | None = None,
     compare: list[Path] | None = None,
 ) -> None:
-    """Recommend a worker count and learning rate, and predict the time and cost to the goal."""
+    """Recommend a worker count and learning rate, and predict the time and cost to the goal.
+
+    For a script, --run knows only the first parameter group's rate, which the other groups then follow.
+    --probe reports the largest batch that reaches a reference batch's training loss with twice the samples.
+    Its answer is for one seed and one point of training, and ignores communication.
+    """
     from shoal.launcher.outputs.summary import to_json
     from shoal.report.run import find_run
     from shoal.study.advise import recipe as recipes
@@ -313,7 +318,3 @@ def advise_script(
         with redirect_stdout(sys.stderr), error_context(f"shoal advise {study}"):
             advise(study, report=False)
     return follow_advice(study, spec, command, workers, given)
-
-
-def register(app: typer.Typer) -> None:
-    app.command("advise")(advise)

@@ -79,7 +79,3 @@ def _print_rates(rates: Sequence[Outlook], now: object) -> None:
             f"{entry.workers:>7}  {entry.global_batch:>12,}  {entry.lr:>19.6g}  "
             f"{entry.lr_target:>9.6g}  {end:>17}{mark}"
         )
-
-
-def register(app: typer.Typer) -> None:
-    app.command("doctor")(doctor)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 
-import typer
-
 from shoal._support.console import echo
 from shoal.cli.options import with_options
 from shoal.errors import UsageError
@@ -35,7 +33,3 @@ def recipes(
         echo(f"{'Recipe':<26}{'Paper':<18}Variants")
         for key, recipe in found.items():
             echo(f"{key:<26}{recipe.paper:<18}{', '.join(recipe.variants)}".rstrip())
-
-
-def register(app: typer.Typer) -> None:
-    app.command("recipes")(recipes)

@@ -32,7 +32,3 @@ def report(run: Path, as_json: bool = False) -> None:
         raise typer.Exit(1) from None
     document = {"report": str(path), "headline": summarize_run(loaded), "notes": loaded.notes}
     echo(json.dumps(document) if as_json else path)
-
-
-def register(app: typer.Typer) -> None:
-    app.command("report")(report)

@@ -5,8 +5,6 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import typer
-
 from shoal._support.console import echo
 from shoal.cli.options import with_options
 
@@ -41,8 +39,3 @@ def resize(run: str, workers: int, as_json: bool = False) -> None:
         echo(json.dumps(reply))
     else:
         echo(f"{run}: workers {reply['workers_before']} → {reply['workers_after']}")
-
-
-def register(app: typer.Typer) -> None:
-    """Add the subcommand."""
-    app.command("resize")(resize)

@@ -58,7 +58,3 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     document = {"name": recipe.name, "simulated": True, "report": str(report), "runs": runs}
     lines = [f"{name}: {summary}" for name, summary in summarize_simulation(found).items()]
     return document, [*lines, f"report: {report}"]
-
-
-def register(app: typer.Typer) -> None:
-    app.command("simulate")(simulate)

@@ -7,8 +7,6 @@ import tempfile
 import time
 from pathlib import Path
 
-import typer
-
 from shoal._support.console import echo
 from shoal.cli.options import with_options
 from shoal.errors import UsageError
@@ -45,7 +43,3 @@ def _show(run: Path, cache: Path, *, watch: bool, as_json: bool) -> None:
         if not watch or found["state"] in ("finished", "stopped", "failed"):
             return
         time.sleep(WATCH_SECONDS)
-
-
-def register(app: typer.Typer) -> None:
-    app.command("status")(status)

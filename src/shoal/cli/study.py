@@ -117,7 +117,12 @@ def run(
     trials: int | None = None,
     time_limit: str | None = None,
 ) -> None:
-    """Run a study. Repeat the command to resume after an interruption."""
+    """Run a study. Repeat the command to resume after an interruption.
+
+    A script's trials replay its recorded learning rates over 1.5 times the pilot's steps to the goal,
+    without its scaling rule, early stopping or trackers. If shoal cannot repeat the script's evaluation,
+    steps are rounded up to its next report. Write train/loss for a logged loss.
+    """
     with contextlib.ExitStack() as cleanup:
         from shoal.study.advise.advice import parse_duration
         from shoal.study.directory import StudyDirectory
@@ -292,7 +297,12 @@ def import_(
     step_scale: float | None = None,
     epoch_samples: int | None = None,
 ) -> None:
-    """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed."""
+    """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed.
+
+    In a table, rows with equal settings are repeats. In logs, each run is a trial. The columns of --runs
+    are run and any of global_batch, lr, momentum, curve, study, repeat and step_scale. W&B's Step counts
+    log calls, so it may need --step-scale. TensorBoard's HParams plugin is not read.
+    """
     from shoal.study.storage.user_results import import_results
 
     report = import_results(

@@ -280,6 +280,17 @@ class Fleet:
         and repeats when a step is retried. Under a sync rule without groups it counts this loop's batches.
         Other attributes, such as ``dataset``, are the loader's.
 
+        Under all-reduce without groups, faster workers take more of a step's micro-batches. Shares stay
+        equal if the script could notice: if it wraps this iterator, as ``enumerate`` and ``tqdm`` do, or
+        changes a variable, buffer, rate or registered object in each micro-batch. They also stay equal with
+        a plain loop, an adapter, a default process group, synchronized BatchNorm, a ``DistributedSampler``,
+        ``worker_data=`` or ``replayable=False``. Counters in tensors and in libraries' objects are not
+        noticed.
+
+        In a plain loop, ``continue`` before the backward pass skips a batch, on all workers or on none. A
+        script that collects batches before its backward passes gives their total size as ``local_batch``,
+        which makes them one step.
+
         Raises:
             UsageError: called twice in one epoch, or after :meth:`epochs` has ended.
         """
@@ -411,6 +422,9 @@ class Fleet:
     ) -> None:
         """Replace ``loss.backward()``. After a step's last micro-batch, ``p.grad`` is the global gradient.
 
+        ``p.grad`` is None if no worker used ``p``. Sparse gradients work with SGD and SparseAdam. A weight
+        of 0 gives a zero gradient even for a NaN loss, but a finite ``reduction="sum"`` loss always counts.
+
         Args:
             loss: a scalar: the mean over the micro-batch, or its sum with ``reduction="sum"``.
             weight: the number of items in that mean or sum, such as tokens; by default the samples. The
@@ -429,6 +443,11 @@ class Fleet:
 
     def step(self) -> bool:
         """Replace ``optimizer.step()`` and ``zero_grad()``. Call it after every :meth:`backward`.
+
+        With ``precision="fp16"``, an overflow skips the update on all workers, but the step is committed.
+        To skip an update yourself, call ``optimizer.zero_grad()`` before this on all workers. An aborted
+        step's forward pass is repeated, after the persistent buffers of the model and of registered modules
+        have been restored.
 
         Returns:
             Whether a step was committed. False while gradients accumulate, and when another worker
@@ -479,6 +498,9 @@ class Fleet:
 
         The loops end by themselves after the current step, so no ``break`` is needed. Where replicas
         differ, the other workers stop at their next sync point. A resume continues the run.
+
+        If only some workers call it between epochs, the others enter one more epoch body, whose step is not
+        committed. Inside an epoch, the checkpoint precedes the rest of that epoch's body.
         """
         if self.step_count < (end := self._overrides.advised_end or 0) and self.is_primary:
             _log.warning(
@@ -510,6 +532,24 @@ class Fleet:
         **unknown: Any,
     ) -> BatchSource:
         """Describe the training data for :meth:`begin_step`. One source serves all epochs.
+
+        Each batch of a batch sampler is one micro-batch, weighted by its samples. With ``batch_size=None``,
+        each item is a batch and counts as one sample. shoal calls ``set_epoch``, unless the script has set
+        the sampler's ``epoch`` itself. A joiner repeats the earlier epochs of a sampler that keeps state. A
+        run that stopped after its first epoch assumes that the script keeps its sampler, rather than
+        building it anew with the same seed.
+
+        The global generators are seeded before each sample, so augmentation does not depend on the workers.
+        For that reason ``__getitems__`` is used only until it draws a random number.
+
+        A joiner replays the earlier passes of a stream that has neither ``set_epoch`` nor a state. After 5
+        s it reads only the first step of each, so give a long stream that remembers its passes one of the
+        two. A stream's state with ``num_workers`` needs torchdata.
+
+        The comparison of the data covers its length, the indices of a ``Subset`` and 8 samples. It reads
+        them in a forked process, which ends before it writes a file or connects to a server; the values are
+        then not compared. Native code such as HDF5 can still write there. ``worker_data="unchecked"`` reads
+        no sample.
 
         Args:
             dataset: tensors, a map-style data set, a stream, or a ``DataLoader``, which supplies its
@@ -623,6 +663,13 @@ class Fleet:
     ) -> dict[str, Any]:
         """Average metrics over ``dataset``, each sample once. Call it on all workers, between steps.
 
+        A ``DataLoader``'s ``shuffle`` and ``num_workers`` are ignored, and a finite stream is loaded into
+        memory. Give ``ReduceLROnPlateau`` this result, because it needs the same value on all workers.
+
+        Under a sync rule, ``"leader"`` has the leader's BatchNorm statistics, and the averaged models have
+        pooled ones. ``"own"`` does not split the data set. Output models are separate modules that share
+        your frozen weights, so after merging an adapter in place, use only the default.
+
         Args:
             metric_fn: ``metric_fn(model, batch)`` returns ``{name: (sum, count)}``. The model is in
                 evaluation mode, and gradients are off.
@@ -676,6 +723,12 @@ class Fleet:
 
         Any worker may call it at any time; values are not averaged over workers. The run directory gets
         them in ``logged/WORKER.jsonl``.
+
+        A tracker's run continues across a new primary and a resume. Of a repeated step, TensorBoard keeps
+        the new value, and the others keep both. TensorBoard writes to ``RUN/tensorboard``. MLflow uses its
+        tracking URI or ``RUN/mlflow.db``, and the experiment ``$MLFLOW_EXPERIMENT_NAME`` or ``shoal``.
+        Local files on several machines need a shared run directory. shoal does not change the libraries'
+        telemetry settings.
 
         Args:
             values: numbers or one-element tensors by name. Nested dicts give names such as ``val/loss``.
@@ -795,6 +848,15 @@ class Fleet:
     def register(self, name: str, obj: Any) -> Any:
         """Include an object or a value in checkpoints and in the state that other workers receive.
 
+        Without this call, shoal carries torch schedulers that the script's variables lead to, numbers in
+        plain attributes of the model and the optimizer, and ``train()`` or ``eval()`` mode. Register any
+        other scheduler, and two of one class on one optimizer. The warning about other variables only
+        samples large containers, and ignores libraries' objects that have no ``state_dict``.
+
+        Under all-reduce, workers compare their state after 1, 2, 4, ... steps, then every 256, and after a
+        join. A trained parameter that differs is an error, and a registered object causes a warning. To
+        exempt one, give it the attribute ``differs_by_worker = True``.
+
         Args:
             obj: has ``state_dict`` and ``load_state_dict``, or is a dict, list, deque, tensor, NumPy array,
                 random generator, namespace or dataclass, which is restored in place with the tensors and
@@ -826,6 +888,10 @@ class Fleet:
         """Write a checkpoint of the last committed step and wait for it. Only the primary writes.
 
         In a plain loop's batch that has made no update, it is written before the next batch.
+
+        Call it after a per-step ``scheduler.step()``, because a resume repeats the code between the batches
+        and this call. Under a leader rule it holds the leader of the last round or evaluation, so between
+        epochs evaluate first.
         """
         if self._plain.is_in_batch:
             self._loop.wants_checkpoint = self._is_writer

@@ -82,6 +82,19 @@ def init(
     A fleet that is still open on the same model is closed first, as when a notebook cell runs again.
     Under ``shoal run`` any earlier fleet is closed, and the workers train the script's fleets in turn.
 
+    Optimizer state keeps its dtypes and is matched by parameter name. It may hold tensor subclasses, and
+    objects whose class is in the script, the optimizer's package or
+    ``torch.serialization.add_safe_globals``. A resumed script that starts with other frozen parameters
+    keeps its own choice.
+
+    Outside the forward and backward passes, the global generators follow the seeds that the script set
+    before the loop or at the top of the epoch. Their values are not those of the loop without shoal.
+
+    ``wire="bf16"`` rounds changes, never weights. ``Leader`` and ``SGP`` then keep a copy of the initial
+    weights, and workers that differ by less than 0.4% of their distance from those do not move each other.
+    With ``shards="fixed"``, shard k of P has the samples k, k + P, ..., and the rest of a shard without a
+    worker is discarded at the epoch's end.
+
     Args:
         model: moved to ``device``. BatchNorm statistics are averaged over workers. Other buffers
             follow rank 0.

@@ -77,6 +77,15 @@ class Accelerator(FleetAccelerator):
     ``num_processes`` and a prepared loader's length are those of DDP on the workers that the launcher
     started with, so that a script plans the same schedule. After a resize it advances with the data.
 
+    Each training batch needs ``backward`` and ``optimizer.step()``. Accumulate with ``accumulate``, and
+    step a scheduler after the optimizer. A ``break`` ends the run. ``save_state``, ``save_model`` and
+    ``save`` write on the primary.
+
+    Other prepared loaders are divided between the workers during training. Outside training, and for a
+    stream or a custom sampler, every worker reads all of one. In ``zip(train_loader, other)``, put the
+    training loader first; a joiner starts the other anew. Collectives are local inside an epoch of a sync
+    rule.
+
     Args:
         shoal: passed to :func:`shoal.init`, such as ``{"batch_policy": "constant:64"}``.
     """

@@ -46,6 +46,10 @@ def run_study(
 ) -> StudyDirectory:
     """Run or resume a study and return its directory. ``shoal study curve`` writes the report.
 
+    An extended study gives the result of one that was that large from the start. Runners checkpoint a
+    search every few seconds, and a claim from another machine expires after 120 s. Each engine is checked
+    against the plain loop, and one that differs is not used.
+
     Args:
         spec: A spec or its TOML file. A spec that holds a ``Workload`` object runs in this process.
         out: The study directory.

@@ -105,15 +105,15 @@ def open_study(path: Path | str) -> tuple[StudyDirectory, StudySpec]:
 
 def format_toml(values: Mapping[str, object]) -> str:
     """Format one line of TOML per key. Scalars use JSON syntax and tables are inline."""
-    return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
+    return "".join(f"{key} = {format_toml_value(value)}\n" for key, value in values.items())
 
 
-def _format_value(value: object) -> str:
+def format_toml_value(value: object) -> str:
     if isinstance(value, Mapping):
-        pairs = (f"{json.dumps(str(k))} = {_format_value(v)}" for k, v in value.items())
+        pairs = (f"{json.dumps(str(k))} = {format_toml_value(v)}" for k, v in value.items())
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_format_value, value)) + "]"
+        return "[" + ", ".join(map(format_toml_value, value)) + "]"
     # ASCII is valid in any locale. JSON's own escapes use surrogate pairs, which TOML lacks.
     text = json.dumps(value, ensure_ascii=False)
     return "".join(c if c.isascii() else f"\\U{ord(c):08x}" for c in text)

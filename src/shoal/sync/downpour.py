@@ -32,6 +32,10 @@ class Downpour(PeriodicRule[DownpourState]):
 
         s <- s + (x - f);   f <- s;   x <- s
 
+    In the background, as for ``EASGD`` and ``EAMSGD``, rank 0 hosts the server. Its link carries every
+    worker's pushes and pulls, and each worker keeps a copy of its last ones. If the server is lost, the
+    newest copy takes over.
+
     Args:
         sync_every: Optimizer steps between pushes, >= 1. A value of 1 is asynchronous SGD.
 

@@ -53,6 +53,11 @@ class LeaderGated(PeriodicRule[LeaderGatedState]):
 
     An excluded worker is not reset, because a faulty one would then score well enough to be admitted.
 
+    Training losses do not show damage from a period's last step, but a probe does. A falsely low score
+    excludes every healthy worker, which ``verify`` prevents. Raise ``margin`` if the ``round`` events list
+    healthy workers as ``excluded``. The output model ``"mean"`` and pooled BatchNorm statistics include
+    excluded workers, and a checkpoint can hold such a worker's optimizer state.
+
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
         margin: In units of the loss, >= 0. It should exceed the spread of healthy workers' scores.

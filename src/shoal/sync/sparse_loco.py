@@ -49,6 +49,14 @@ class SparseLoCo(PeriodicRule[SparseLoCoState]):
 
     With ``overlap``, the next round applies m. Until then it travels, and x and u include and exclude it.
 
+    A sample counts as used once its round's message is applied, although its update may have arrived only
+    in part. During training the output model is the center, which lacks the unsent parts and the steps
+    since the last round. The first four periods and the final model use the mean.
+
+    A joiner downloads the center and the outer momentum while the others train. Under SGD, Adam and AdamW
+    it starts with a fresh optimizer state. Each worker keeps about one model's size of messages for this. A
+    group, a simulated worker, and a worker that joins before the first rounds copy a whole replica instead.
+
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
         density: Share of the entries that a message holds, in (0, 1].

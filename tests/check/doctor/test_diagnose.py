@@ -327,7 +327,7 @@ def test_inspect_machine() -> None:
 def verb(*arguments: str):
     app = typer.Typer()
     app.callback()(lambda: None)
-    doctor_verb.register(app)
+    app.command("doctor")(doctor_verb.doctor)
     return CliRunner().invoke(app, ["doctor", *arguments])
 
 

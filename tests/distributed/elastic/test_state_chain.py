@@ -9,8 +9,9 @@ from shoal.distributed.elastic.peers import PeerInfo
 from shoal.distributed.elastic.rendezvous import transfer_state
 from shoal.distributed.elastic.state_server import StateServer
 from shoal.distributed.election import elect
-from shoal.distributed.transfer.serialization import TransferError, state_hash
+from shoal.distributed.transfer.serialization import TransferError
 from tests.distributed.toy import Toy
+from tests.state_hash import state_hash
 
 HOSTS = {f"w{rank}": f"127.0.0.{host}" for rank, host in enumerate([1, 2, 2, 3, 3, 4])}
 BALLAST = 2_000_000

@@ -21,11 +21,11 @@ from shoal.distributed.transfer.serialization import (
     encode,
     flatten_state,
     state_from_tensors,
-    state_hash,
     state_to_tensors,
     unflatten_state,
 )
 from shoal.errors import UsageError
+from tests.state_hash import state_hash
 
 DTYPES = [
     torch.float32,

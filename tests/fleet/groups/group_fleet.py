@@ -17,11 +17,11 @@ import shoal
 from shoal.distributed.control.quorum import name_group_quorum
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
-from shoal.distributed.transfer.serialization import state_hash
 from shoal.fleet.groups import representative
 from shoal.fleet.groups.link import InterGroupLink
 from shoal.testing import processes
 from shoal.testing.links import Board, BoardLink
+from tests.state_hash import state_hash
 
 SLOTS = 8
 

@@ -21,7 +21,6 @@ from shoal.distributed.control import failover
 from shoal.distributed.elastic.timeouts import ElasticTimeouts
 from shoal.distributed.elastic.world import ElasticWorld
 from shoal.distributed.transfer import shm
-from shoal.distributed.transfer.serialization import state_hash
 from shoal.distributed.transfer.shm import SharedTensorPool
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.transport import HttpTransport
@@ -30,6 +29,7 @@ from shoal.sync import SyncRule
 from shoal.testing import processes
 from shoal.testing.links import BoardLink
 from tests.fleet.real_fleet import FailsOnce
+from tests.state_hash import state_hash
 
 HOLD_SECONDS = 30.0
 """How long a fleet waits for a worker to join or leave."""

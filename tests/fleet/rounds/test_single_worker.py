@@ -14,7 +14,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 import shoal
-from shoal.distributed.transfer.serialization import state_hash
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, UsageError
 from shoal.fleet.rounds.driver import LeaderSnapshot
@@ -30,6 +29,7 @@ from shoal.sync import (
     Lookahead,
     SyncRule,
 )
+from tests.state_hash import state_hash
 
 SAMPLES, LOCAL_BATCH = 60, 4
 PLAIN = [rule for rule in RULES.values() if rule.is_plain_alone and rule.name != "allreduce"]

@@ -549,11 +549,3 @@ def read_exactly(read_into: ReadInto, buffer: memoryview) -> None:
         if count <= 0:
             raise TransferError(f"The state is truncated by at least {len(buffer)} bytes.")
         buffer = buffer[count:]
-
-
-def state_hash(state: Tree) -> str:
-    """Hash a state's structure, key order, dtypes, shapes and bytes (128-bit BLAKE2b)."""
-    digest = hashlib.blake2b(digest_size=16)
-    for chunk in encode(state).chunks():
-        digest.update(chunk)
-    return digest.hexdigest()

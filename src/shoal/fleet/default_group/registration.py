@@ -194,6 +194,18 @@ def init_process_group() -> None:
     ``RANK`` and ``WORLD_SIZE``. Until ``destroy_process_group()``, torch's own ``init_process_group`` does
     nothing, and ``DistributedDataParallel`` only broadcasts rank 0's weights and calls its module.
 
+    An additional worker reads the last rank of the start size, and a resume is a new start. While rank 0 is
+    absent, a survivor has ``get_rank() == 0``, but a stored ``rank == 0`` is true on no worker. After a
+    takeover, one survivor may restart as rank 0 for that reason.
+
+    With a ``DistributedSampler``, each worker gets the batches of its DDP rank. ``async_op=True`` completes
+    before it returns. A gather that has room for a lost worker gets a copy of rank 0's tensor there. A
+    joiner makes the calls at the top of its first epoch alone, so register the values that come from them.
+    Inside an epoch of a sync rule, ``barrier`` does nothing.
+
+    If an optimizer makes collectives in ``step()``, shoal sends each parameter's new state to all workers.
+    That costs one more gather per step, and every worker holds the whole state.
+
     Raises:
         UsageError: A launcher other than torchrun has already created a default group.
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from shoal.distributed.base import World
 from shoal.distributed.control.base import SupervisorClient
 from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.quorum import GROUPS
@@ -37,12 +36,6 @@ class GroupLink(SupervisorClient, Protocol):
     def fleet_trained(self) -> bool:
         """Return whether any group has another live worker with committed steps."""
         ...
-
-
-def group_link(world: World) -> GroupLink | None:
-    """Return the worker's link if the run has several groups, otherwise None."""
-    link = getattr(world, "link", None)
-    return link if getattr(link, "groups", 1) > 1 else None
 
 
 class InterGroupLink:

@@ -91,6 +91,23 @@ class ShoalStrategy(SingleDeviceStrategy):
     checkpoints. All arguments except ``split_validation`` go to :func:`shoal.init`. They are listed so
     that LightningCLI finds them.
 
+    Epoch-level metrics cover all workers, with or without ``sync_dist``. They lack a failed worker's
+    training share, and count a retried batch twice. ``all_gather`` concatenates tensors of different
+    lengths, without DDP's padding. Inside an epoch of a sync rule, ``sync_dist`` is local.
+
+    ``train_dataloader`` is called before ``configure_optimizers`` and ``on_fit_start``, and sees rank 0. A
+    worker gets its DDP rank's samples only if the loader has a ``DistributedSampler`` of its own. Lightning
+    starts a loader's processes once before shoal does, so a stream must not consume its source.
+    ``prepare_data`` runs on every worker, in turn.
+
+    A batch of None adds no gradient, and its worker still applies the others' update. Unlike in Lightning,
+    every accumulated step starts without gradients. -1 from ``on_train_batch_start`` must come from all
+    workers in the same step. A script that uses ``pytorch_lightning`` imports it before this class, and
+    does not import ``lightning``.
+
+    A ``ckpt_path`` from the first epoch assumes an unchanged number of workers. Under a sync rule it must
+    be from an epoch's end.
+
     Args:
         split_validation: whether the workers divide the validation batches, as under DDP. By default
             they do, unless the module or a callback has a hook that may read what it kept from them.

@@ -249,7 +249,7 @@ def fit_training(full: AnalyzedStudy, value: float) -> TradeoffFit | None:
     """Fit the trade-off curve for a goal of the training cross entropy."""
     goal = Goal(metric="train/cross_entropy_error", value=value)
     summaries = [summarise(data, goal, full.analysis.settings) for data in full.tables]
-    return fit_curve(summaries, train_samples=full.analysis.settings.train_samples, resamples=0)
+    return fit_curve(summaries, train_samples=full.analysis.settings.train_samples)
 
 
 def summarize_test_errors(full: AnalyzedStudy) -> RepeatSummary:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import shlex
@@ -23,6 +22,7 @@ from shoal.study.advise.steps import StepsPredictor
 from shoal.study.recipes.config import Recipe, parse_command
 from shoal.study.recipes.training import open_workload
 from shoal.study.spec import StudySpec
+from shoal.study.spec_file import format_toml, format_toml_value
 from shoal.study.studied_script import StudiedScript
 from shoal.study.trials.curve_spec import CurveSpec
 from shoal.study.trials.records import TABLE_GOAL
@@ -113,7 +113,7 @@ def format_overrides(directory: Path, recipe: Recipe) -> list[str]:
             "The study also set parameters of the model or loss, which --advice does not apply. "
             "Make the values that `shoal advise` prints your workload's defaults."
         )
-    options = [f"--set={key}={_format_value(value)}" for key, value in values.items()]
+    options = [f"--set={key}={format_toml_value(value)}" for key, value in values.items()]
     if "name" not in advice.optimizer:  # Imported results do not describe the whole optimizer.
         return options
     if unused := sorted(recipe.settings["optimizer"].keys() - advice.optimizer.keys()):
@@ -194,19 +194,6 @@ def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) ->
     }
     scope = "" if is_elastic else f"For --workers {advice.workers}. "
     return f"# {scope}`shoal advise` overwrites this file.\n{format_toml(recipe)}"
-
-
-def format_toml(values: Mapping[str, Any]) -> str:
-    return "".join(f"{key} = {_format_value(value)}\n" for key, value in values.items())
-
-
-def _format_value(value: Any) -> str:
-    if isinstance(value, Mapping):
-        pairs = (f"{_format_value(k)} = {_format_value(v)}" for k, v in value.items())
-        return f"{{{', '.join(pairs)}}}"
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_format_value, value))}]"
-    return json.dumps(value, ensure_ascii=False)
 
 
 def follow_advice(

@@ -18,13 +18,14 @@ from shoal._support.journal import read
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import ShoalError, UsageError
 from shoal.report.run import find_run, load_run
-from shoal.study.advise.recipe import describe_training, format_toml
+from shoal.study.advise.recipe import describe_training
 from shoal.study.advise.step_time import StepTime, parse_link, summarize_steps
 from shoal.study.advise.steps import StepsPredictor
 from shoal.study.planning.probe import step_seconds
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.process import TrialRequest, TrialServer
 from shoal.study.spec import StudySpec
+from shoal.study.spec_file import format_toml
 from shoal.study.studied_script import StudiedScript
 
 _WARM_UP_STEPS = 3
