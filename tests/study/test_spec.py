@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ from shoal.study import (
     StudySpec,
     load_spec,
 )
-from shoal.study.spec_file import spec_from_canonical
+from shoal.study.spec_file import format_toml, spec_from_canonical
 from shoal.study.trials.records import SearchKey
 
 TOML = """
@@ -411,3 +412,8 @@ def test_the_examples_are_specs(name: str) -> None:
 def test_the_digits_example_fits_its_data() -> None:
     spec = load_spec(Path(__file__).parents[2] / "examples" / "study_digits.toml")
     assert spec.resolved.samples("train") == 1024
+
+
+def test_written_toml_keeps_every_character() -> None:
+    values = {"name": 'é "🐟"\n', "table": {"🐟": [1, 0.5, True]}}
+    assert tomllib.loads(format_toml(values)) == values
