@@ -514,6 +514,22 @@ def test_a_module_in_the_style_of_the_hydra_template(monkeypatch, caplog):
     assert not support.list_warnings(caplog)
 
 
+def test_checkpoints_add_no_attribute_to_a_data_module(tmp_path):
+    """It would be reported as a variable that training changes."""
+
+    class Data(L.LightningDataModule):
+        def train_dataloader(self):
+            return DataLoader(DATA, 4)
+
+        val_dataloader = train_dataloader
+
+    data, seen = Data(), []
+    note = callbacks.LambdaCallback(on_train_batch_end=lambda *_: seen.append({*vars(data)}))
+    saving = {"enable_checkpointing": True, "default_root_dir": tmp_path}
+    fit(ShoalStrategy(), module=Scheduled, datamodule=data, patience=0, extra=[note], **saving)
+    assert seen[0] == seen[-1]
+
+
 def test_loaders_that_the_script_shards_cover_all_of_the_data(monkeypatch, caplog):
     class Sharding(L.LightningDataModule):
         def train_dataloader(self):

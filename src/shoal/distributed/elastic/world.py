@@ -487,9 +487,10 @@ class EvaluationGuard:
                 break
             if theirs:
                 raise UsageError(
-                    f"Worker {self._me} is evaluating while {peer.name} is training. Call "
-                    "fleet.evaluate(), fleet.predict() and collectives on every worker, and check "
-                    "the rank only when using the result. To call them every N steps, use "
+                    f"Worker {self._me} is evaluating while {peer.name} is training. A gather or another "
+                    "collective counts as evaluating. Call fleet.evaluate(), fleet.predict() and "
+                    "collectives on every worker, and check the rank only when using the result. To "
+                    "call them every N steps, use "
                     "fleet.step_count: the script's own counter falls behind on an idle or new worker."
                 )
         if group.broken():  # A reduction that starts now could delay this process's exit.

@@ -694,7 +694,8 @@ class PeriodicStrategy(SyncStrategy):
             self._has_used_center = True
             _log.warning(
                 "During training, evaluations and saves use the center, which lags behind the workers. "
-                "The final model is their mean. Pass which='mean' to send the weights and use it now."
+                "The final model is their mean, which fleet.evaluate(which='mean') sends at any time. Under "
+                "a trainer, give early stopping more patience."
             )
         if not exchange:
             is_alone = session.has_left or self.membership.workers == 1

@@ -161,6 +161,8 @@ class TrainerState:
 
     def carried_objects(self) -> list[object]:
         trainer, module = self._trainer, self._trainer.lightning_module
+        # The first read of `hparams` adds an attribute, which would later look like a change by training.
+        self._list_hyperparameters()
         hooks = ("state_dict", "on_save_checkpoint")
         carried = [
             c

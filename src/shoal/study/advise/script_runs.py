@@ -256,10 +256,11 @@ def _explain_training_loss(
     if name in own.reported:
         reason = f"{script.path} does not report {name} at or soon after the last step of every run"
     else:
-        reason = f"{script.path} reports {', '.join(own.reported) or 'no metric'} in its loop"
+        reason = f"{script.path} reports no {name} in its loop"
+        reason += f", only {', '.join(own.reported)}" if own.reported else ""
     if given:
         raise UsageError(f"Cannot compare {name}: {reason}. Correct or omit --metric.")
-    log(f"Comparing {_TRAINING_LOSS}, because {reason}. --metric chooses another loss than {name}.")
+    log(f"Comparing {_TRAINING_LOSS}, because {reason}. Pass --metric to compare another loss.")
 
 
 def _convert_run(
@@ -449,11 +450,13 @@ def _list_warnings(measured: ScriptMeasurement) -> list[str]:
         "extrapolated. Tune or shorten the script, and run the command again.": (
             estimate.tuned_share < short_runs.SHORT
         ),
+        "The larger batch needed no more samples than the script's, so the table assumes perfect "
+        "scaling. The speed-ups may be too high.": estimate.critical_batch == math.inf,
         "The script seems to have several training loops. Only the first was measured, and the "
         "command trains only that.": len(_LOOP.findall(Path(measured.script.path).read_bytes()))
         > 1,
-        "A training loss is noisy and does not show overfitting. Call fleet.evaluate inside the "
-        "loop.": measured.metric is None,
+        "A training loss is noisy and does not show overfitting. Validate inside the loop, and pass "
+        "that loss as --metric.": measured.metric is None,
     }
     return [text for text, applies in warnings.items() if applies]
 
