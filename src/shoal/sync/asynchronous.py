@@ -4,18 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 
 from shoal.errors import UsageError
-from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
+from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, StateT, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
 from shoal.sync.scoring import finite_rows
 from shoal.sync.stacked import Stacked
-from shoal.sync.states import Counters
-
-StateT = TypeVar("StateT", bound=Counters)
 
 
 class AsyncExchange:

@@ -19,9 +19,10 @@ def even_groups(workers: int, groups: int) -> tuple[int, ...]:
         (0, 0, 1, 1)
     """
     if groups < 1 or workers % groups:
+        divisors = ", ".join(str(n) for n in range(1, workers + 1) if workers % n == 0)
         raise UsageError(
             f"Cannot split {workers} workers evenly into {groups} groups. Set groups to one of "
-            f"{_divisors(workers)}."
+            f"{divisors}."
         )
     return tuple(rank * groups // workers for rank in range(workers))
 
@@ -67,7 +68,3 @@ def rebalance_groups(group_of: Sequence[int]) -> tuple[int, ...]:
         kept.append(group if stays else None)
     places = [g for g in range(count) for _ in range(room[g])]
     return tuple(places.pop(0) if group is None else group for group in kept)
-
-
-def _divisors(workers: int) -> str:
-    return ", ".join(str(n) for n in range(1, workers + 1) if workers % n == 0)

@@ -22,37 +22,31 @@ from shoal.sync.base import (
     Signals,
     StatisticsPolicy,
 )
-from shoal.sync.periodic import MOMENTUM_POLICIES, SCORES, PeriodicRule
+from shoal.sync.periodic import MOMENTUM_POLICIES, SCORES
 from shoal.sync.pulling import follow_accepted, interpolate
 from shoal.sync.scoring import (
     LeaderHistory,
+    ScoredState,
+    ScoringRule,
     choose_leader,
     empty_lead_counts,
     lead_margin,
-    record_losses,
-    score_rows,
 )
-from shoal.sync.states import PER_ROW, PER_ROW_FROM_ZERO, Counters
+from shoal.sync.states import PER_ROW, PER_ROW_FROM_ZERO
 from shoal.sync.wire import find_origin, sending_changes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class LeaderState(Counters):
+class LeaderState(ScoredState):
     """State of Leader SGD.
 
     Attributes:
-        rounds: Number of rounds so far.
-        windows: ``[rows, window]`` float64 ring buffer of recent losses.
-        filled: ``[rows]`` count of losses written to it.
         led, leader, switches: See :class:`~shoal.sync.scoring.LeaderHistory`.
         local_anchor, global_anchor: ``[rows, d]`` leaders last received, if ``anchor`` is set.
         leads_group, leads_fleet: ``[rows]`` masks of the latest local and global leaders.
         origin: The ``[1, d]`` initial weights, from which a bfloat16 wire sends differences.
     """
 
-    rounds: int = 0
-    windows: Tensor = field(metadata=PER_ROW_FROM_ZERO)
-    filled: Tensor = field(metadata=PER_ROW_FROM_ZERO)
     led: Tensor
     leader: int = -1
     switches: int = 0
@@ -64,7 +58,7 @@ class LeaderState(Counters):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Leader(PeriodicRule[LeaderState]):
+class Leader(ScoringRule[LeaderState]):
     """Pull every worker toward the one with the lowest loss, every ``sync_every`` optimizer steps.
 
     Use it on slow links, with faulty or unequal workers, or on rugged loss surfaces. Nothing is averaged,
@@ -182,14 +176,6 @@ class Leader(PeriodicRule[LeaderState]):
             origin=find_origin(x, exchange),
         )
 
-    def observe(self, state: LeaderState, signals: Signals) -> LeaderState:
-        """Count the step and record the losses of the rows that had samples."""
-        state = super().observe(state, signals)
-        if signals.losses is None:
-            return state
-        windows, filled = record_losses(state.windows, state.filled, signals.losses, signals.counts)
-        return replace(state, windows=windows, filled=filled)
-
     def rest(self, state: LeaderState, x: Tensor, exchange: Exchange) -> Outcome[LeaderState]:
         """Apply the anchor pull, if there is one."""
         if self.anchor == 0 or state.local_anchor is None:
@@ -211,20 +197,21 @@ class Leader(PeriodicRule[LeaderState]):
         scores = exchange.scores(self.own_scores(state, x, signals))
         judge = signals.judge if self.verify else None
         accepted = partial(
-            follow_accepted, exchange=exchange, step=state.steps, judge=judge, origin=state.origin
+            follow_accepted, exchange=exchange, step=state.steps, origin=state.origin
         )
         is_grouped = len(set(exchange.group_of)) > 1
-        # With groups, the global broadcast can still fail after the local pull.
-        gives_x = signals.gives_x and not is_grouped
+        # With groups, the global broadcast can still fail after the local pull. A vote can reject it.
+        gives_x = signals.gives_x and not is_grouped and judge is None
+        signals = replace(signals, judge=judge, gives_x=gives_x)
         is_global = is_grouped and state.rounds % self._rounds_per_global == 0
         with sending_changes(exchange, state.origin):
-            tried, left = accepted(
-                x, scores, exchange.group_of, self.pull, sound=signals.sound, gives_x=gives_x
-            )
+            tried, left = accepted(x, scores, exchange.group_of, self.pull, signals)
             moves = [tried[-1]]
             if is_global:
                 fleet = (0,) * exchange.workers
-                more, left = accepted(moves[0].x, left, fleet, self.global_pull)
+                more, left = accepted(
+                    moves[0].x, left, fleet, self.global_pull, Signals(judge=judge)
+                )
                 moves, tried = [*moves, more[-1]], [*tried, *more]
         state, events = self._record(state, scores, left, moves[0].sources, exchange)
         for move in tried:
@@ -257,10 +244,6 @@ class Leader(PeriodicRule[LeaderState]):
     @property
     def _rounds_per_global(self) -> int:
         return 2 if self.global_sync_every is None else self.global_sync_every // self.sync_every
-
-    def own_scores(self, state: LeaderState, x: Tensor, signals: Signals) -> list[float]:
-        """Score each row. NaN marks a non-finite loss, and inf marks weights that need replacing."""
-        return score_rows(self, state.windows, state.filled, x, signals, step=state.steps)
 
     def _record(
         self,

@@ -12,10 +12,15 @@ from torch import Size, Tensor
 
 from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, number, positive
 from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, ScoreName, Signals
-from shoal.sync.periodic import SCORES, PeriodicRule
+from shoal.sync.periodic import SCORES
 from shoal.sync.pulling import interpolate
-from shoal.sync.scoring import UNKNOWN, choose_leader, record_losses, score_rows
-from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
+from shoal.sync.scoring import (
+    UNKNOWN,
+    ScoredState,
+    ScoringRule,
+    choose_leader,
+)
+from shoal.sync.states import PER_ROW_FROM_ZERO
 from shoal.sync.top_k import TopKCodec, average_messages
 from shoal.sync.wire import average_weights, sending_changes
 
@@ -23,22 +28,19 @@ _ERROR_DECAY = 0.95  # SparseLoCo's
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class LeaderGatedState(Counters):
-    """The outer weights and momentum of ``DiLoCoState``, and the loss windows of ``LeaderState``.
+class LeaderGatedState(ScoredState):
+    """The outer weights and momentum of ``DiLoCoState``, and the loss windows.
 
     With a ``density``, ``error`` holds the ``[rows, d]`` unsent updates.
     """
 
-    rounds: int = 0
     center: Tensor
     buffer: Tensor
-    windows: Tensor = field(metadata=PER_ROW_FROM_ZERO)
-    filled: Tensor = field(metadata=PER_ROW_FROM_ZERO)
     error: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
 
 
 @dataclass(frozen=True, kw_only=True)
-class LeaderGated(PeriodicRule[LeaderGatedState]):
+class LeaderGated(ScoringRule[LeaderGatedState]):
     """Apply DiLoCo's outer step to the mean of the workers that score within ``margin`` of the best.
 
     Use it on slow links when a worker may be faulty. While all workers are within the margin, it equals
@@ -137,18 +139,6 @@ class LeaderGated(PeriodicRule[LeaderGatedState]):
     def center(self, state: LeaderGatedState) -> Tensor:
         """Return the outer weights."""
         return state.center
-
-    def observe(self, state: LeaderGatedState, signals: Signals) -> LeaderGatedState:
-        """Count the step and record the losses of the rows that had samples."""
-        state = super().observe(state, signals)
-        if signals.losses is None:
-            return state
-        windows, filled = record_losses(state.windows, state.filled, signals.losses, signals.counts)
-        return replace(state, windows=windows, filled=filled)
-
-    def own_scores(self, state: LeaderGatedState, x: Tensor, signals: Signals) -> list[float]:
-        """Score each row. NaN marks a non-finite loss, and inf marks non-finite weights."""
-        return score_rows(self, state.windows, state.filled, x, signals, step=state.steps)
 
     def exchange_round(
         self, state: LeaderGatedState, x: Tensor, exchange: Exchange, signals: Signals

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import inf, isfinite, nan
+from math import inf, isfinite
 from typing import NamedTuple
 
 import torch
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from shoal.scaling.checks import number_in
 from shoal.sync.base import Exchange
-from shoal.sync.scoring import choose_leader, finite_rows
+from shoal.sync.scoring import choose_leader, finite_rows, mark_nonfinite
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -79,13 +79,7 @@ def weigh_outputs(
     x: Tensor, own_scores: Sequence[float], exchange: Exchange, *, margin: float = 0.1, step: int
 ) -> OutputShares:
     """Decide as :func:`compute_output_weights` does, but exchange only the scores."""
-    is_finite: list[bool] = finite_rows(x).tolist()
-    # Peers tell non-finite weights (inf) from a non-finite loss (NaN) by the score.
-    reported = [
-        (score if isfinite(score) else nan) if sound else inf
-        for score, sound in zip(own_scores, is_finite, strict=True)
-    ]
-    scores = exchange.scores(reported)
+    scores = exchange.scores(mark_nonfinite(own_scores, finite_rows(x)))
     leader = choose_leader(scores, step=step)
     near = tuple(
         rank

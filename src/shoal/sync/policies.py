@@ -82,11 +82,9 @@ def merge_momentum(policy: str, buffers: Tensors, pull: Pull, exchange: Exchange
         return buffers
     if policy != "interpolate":
         rows = pull.rows if policy == "reset" else pull.replaced
-        return (
-            {name: _zero_rows(buffer, rows) for name, buffer in buffers.items()}
-            if rows
-            else buffers
-        )
+        if not rows:
+            return buffers
+        return {name: _copy_rows(own, torch.zeros_like(own), rows) for name, own in buffers.items()}
     moving = {name: buffer for name, buffer in buffers.items() if not name.endswith("step")}
     sources = _receive(moving, pull, exchange)
     return {
@@ -200,11 +198,10 @@ def _pool_statistics(statistics: Tensors, exchange: Exchange, *, is_repairing: b
     if is_repairing:
         weights = torch.isfinite(_pack([*means.values(), *variances.values()])).all(dim=1)
     common = _unpack(_mean(means, exchange, weights), means)
-    spread = {
-        name: value
-        + (means[_sibling(name, VARIANCE, MEAN)] - common[_sibling(name, VARIANCE, MEAN)]).square()
-        for name, value in variances.items()
-    }
+    spread: dict[str, Tensor] = {}
+    for name, variance in variances.items():
+        mean_name = name.removesuffix(VARIANCE) + MEAN
+        spread[name] = variance + (means[mean_name] - common[mean_name]).square()
     common.update(_unpack(_mean(spread, exchange, weights), spread))
     counts = {name: value for name, value in statistics.items() if name.endswith(COUNT)}
     if counts:
@@ -216,10 +213,6 @@ def _pool_statistics(statistics: Tensors, exchange: Exchange, *, is_repairing: b
 def _mean(tensors: Tensors, exchange: Exchange, weights: Tensor | None) -> Tensor:
     packed = _pack(list(tensors.values()))
     return exchange.mean(packed, weights=weights).expand_as(packed)
-
-
-def _sibling(name: str, ending: str, other: str) -> str:
-    return name[: -len(ending)] + other
 
 
 def _pack(tensors: Sequence[Tensor]) -> Tensor:
@@ -242,12 +235,6 @@ def _reset_statistics(statistics: Tensors, rows: Sequence[int]) -> Tensors:
         if name.endswith((MEAN, VARIANCE, COUNT))
     }
     return {name: _copy_rows(own, fresh.get(name, own), rows) for name, own in statistics.items()}
-
-
-def _zero_rows(buffer: Tensor, rows: Sequence[int]) -> Tensor:
-    zeroed = buffer.clone()
-    zeroed[list(rows)] = 0
-    return zeroed
 
 
 def _copy_rows(own: Tensor, source: Tensor, rows: Sequence[int]) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from math import isfinite, nan
 from typing import Any
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from shoal.scaling.checks import number_in
-from shoal.sync.base import Event, Exchange, Pull, SyncRule
+from shoal.sync.base import Event, Exchange, Pull, Signals, SyncRule
 from shoal.sync.scoring import accepts_leader, choose_group_leaders, finite_rows
 from shoal.sync.wire import resolve_rounding
 
@@ -106,16 +106,13 @@ def follow(
     sources: Sequence[int],
     fraction: float,
     exchange: Exchange,
-    *,
-    judge: Callable[[Tensor], Sequence[float]] | None = None,
-    sound: Tensor | None = None,
-    gives_x: bool = False,
-    origin: Tensor | None = None,
+    signals: Signals,
+    origin: Tensor | None,
 ) -> PullResult:
     """Receive each row's leader and move toward it. A non-finite follower copies it instead.
 
-    At fraction 0 nothing is sent. ``origin`` is the reference of a wire that rounds. The other keyword
-    arguments are those of :class:`~shoal.sync.base.Signals`.
+    At fraction 0 nothing is sent. ``origin`` is the reference of a wire that rounds. Of the
+    ``signals``, it reads ``judge``, ``sound`` and ``gives_x``.
     """
     sources = tuple(sources)
     is_leader = torch.tensor([sources[rank] == rank for rank in exchange.ranks])
@@ -124,15 +121,15 @@ def follow(
     received = exchange.from_workers(x, sources)
     if received is not x:
         received = resolve_rounding(received, x, origin)
-    is_finite = (finite_rows(x) if sound is None else sound).cpu()
+    is_finite = (finite_rows(x) if signals.sound is None else signals.sound).cpu()
     accepted = ~is_leader
-    if judge is not None:
+    if (judge := signals.judge) is not None:
         verdicts = [
             accepts_leader(z, own) for z, own in zip(judge(received), judge(x), strict=True)
         ]
         accepted = accepted & torch.tensor(verdicts)
     is_replaced = accepted & ~is_finite
-    if gives_x and bool(accepted.all() and is_finite.all()):
+    if signals.gives_x and bool(accepted.all() and is_finite.all()):
         interpolate_(x, received, fraction)
         moved = x
     else:
@@ -155,18 +152,16 @@ def follow_accepted(
     scores: Sequence[float],
     group_of: Sequence[int],
     fraction: float,
-    exchange: Exchange,
+    signals: Signals,
     *,
+    exchange: Exchange,
     step: int,
-    judge: Callable[[Tensor], Sequence[float]] | None,
-    sound: Tensor | None = None,
-    gives_x: bool = False,
-    origin: Tensor | None = None,
+    origin: Tensor | None,
 ) -> tuple[list[PullResult], list[float]]:
     """Follow each group's best worker, skipping leaders that most followers reject.
 
     A rejected leader may have misreported its loss. Each retry costs another broadcast. If all candidates
-    are rejected, the one with the fewest rejections leads.
+    are rejected, the one with the fewest rejections leads. ``signals`` must not give ``x`` if it has a judge.
 
     Returns:
         The pulls tried, of which the last applies, and the scores with NaN for rejected leaders.
@@ -177,17 +172,8 @@ def follow_accepted(
     left, tried = list(scores), list[tuple[int, PullResult, list[float]]]()
     while not tried or any(map(isfinite, left)):
         sources = choose_group_leaders(left, group_of, step=step)
-        move = follow(
-            x,
-            sources,
-            fraction,
-            exchange,
-            judge=judge,
-            sound=sound,
-            gives_x=gives_x and judge is None,
-            origin=origin,
-        )
-        if judge is None or fraction == 0 or not exchange.is_together:
+        move = follow(x, sources, fraction, exchange, signals, origin)
+        if signals.judge is None or fraction == 0 or not exchange.is_together:
             return [move], left
         refuses = _votes(move, exchange)
         tried.append((sum(refuses), move, list(left)))

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from math import fsum, inf, isfinite, nan
-from typing import Any
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from shoal.errors import DivergedError, UsageError
-from shoal.sync.base import ScoreName, Signals, SyncRule
+from shoal.sync.base import ScoreName, Signals
+from shoal.sync.periodic import PeriodicRule
+from shoal.sync.states import PER_ROW_FROM_ZERO, Counters
 
 UNKNOWN = sys.float_info.max
 """The score of finite weights without a loss yet, such as a checkpoint's. It ranks behind all others."""
@@ -195,24 +197,55 @@ def window_scores(windows: Tensor, filled: Tensor) -> list[float]:
     ]
 
 
-def score_rows(
-    rule: SyncRule[Any], windows: Tensor, filled: Tensor, x: Tensor, signals: Signals, *, step: int
-) -> list[float]:
-    """Score each row as the rule asks. NaN marks a non-finite loss, and inf non-finite weights."""
-    owner, asked = type(rule).__name__, rule.capabilities
-    if asked.verify and signals.judge is None:
-        raise UsageError(
-            f"{owner}(verify=True) cannot run without a judge. Pass Signals(judge=...) or set "
-            "verify=False."
-        )
-    if asked.score in ("probe", "held_out") and signals.scores is None:
-        raise UsageError(
-            f"{owner}(score={asked.score!r}) got no scores at step {step}. Pass "
-            "Signals(scores=...) in every round."
-        )
-    given = None if asked.score == "own" else signals.scores
-    scores: list[float] = window_scores(windows, filled) if given is None else given.tolist()
-    sound = finite_rows(x) if signals.sound is None else signals.sound
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ScoredState(Counters):
+    """Base of the states of rules that rank workers by their loss.
+
+    Attributes:
+        rounds: Number of rounds so far.
+        windows: ``[rows, window]`` float64 ring buffer of recent losses.
+        filled: ``[rows]`` count of losses written to it.
+    """
+
+    rounds: int = 0
+    windows: Tensor = field(metadata=PER_ROW_FROM_ZERO)
+    filled: Tensor = field(metadata=PER_ROW_FROM_ZERO)
+
+
+ScoredT = TypeVar("ScoredT", bound=ScoredState)
+
+
+class ScoringRule(PeriodicRule[ScoredT]):
+    """A rule that keeps each worker's recent losses, and scores workers as its capabilities ask."""
+
+    def observe(self, state: ScoredT, signals: Signals) -> ScoredT:
+        """Count the step and record the losses of the rows that had samples."""
+        state = super().observe(state, signals)
+        if signals.losses is None:
+            return state
+        windows, filled = record_losses(state.windows, state.filled, signals.losses, signals.counts)
+        return replace(state, windows=windows, filled=filled)
+
+    def own_scores(self, state: ScoredT, x: Tensor, signals: Signals) -> list[float]:
+        """Score each row. NaN marks a non-finite loss, and inf marks weights that need replacing."""
+        owner, asked = type(self).__name__, self.capabilities
+        if asked.verify and signals.judge is None:
+            raise UsageError(
+                f"{owner}(verify=True) cannot run without a judge. Pass Signals(judge=...) or set "
+                "verify=False."
+            )
+        if asked.score in ("probe", "held_out") and signals.scores is None:
+            raise UsageError(
+                f"{owner}(score={asked.score!r}) got no scores at step {state.steps}. Pass "
+                "Signals(scores=...) in every round."
+            )
+        given = None if asked.score == "own" else signals.scores
+        scores = window_scores(state.windows, state.filled) if given is None else given.tolist()
+        return mark_nonfinite(scores, finite_rows(x) if signals.sound is None else signals.sound)
+
+
+def mark_nonfinite(scores: Sequence[float], sound: Tensor) -> list[float]:
+    """Return the scores by which peers tell non-finite weights (inf) from a non-finite loss (NaN)."""
     return [
         (score if isfinite(score) else nan) if is_finite else inf
         for score, is_finite in zip(scores, sound.tolist(), strict=True)
