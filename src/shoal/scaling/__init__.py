@@ -1,43 +1,23 @@
 """Learning-rate scaling rules (functions of the global batch) and schedules (of progress)."""
 
-from shoal.scaling import schedules
-from shoal.scaling.adascale import AdaScale
-from shoal.scaling.base import At, GradientNoise, Rule, optimizer_kind
-from shoal.scaling.dynamic import Dynamic, noise_matched_steps
-from shoal.scaling.learning_rate import LearningRate, StepRate
-from shoal.scaling.legw import Legw
-from shoal.scaling.linear import Linear
-from shoal.scaling.measured import Measured
-from shoal.scaling.momentum import buffer_step, velocity_step
-from shoal.scaling.noise_matched import NoiseMatched
-from shoal.scaling.registry import RULES, ShippedRule, by_name, check_optimizer, check_range
-from shoal.scaling.schedules import Schedule
-from shoal.scaling.square_root import SquareRoot
-from shoal.scaling.unscaled import Unscaled
+from typing import TYPE_CHECKING
 
-__all__ = [
-    "RULES",
-    "AdaScale",
-    "At",
-    "Dynamic",
-    "GradientNoise",
-    "LearningRate",
-    "Legw",
-    "Linear",
-    "Measured",
-    "NoiseMatched",
-    "Rule",
-    "Schedule",
-    "ShippedRule",
-    "SquareRoot",
-    "StepRate",
-    "Unscaled",
-    "buffer_step",
-    "by_name",
-    "check_optimizer",
-    "check_range",
-    "noise_matched_steps",
-    "optimizer_kind",
-    "schedules",
-    "velocity_step",
-]
+from shoal._support.lazy import export_lazily
+
+if TYPE_CHECKING:
+    from shoal.scaling import schedules
+    from shoal.scaling.adascale import AdaScale
+    from shoal.scaling.base import At, GradientNoise, Rule, optimizer_kind
+    from shoal.scaling.dynamic import Dynamic, noise_matched_steps
+    from shoal.scaling.learning_rate import LearningRate, StepRate
+    from shoal.scaling.legw import Legw
+    from shoal.scaling.linear import Linear
+    from shoal.scaling.measured import Measured
+    from shoal.scaling.momentum import buffer_step, velocity_step
+    from shoal.scaling.noise_matched import NoiseMatched
+    from shoal.scaling.registry import RULES, ShippedRule, by_name, check_optimizer, check_range
+    from shoal.scaling.schedules import Schedule
+    from shoal.scaling.square_root import SquareRoot
+    from shoal.scaling.unscaled import Unscaled
+
+__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]

@@ -114,9 +114,6 @@ class AdaScale(CheckedFields, RuleDefaults[AdaScaleState]):
     def target(self, state: AdaScaleState, at: At) -> float:
         return self.multiplier(state, at)
 
-    def ramp_end(self, state: AdaScaleState, at: At) -> int | None:
-        return None
-
     def progress(self, state: AdaScaleState, at: At) -> float:
         """Return tau * reference_batch, in samples."""
         return state.reference_steps * self.reference_batch

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, NamedTuple
 
-from shoal.scaling.base import At, Rule
+from shoal.scaling.base import At, Rule, StateT
 from shoal.scaling.schedules import Schedule
-
-StateT = TypeVar("StateT")
 
 
 class StepRate(NamedTuple, Generic[StateT]):

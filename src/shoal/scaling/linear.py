@@ -61,9 +61,6 @@ class Linear(CheckedFields, RuleDefaults[LinearState]):
     def target(self, state: LinearState, at: At) -> float:
         return at.global_batch / self.reference_batch
 
-    def ramp_end(self, state: LinearState, at: At) -> int | None:
-        return None
-
     def momentum_factor(self, state: LinearState, at: At) -> float:
         """Return m_old / m_new without momentum correction, otherwise 1."""
         return 1.0 if self.momentum_correction else state.applied / self.multiplier(state, at)

@@ -40,6 +40,3 @@ class SquareRoot(CheckedFields, Stateless):
 
     def target(self, state: Nothing, at: At) -> float:
         return sqrt(at.global_batch / self.reference_batch)
-
-    def ramp_end(self, state: Nothing, at: At) -> int | None:
-        return None

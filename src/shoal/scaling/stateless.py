@@ -10,7 +10,7 @@ from shoal.scaling.base import At, GradientNoise, StateT
 
 
 class RuleDefaults(Generic[StateT]):
-    """A rule that keeps its state, follows the sample count and leaves the momentum alone.
+    """A rule that keeps its state, has no ramp, follows the sample count and leaves the momentum alone.
 
     ``state_type`` is a dataclass whose fields are annotated ``int`` or ``float``.
     """
@@ -21,6 +21,9 @@ class RuleDefaults(Generic[StateT]):
 
     def advance(self, state: StateT, at: At) -> StateT:
         return state
+
+    def ramp_end(self, state: StateT, at: At) -> int | None:
+        return None
 
     def progress(self, state: StateT, at: At) -> float:
         return float(at.samples)
@@ -68,7 +71,7 @@ class Nothing:
 class Stateless(RuleDefaults[Nothing]):
     """Base of rules whose multiplier depends only on the training position.
 
-    It implements :class:`Rule` except for ``multiplier``, ``target``, ``ramp_end`` and metadata.
+    It implements :class:`Rule` except for ``multiplier``, ``target`` and metadata.
     """
 
     state_type = Nothing

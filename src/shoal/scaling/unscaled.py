@@ -39,6 +39,3 @@ class Unscaled(CheckedFields, Stateless):
 
     def target(self, state: Nothing, at: At) -> float:
         return 1.0
-
-    def ramp_end(self, state: Nothing, at: At) -> int | None:
-        return None
