@@ -12,7 +12,6 @@ import select
 import signal
 import socket
 import stat
-import termios
 import threading
 from collections.abc import Iterable
 from typing import IO
@@ -88,6 +87,8 @@ class LoggedTerminal:
     """
 
     def __init__(self, log: IO[bytes], screen: int) -> None:
+        import termios  # Only POSIX has it, and every training script imports this module.
+
         self._master, slave = os.openpty()
         self.output = open(slave, "wb")  # noqa: SIM115
         self._log = log
@@ -122,5 +123,7 @@ class LoggedTerminal:
         self._log.close()
 
     def _copy_size(self) -> None:
+        import termios
+
         with contextlib.suppress(termios.error):
             termios.tcsetwinsize(self._master, termios.tcgetwinsize(self._screen))
