@@ -185,8 +185,8 @@ class FleetTracer:
     def _read_schedulers(self, session: WorkerSession) -> dict[str, list[int]]:
         """Return the position and length of each scheduler that has an end."""
         if session.last_step is None:
-            session.executor.rates.search()
-            self._schedulers = session.executor.rates.list_schedulers()
+            session.executor.rates.finder.search()
+            self._schedulers = session.executor.rates.finder.list_all()
         return {
             type(scheduler).__name__: [scheduler.last_epoch, length]
             for scheduler in self._schedulers

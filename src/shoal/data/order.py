@@ -72,7 +72,11 @@ class Order:
     )
 
     def __post_init__(self) -> None:
-        _check(self.n, self.seed, self.epoch)
+        if not 1 <= self.n <= MAX_SAMPLES:
+            raise ValueError(f"n must be between 1 and 2**40, got {self.n}.")
+        for name, value in (("seed", self.seed), ("epoch", self.epoch)):
+            if not 0 <= value < 2**64:
+                raise ValueError(f"{name} must be between 0 and 2**64 - 1, got {value}.")
         material = b"".join(
             value.to_bytes(8, "little") for value in (self.seed, self.epoch, self.n)
         )
@@ -214,11 +218,3 @@ def order(index: int | Indices, *, n: int, seed: int, epoch: int) -> int | Indic
 @lru_cache(maxsize=8)
 def _recent(n: int, seed: int, epoch: int) -> Order:
     return Order(n=n, seed=seed, epoch=epoch)
-
-
-def _check(n: int, seed: int, epoch: int) -> None:
-    if not 1 <= n <= MAX_SAMPLES:
-        raise ValueError(f"n must be between 1 and 2**40, got {n}.")
-    for name, value in (("seed", seed), ("epoch", epoch)):
-        if not 0 <= value < 2**64:
-            raise ValueError(f"{name} must be between 0 and 2**64 - 1, got {value}.")

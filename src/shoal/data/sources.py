@@ -91,7 +91,7 @@ def source_of(dataset: object, collate: Collate | None = None) -> IndexedSource:
         source = _Samples(_indexed(dataset), collate)
     if len(source) == 0:
         raise UsageError(
-            f"The dataset ({_type_name(dataset)}) has no samples. Check its path and any filters."
+            f"The dataset ({type(dataset).__name__}) has no samples. Check its path and any filters."
         )
     return source
 
@@ -269,7 +269,7 @@ def _holds_columns(dataset: Any) -> bool:
     others = [member for member in members if not _is_column(member)]
     if 0 < len(others) < len(members):
         raise TypeError(
-            f"The dataset mixes tensors and a {_type_name(others[0])}. Convert every member with "
+            f"The dataset mixes tensors and a {type(others[0]).__name__}. Convert every member with "
             "torch.as_tensor, or pass a Dataset with __getitem__ and __len__."
         )
     return len(others) < len(members)
@@ -298,19 +298,15 @@ def _indexed(dataset: Any) -> _Indexed:
     if has_items and not (is_scalar or isinstance(dataset, Mapping | str | bytes)):
         return dataset
     raise TypeError(
-        f"The dataset is a {_type_name(dataset)}. Pass an object with "
+        f"The dataset is a {type(dataset).__name__}. Pass an object with "
         "__getitem__ and __len__, a tensor, or a tuple or dict of tensors."
     )
-
-
-def _type_name(value: object) -> str:
-    return type(value).__name__
 
 
 def _reject_iterables(dataset: object) -> None:
     if isinstance(dataset, IterableDataset):
         raise TypeError(
-            f"The dataset is an IterableDataset ({_type_name(dataset)}), but shoal "
+            f"The dataset is an IterableDataset ({type(dataset).__name__}), but shoal "
             "reads by index to train each sample exactly once. Pass a map-style Dataset, or "
             "list(dataset) if it fits in memory."
         )

@@ -2,10 +2,9 @@
 
 The launcher uses it, so it must not import torch.
 
-The cursor counts committed samples.
-With n samples per epoch, cursor = epoch * n + offset, and position p holds the sample ``order(p % n,
-epoch=p // n)``. The cursor does not depend on the number of workers, so a run can continue with any
-number.
+The cursor counts committed samples. With n samples per epoch, cursor = epoch * n + offset, and position p
+holds the sample ``order(p % n, epoch=p // n)``. The cursor does not depend on the number of workers, so
+a run can continue with any number.
 
 The functions of the cursor raise ValueError if cursor < 0, n < 1 or global_batch < 1.
 """
@@ -97,8 +96,7 @@ def step_span(cursor: int, n: int, global_batch: int) -> range:
         >>> step_span(0, 10, 4), step_span(8, 10, 4)
         (range(0, 4), range(8, 10))
     """
-    if global_batch < 1:
-        raise ValueError(f"global_batch must be at least 1, got {global_batch}.")
+    _check(cursor, n, global_batch)
     return range(cursor, min(cursor + global_batch, epoch_end(cursor, n)))
 
 
@@ -109,12 +107,13 @@ def steps_left(cursor: int, n: int, global_batch: int) -> int:
         >>> steps_left(0, 10, 4), steps_left(8, 10, 4)
         (3, 1)
     """
-    if global_batch < 1:
-        raise ValueError(f"global_batch must be at least 1, got {global_batch}.")
+    _check(cursor, n, global_batch)
     return -(-(epoch_end(cursor, n) - cursor) // global_batch)
 
 
-def _check(cursor: int, n: int) -> None:
+def _check(cursor: int, n: int, global_batch: int = 1) -> None:
+    if global_batch < 1:
+        raise ValueError(f"global_batch must be at least 1, got {global_batch}.")
     if n < 1:
         raise ValueError(f"n must be at least 1, got {n}.")
     if cursor < 0:

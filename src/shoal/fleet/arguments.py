@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any
@@ -138,7 +137,9 @@ def check_schedule(
         check_optimizer(rule, optimizer)
         if all(group.get("lr") is not None for group in optimizer.param_groups):
             continue
-        if schedule is not None or not isinstance(rule, Unscaled) or _is_slowmo(sync):
+        from shoal.sync.slowmo import SlowMo
+
+        if schedule is not None or not isinstance(rule, Unscaled) or isinstance(sync, SlowMo):
             raise UsageError(
                 f"{type(optimizer).__name__} has no lr, which schedule=, scaling= and SlowMo need. Omit "
                 "them, or give the optimizer an lr."
@@ -153,12 +154,6 @@ def check_schedule(
             f"to a factor, got {schedule!r}. Pass a torch scheduler as scheduler=."
         )
     return schedules.FunctionSchedule(schedule)
-
-
-def _is_slowmo(sync: object) -> bool:
-    """Answer without importing the rule, which a run that uses it has already done."""
-    module = sys.modules.get("shoal.sync.slowmo")
-    return module is not None and isinstance(sync, module.SlowMo)
 
 
 def check_schedulers(given: object, optimizers: list[torch.optim.Optimizer]) -> list[Any] | None:

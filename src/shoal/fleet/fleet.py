@@ -8,7 +8,7 @@ import math
 import os
 import sys
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing
 from numbers import Integral
 from pathlib import Path
 from types import CodeType
@@ -506,13 +506,11 @@ class Fleet:
             _log.warning(
                 "The script stops at step %d, but the advice needs %d steps.", self.step_count, end
             )
-        self._session.request_stop()
+        self._session.stop_requested = True
 
-    @contextmanager
-    def long_operation(self) -> Iterator[None]:
+    def long_operation(self) -> AbstractContextManager[None]:
         """Tell the launcher that this worker is not hung while the ``with`` block runs."""
-        with self._session.recorder.busy():
-            yield
+        return self._session.recorder.busy()
 
     # The step API
 

@@ -174,10 +174,8 @@ def init(
     options = RoundOptions(trigger=trigger, wire=wire, lost=lost, shards=shards)
     overrides = RunOverrides.from_environment()
     if overrides.schedule is not None:  # The recorded rates include the effects of both.
-        scaling, checked_schedule = (
-            Unscaled(),
-            arguments.check_schedule(None, scaling, sync, optimizers),
-        )
+        checked_schedule = arguments.check_schedule(None, scaling, sync, optimizers)
+        scaling = Unscaled()
     if overrides.lr_factor is not None or overrides.schedule is not None:
         # This refuses an optimizer without an lr, and keeps the factor out of ``param_groups``.
         scaled = run_overrides.ScaledSchedule(checked_schedule, overrides.lr_factor or 1.0)

@@ -380,7 +380,7 @@ class TrainingLoop:
         session.epochs.follow_cursor()
         self._update_rates()
         if session.checkpoints is not None:
-            self._rates.search()
+            self._rates.finder.search()
         self._rates.end_batches(session.epochs.current)
         self._generators.end_batches()
         self._prepare_to_undo_if_behind()
@@ -432,7 +432,7 @@ class TrainingLoop:
         try:
             yield
         except ShoalError as error:
-            self.session.mark_left()
+            self.session.lifecycle = Lifecycle.LEFT
             self.session.disconnect()
             _log.warning("%s", error)
 
@@ -443,7 +443,7 @@ class TrainingLoop:
         step = self.step
         if step is not None and step.state is StepState.FAILED:
             # Some gradient buckets may be in flight, and the peers must not wait for the rest.
-            session.mark_left()
+            session.lifecycle = Lifecycle.LEFT
             if session.is_alone:
                 session.executor.abort_locally()
             else:
@@ -467,7 +467,7 @@ class TrainingLoop:
                     strategy.stop(StopPoint.IN_EPOCH)
                 self._end_epoch()
             elif session.is_epoch_over:
-                session.defer_leave(mid_step=False)
+                session.lifecycle = Lifecycle.LEAVE_AT_NEXT_EPOCH
             else:
                 self._leave()
 

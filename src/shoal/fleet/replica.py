@@ -239,7 +239,7 @@ class Replica:
         # Checkpoints leave the non-persistent buffers out, as state_dict does.
         model = self._model.save(with_nonpersistent=not share_frozen)
         if self.progress.step:
-            self.executor.rates.search(is_thorough=True)
+            self.executor.rates.finder.search(is_thorough=True)
         tree = {
             "format": FORMAT,
             "coming": self.announced_kind,

@@ -15,6 +15,7 @@ import socket
 from shoal.distributed.control.setup_client import wait_for_fleet
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ResumableStop, UsageError
+from shoal.fleet.session import Lifecycle
 from shoal.fleet.strategies.base import SyncStrategy
 
 
@@ -90,7 +91,7 @@ class FleetSequence:
                 "of it. To add a machine after a script's first fleet, share the run directory."
             )
         session.begin("open")
-        session.mark_left()
+        session.lifecycle = Lifecycle.LEFT
 
     def _count(self) -> None:
         self._has_joined = True

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec
 
 import torch
 
@@ -17,7 +17,7 @@ from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop, UsageError
-from shoal.fleet.records.recorder import RunRecorder, describe, learning_rate, resize_on_resume
+from shoal.fleet.records.recorder import RunRecorder, describe, resize_on_resume
 from shoal.fleet.replica import Replica
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.source import BatchSource
@@ -26,6 +26,7 @@ from shoal.fleet.state.progress import StopPoint, TrainingProgress
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
+from shoal.scaling.learning_rate import LearningRate
 from shoal.scaling.schedules import Schedule
 
 if TYPE_CHECKING:
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 Collective = Literal["train", "evaluate", "output", "catch_up", "end", "open"]
 """What a collective is for. ``output`` exchanges an output model, and ``open`` joins any other kind."""
 
+P = ParamSpec("P")
 _log = logging.getLogger(__name__)
 
 
@@ -53,6 +55,14 @@ class Lifecycle(enum.Enum):
     """At or past the final barrier, and still a member."""
 
 
+class Callbacks(list[Callable[P, object]]):
+    """The functions to call at one kind of event, in order."""
+
+    def call(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        for callback in self:
+            callback(*args, **kwargs)
+
+
 class EpochTracker:
     """Track which iteration of ``fleet.epochs`` the user's loop is in.
 
@@ -62,7 +72,7 @@ class EpochTracker:
 
     Attributes:
         current: the body's epoch, or None outside ``fleet.epochs``.
-        drawing: the epoch that the loop over the batches draws from.
+        drawing: the epoch that the loop over the batches draws from, until the cursor has left it.
     """
 
     def __init__(self, progress: TrainingProgress) -> None:
@@ -107,10 +117,6 @@ class EpochTracker:
         self.current = None
         self._exhausted = True
 
-    def draw_from(self, epoch: int) -> None:
-        """Let the loop over the batches run until the cursor has left ``epoch``."""
-        self.drawing = epoch
-
     def start_batches(self) -> bool:
         """Start the epoch's batches and return whether any are left."""
         if self._exhausted:
@@ -138,8 +144,8 @@ class WorkerSession:
     """The state that the training loop, the sync strategy and evaluation share.
 
     Every collective starts with :meth:`begin`, which names its kind. A worker that is healed there
-    learns its peers' kind (``replica.expected_kind``) and follows them. The loop sets the
-    plain flags itself. Whatever involves the world or several attributes is a method.
+    learns its peers' kind (``replica.expected_kind``) and follows them. Its users set single
+    attributes themselves. Whatever involves the world or several attributes is a method.
 
     State is captured only at a *step boundary*, where the script asks for a step or ends its loop. In an
     evaluation or a collective, the model may hold other weights, such as an EMA. Those calls admit no
@@ -156,6 +162,10 @@ class WorkerSession:
         in_step: the user's loop holds a step, from its first batch until it asks for the next step.
         pending_error: describes an error that ended a collective on this worker alone.
         evaluations: evaluations since the last step.
+        stop_requested: asks the loop to stop all workers after the current step.
+        departed: the workers that have left, and that the membership lists until the next collective.
+        rest_of_leave: the part of a leave that waits for peers. It runs at the script's next call, so
+            that a failing process can exit at once.
         on_ranks_used: called before the script runs a step, or code between epochs, with the current ranks.
     """
 
@@ -197,18 +207,18 @@ class WorkerSession:
         self.max_steps: int | None = None
         self.end_samples: int | None = None  # A planned end that schedules ignore.
         self.max_samples: int | None = None
-        self.on_state_loaded: list[Callable[[], object]] = []
-        self.on_membership_change: list[Callable[[], object]] = []
-        self.on_ranks_used: list[Callable[[], object]] = []
-        self.on_step: list[Callable[[CommittedStep], object]] = []
-        self.on_disconnect: list[Callable[[], object]] = []
+        self.on_state_loaded: Callbacks[[]] = Callbacks()
+        self.on_membership_change: Callbacks[[]] = Callbacks()
+        self.on_ranks_used: Callbacks[[]] = Callbacks()
+        self.on_step: Callbacks[[CommittedStep]] = Callbacks()
+        self.on_disconnect: Callbacks[[]] = Callbacks()
         self.on_exit: Callable[[], None] = lambda: None
-        self._departed: frozenset[str] = frozenset()
+        self.departed: frozenset[str] = frozenset()
         self._trained_checksums: list[int] | None = None
         self._deferred_stop: ResumableStop | None = None
         # The lines that were warned about, or None while every worker that trained this epoch is here.
         self._partial_epoch_lines: set[str] | None = None
-        self._rest_of_leave: Callable[[], None] | None = None
+        self.rest_of_leave: Callable[[], None] | None = None
         self._before_quorum = self.progress.commits, self.progress.lineage
         self._schedule = schedule
         self._total_samples: int | None = None
@@ -234,43 +244,21 @@ class WorkerSession:
         self.in_collective = False
         self.start_loop()
 
-    def request_stop(self) -> None:
-        """Ask the loop to stop all workers after the current step."""
-        self.stop_requested = True
-
     def end_loop(self) -> None:
         """Leave the last loop body, which fulfills a request to stop."""
         self.epochs.current = None
         self.stop_requested = False
-
-    def defer_leave(self, *, mid_step: bool) -> None:
-        """Postpone the leave that a ``break`` asks for."""
-        self.lifecycle = Lifecycle.LEAVE_AT_NEXT_CALL if mid_step else Lifecycle.LEAVE_AT_NEXT_EPOCH
 
     def begin_leave(self) -> None:
         """Announce a graceful leave in the next collective."""
         self.lifecycle = Lifecycle.LEAVING
         self.world.request_leave()
 
-    def on_next_call(self, rest_of_leave: Callable[[], None]) -> None:
-        """Keep a part of a leave that waits for peers, so that a failing process can exit at once."""
-        self._rest_of_leave = rest_of_leave
-
     def complete_leave(self) -> None:
-        """Run that part, now that the script has called the fleet again."""
-        if (rest_of_leave := self._rest_of_leave) is not None:
-            self._rest_of_leave = None
+        """Run ``rest_of_leave``, now that the script has called the fleet again."""
+        if (rest_of_leave := self.rest_of_leave) is not None:
+            self.rest_of_leave = None
             rest_of_leave()
-
-    def mark_departed(self, names: frozenset[str]) -> None:
-        """Name the workers that have left, and that the membership lists until the next collective."""
-        self._departed = names
-
-    def mark_run_over(self, is_over: bool) -> None:
-        self.is_run_over = is_over
-
-    def mark_left(self) -> None:
-        self.lifecycle = Lifecycle.LEFT
 
     @property
     def is_alone(self) -> bool:
@@ -286,7 +274,7 @@ class WorkerSession:
         rank = self.membership.ranks[0]
         if self.has_left:
             return rank == 0 and self.world.survivors == 0
-        return rank == next((i for i, name in enumerate(names) if name not in self._departed), 0)
+        return rank == next((i for i, name in enumerate(names) if name not in self.departed), 0)
 
     @property
     def is_epoch_over(self) -> bool:
@@ -375,19 +363,18 @@ class WorkerSession:
         commits, lineage = self._before_quorum
         self.membership = membership
         self.in_collective = False
-        self.recorder.add_changes(self.world.take_changes())
+        self.recorder.changes += self.world.take_changes()
         progress.workers = membership.workers
         if commits < 0 <= self.replica.resumed_from:
             self.recorder.event({"kind": "resume", "step": progress.step})
-            self.recorder.add_changes(resize_on_resume(workers_before, membership.workers))
+            self.recorder.changes += resize_on_resume(workers_before, membership.workers)
         if previous is None or previous.names != membership.names:
             self._note_lost_workers(previous, membership)
-            for callback in self.on_membership_change:
-                callback()
+            self.on_membership_change.call()
             if not self.in_step:
-                self._notify_ranks_used()
+                self.on_ranks_used.call()
         if progress.lineage != lineage:
-            self.notify_state_loaded()
+            self.on_state_loaded.call()
 
     def _note_lost_workers(self, previous: Membership | None, membership: Membership) -> None:
         progress = self.progress
@@ -422,10 +409,6 @@ class WorkerSession:
         uses = (words & {*scope.function.co_names} for scope in scopes if scope.function)
         return not self.executor.model.training and {"eval"} in uses
 
-    def _notify_ranks_used(self) -> None:
-        for callback in self.on_ranks_used:
-            callback()
-
     def start_batches(self) -> None:
         """Note that this worker has joined an epoch's steps."""
         if not self.progress.offset:
@@ -435,7 +418,7 @@ class WorkerSession:
         """Note the trained parameters before the code that follows an epoch's steps."""
         if self.checkpoints is not None:
             self._trained_checksums = _sum_parameters(self.executor.model)
-        self._notify_ranks_used()
+        self.on_ranks_used.call()
 
     def checkpoint_before_stop(self) -> None:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
@@ -443,10 +426,6 @@ class WorkerSession:
         if self.checkpoints is not None:
             snapshot = partial(self.replica.snapshot, share_frozen=True)
             self.checkpoints.write_once(snapshot, self.progress.step)
-
-    def notify_state_loaded(self) -> None:
-        for callback in self.on_state_loaded:
-            callback()
 
     def enter_collective(self) -> None:
         """Start waiting for peers. The watchdog does not treat a waiting worker as hung."""
@@ -471,8 +450,7 @@ class WorkerSession:
 
     def disconnect(self) -> None:
         """Close the connections, so that peers continue without this worker. Idempotent."""
-        for callback in self.on_disconnect:
-            callback()
+        self.on_disconnect.call()
         self.world.close()
 
     def fail(self, call: str, error: Exception) -> None:
@@ -522,11 +500,6 @@ class WorkerSession:
         self.on_exit()
         raise SystemExit(ResumableStop.exit_code if is_last else 0)
 
-    def set_source(self, source: BatchSource) -> None:
-        """Select the next epoch's data."""
-        self.source = source
-        source.start_epoch()
-
     def bind_source(self) -> None:
         """Check the data against the run's state and resolve the schedule's length."""
         assert self.source is not None
@@ -568,7 +541,9 @@ class WorkerSession:
     def _set_total_samples(self, total: int | None) -> None:
         if self.executor.rate is None or total != self._total_samples:
             self._total_samples = total
-            self.executor.rate = learning_rate(self.executor.rule, self._schedule, total)
+            schedule = self._schedule if total is None else self._schedule.resolve(total)
+            schedule(0.0)  # raises UsageError if it needs a length and the loop has none
+            self.executor.rate = LearningRate(rule=self.executor.rule, schedule=schedule)
 
     def open_step(self, plan: StepPlan, upcoming: Callable[[int], Iterable[Span]]) -> None:
         self.plan = plan
@@ -588,7 +563,7 @@ class WorkerSession:
     def enter_step(self) -> None:
         """Hand the open step to the user's loop."""
         self.in_step = True
-        self._notify_ranks_used()
+        self.on_ranks_used.call()
 
     def record_step(self, step: CommittedStep, *, samples: int | None = None) -> None:
         """Write a committed step's metrics, and the run's configuration when it is new."""
@@ -602,8 +577,7 @@ class WorkerSession:
             batching = self.source.batching
             config = describe(self.executor, batching, step, self.progress, self.settings)
             self.recorder.event({"kind": "describe", "config": config})
-        for callback in self.on_step:
-            callback(step)
+        self.on_step.call(step)
 
     def report(self, phase: str, plan: StepPlan | None = None) -> None:
         """Send this worker's progress and phase to the launcher."""

@@ -16,7 +16,6 @@ import shoal
 from shoal.distributed.base import Membership, SyncMetadata, SyncPoint
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError
-from shoal.fleet.records.recorder import learning_rate
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.flat import AuxiliaryStateView, FlatWeights
 from shoal.fleet.rounds.parameter_server import ParameterServer
@@ -28,7 +27,7 @@ from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.local import LocalProgress, LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.factory import RoundOptions
-from shoal.scaling import Unscaled
+from shoal.scaling import LearningRate, Unscaled
 from shoal.sync import (
     EAMSGD,
     EASGD,
@@ -336,7 +335,7 @@ def executor():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
     progress = TrainingProgress(commits=0, samples=64)
     made = LocalStepExecutor(model, optimizer, rule=Unscaled(), clock=LocalProgress(progress))
-    made.rate = learning_rate(Unscaled(), shoal.schedules.constant(), None)
+    made.rate = LearningRate(rule=Unscaled(), schedule=shoal.schedules.constant())
     yield made
     made.close()
 

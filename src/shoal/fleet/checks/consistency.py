@@ -15,7 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from shoal.distributed.base import Membership, World
 from shoal.distributed.gather import all_gather_bytes
 from shoal.distributed.transfer.serialization import decode, encode
 from shoal.fleet.session import WorkerSession
@@ -59,7 +58,10 @@ def update_stale_workers(
         )
     chunks = list(encode(save()).chunks()) if stale[rank] or rank == source else []
     crc = zlib.crc32(chunks[0]) if chunks else 0  # the manifest, which has the data's checksums
-    rows = _all_gather_ints(world, membership, [sum(map(len, chunks)), crc])
+    table = torch.zeros(membership.workers, 2, dtype=torch.int64)
+    table[rank] = torch.tensor([sum(map(len, chunks)), crc])
+    world.all_reduce(table).wait()
+    rows = table.tolist()
     differs = [is_stale and row != rows[source] for is_stale, row in zip(stale, rows, strict=True)]
     if not any(differs):
         return
@@ -71,11 +73,4 @@ def update_stale_workers(
     world.all_reduce(torch.frombuffer(data, dtype=torch.int64)).wait()
     if differs[rank]:
         load(decode(io.BytesIO(data).readinto, size))
-        session.notify_state_loaded()
-
-
-def _all_gather_ints(world: World, membership: Membership, row: list[int]) -> list[list[int]]:
-    table = torch.zeros(membership.workers, len(row), dtype=torch.int64)
-    table[membership.ranks[0]] = torch.tensor(row)
-    world.all_reduce(table).wait()
-    return table.tolist()
+        session.on_state_loaded.call()

@@ -11,27 +11,19 @@ from shoal.distributed.control.quorum import GROUPS
 
 
 class GroupLink(SupervisorClient, Protocol):
-    """A worker's link in a run with groups. Its quorum and peers are those of its group."""
+    """A worker's link in a run with groups. Its quorum and peers are those of its group.
 
-    @property
-    def group(self) -> int:
-        """This worker's group index."""
-        ...
+    Attributes:
+        group: This worker's group index.
+        groups: How many groups the run has.
+        group_sizes: The number of staying workers in each group.
+        trained_groups: The groups with a connected worker that holds their state.
+    """
 
-    @property
-    def groups(self) -> int:
-        """How many groups the run has."""
-        ...
-
-    @property
-    def group_sizes(self) -> tuple[int, ...]:
-        """The number of staying workers in each group."""
-        ...
-
-    @property
-    def trained_groups(self) -> tuple[int, ...]:
-        """The groups with a connected worker that holds their state."""
-        ...
+    group: int
+    groups: int
+    group_sizes: tuple[int, ...]
+    trained_groups: tuple[int, ...]
 
     def fleet_trained(self) -> bool:
         """Return whether any group has another live worker with committed steps."""

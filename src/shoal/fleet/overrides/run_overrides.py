@@ -103,7 +103,7 @@ class EndAtStep:
         left = max(0, self.step - progress.step)
         self.session.end_samples = progress.cursor + left * committed.plan.global_batch
         if not left:
-            self.session.request_stop()
+            self.session.stop_requested = True
 
 
 def resolve_advice(

@@ -123,9 +123,9 @@ class ScheduleLengthCheck:
         if batch == self._checked_batch or not session.executor.rates.is_user_owned:
             return
         if self._decays is None:
-            session.executor.rates.search()
+            session.executor.rates.finder.search()
             found = (
-                s for s in session.executor.rates.list_schedulers() if hasattr(s, "last_epoch")
+                s for s in session.executor.rates.finder.list_all() if hasattr(s, "last_epoch")
             )
             self._decays = WeakKeyDictionary({s: n for s in found if (n := find_decay_steps(s))})
         if not (decays := list(self._decays.items())):

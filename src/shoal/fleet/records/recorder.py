@@ -22,8 +22,6 @@ from shoal.fleet.step.executor import CommittedStep, StepExecutor
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.scaling import check_range
 from shoal.scaling.base import Rule, optimizer_kind
-from shoal.scaling.learning_rate import LearningRate
-from shoal.scaling.schedules import Schedule
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +42,8 @@ class RunRecorder:
         self._checked_batches: set[int] = set()
         self._checked_workers: set[int] = set()
         self._status: dict[str, float | int | str] = {}
-        self._changes: list[Change] = []
+        # Membership changes wait here until the next commit, when their cost is known.
+        self.changes: list[Change] = []
         self._last_commit = self._phase_start = time.monotonic()
         self._phase = ""
         self._is_busy = False
@@ -55,10 +54,6 @@ class RunRecorder:
         self._counted_seconds = 0.0
         # The estimate of the last local step, by the cursor that it is valid for.
         self._estimated_samples: dict[int, int] = {}
-
-    def add_changes(self, changes: list[Change]) -> None:
-        """Hold membership changes until the next commit, when their cost is known."""
-        self._changes.extend(changes)
 
     def update_status(
         self,
@@ -180,15 +175,13 @@ class RunRecorder:
         self._append(f"metrics/{self._name}.jsonl", row)
         previous = self._last_commit
         self._last_commit = time.monotonic()
-        if not self._changes:
+        if not self.changes:
             return False
         # The lowest rank that was a member before the changes reports them.
-        joined = {
-            name for change in self._changes if change.kind == "join" for name in change.names
-        }
+        joined = {name for change in self.changes if change.kind == "join" for name in change.names}
         reporter = next((r for r, name in enumerate(membership.names) if name not in joined), None)
-        changes = [c for c in self._changes if not c.names or reporter in membership.ranks]
-        self._changes = []
+        changes = [c for c in self.changes if not c.names or reporter in membership.ranks]
+        self.changes = []
         for change in changes:
             event = {
                 "kind": change.kind,
@@ -271,19 +264,6 @@ def _format_change(row: Mapping[str, object]) -> str:
         f"global batch {row['global_batch']}  lr {row['lr']:.6g} -> {row['lr_target']:.6g}{tail}  "
         f"({row['seconds_without_progress']:.2f} s without progress)"
     )
-
-
-def learning_rate(
-    rule: Rule[Any], schedule: Schedule, total_samples: int | None
-) -> LearningRate[Any]:
-    """Combine a scaling rule with a schedule, whose length defaults to the run's.
-
-    Raises:
-        UsageError: The schedule needs a length and the loop does not use ``fleet.epochs``.
-    """
-    resolved = schedule if total_samples is None else schedule.resolve(total_samples)
-    resolved(0.0)
-    return LearningRate(rule=rule, schedule=resolved)
 
 
 def installed(package: str) -> str | None:

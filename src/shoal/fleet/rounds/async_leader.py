@@ -14,11 +14,11 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from math import inf, isfinite, nan
-from typing import Any, Protocol
 
 import torch
 
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.election import rank_order
 from shoal.distributed.transfer.client import BackgroundFetcher, FetchedSnapshot
 from shoal.distributed.transfer.server import WeightServer
@@ -34,18 +34,6 @@ _log = logging.getLogger(__name__)
 
 # A slow follower can be two rounds behind the leader's latest snapshot.
 _KEPT = 3
-
-
-class StatusStore(Protocol):
-    """The part of the coordination store where workers publish their status."""
-
-    def post(self, row: Mapping[str, object]) -> None:
-        """Replace this worker's row, without blocking."""
-        ...
-
-    def rows(self) -> Mapping[str, Any]:
-        """Return the cached entries of all live workers, each with a ``row`` attribute."""
-        ...
 
 
 class AsyncRounds(ABC):
@@ -109,7 +97,7 @@ class AsyncLeaderFollower(AsyncRounds):
     def __init__(
         self,
         rounds: SyncDriver,
-        status_store: StatusStore,
+        status_store: CoordinationClient,
         server: WeightServer,
         puller: BackgroundFetcher,
         name: str,

@@ -442,9 +442,7 @@ class SyncDriver:
         if self._state is not None:
             state = self.rule.state_dict(remap_rows(self._state, [0], joined=[0]))
         return {
-            "rule": self.rule.name,
-            "settings": self.rule.settings(),
-            "wire": self._wire,
+            **self._describe(),
             "state": state,
             "coverage": (self.leader_snapshot or self).coverage.encode(),
             "server": self.server_state.state_dict(),
@@ -452,13 +450,13 @@ class SyncDriver:
             "slow": self.auxiliary.state_dict(),
         }
 
+    def _describe(self) -> dict[str, Any]:
+        """Return what must be the same in every worker's state."""
+        return {"rule": self.rule.name, "settings": self.rule.settings(), "wire": self._wire}
+
     def check_settings(self, values: Mapping[str, Any]) -> None:
         """Raise UsageError if a state's rule, settings or wire format differ."""
-        for name, own in (
-            ("rule", self.rule.name),
-            ("settings", self.rule.settings()),
-            ("wire", self._wire),
-        ):
+        for name, own in self._describe().items():
             if values[name] != own:
                 raise UsageError(
                     f"This worker has sync {name} {own}, but the fleet has {values[name]}. Start it with "

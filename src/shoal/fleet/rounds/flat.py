@@ -8,6 +8,7 @@ from typing import Any, TypeGuard
 import torch
 from torch import Size, Tensor, nn
 
+from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import own_buffers, version_of
 from shoal.errors import UsageError
 from shoal.fleet.state.weights import unwrap_compiled
@@ -16,7 +17,6 @@ from shoal.fleet.step.buffers import (
     STATISTICS,
     ModelBuffers,
     RunningStatistics,
-    as_bytes,
     layers_with_statistics,
     put_bytes,
 )
@@ -525,7 +525,7 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
     def _statistics(self) -> dict[str, Tensor]:
         statistics = {name: self._model[key] for name, key in self._statistic_keys.items()}
         for name, names in self._buffer_names.items():
-            statistics[name] = as_bytes(self._model[names[0]]).to(self._device)
+            statistics[name] = byte_view(self._model[names[0]]).to(self._device)
         return statistics
 
     def take(self, aux_state: AuxiliaryState) -> None:

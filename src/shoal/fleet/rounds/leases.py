@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from itertools import accumulate, islice
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.ledger import SampleLedger
@@ -27,6 +27,7 @@ from shoal.data.shards import shard_span
 from shoal.data.shares import shares
 from shoal.data.spans import Span, span_length
 from shoal.distributed.base import Membership
+from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop
 from shoal.fleet.sources.source import BatchSource
@@ -285,14 +286,6 @@ _LEASED_PERIODS = 2
 _CHECK_SECONDS = 0.25
 
 
-class ReservationCounter(Protocol):
-    """The supervisor's counter for the samples between two sync points."""
-
-    def reserve(self, count: int) -> Future[int | None]:
-        """Add ``count`` and return the previous value, or None if the fleet has a newer counter."""
-        ...
-
-
 @dataclass(frozen=True)
 class FreeList:
     """The samples to train before the next sync point: ``positions``, or a batch sampler's ``batches``."""
@@ -319,11 +312,12 @@ class RemoteLeases:
     """One worker's leases between two sync points.
 
     Args:
+        counter: Has the supervisor's counter for the samples between two sync points.
         size: This worker's items per step.
         period: Its steps between rounds.
     """
 
-    counter: ReservationCounter
+    counter: CoordinationClient
     free: FreeList
     _: KW_ONLY
     size: int

@@ -204,15 +204,13 @@ class SynchronousServerRound:
     def push(self, change: Tensor) -> None:
         """Wait for this rank's turn and push."""
         change = self._wired(change)
-        if self._rank == 0:
-            self._value = self.value + change
-            self._version += 1
-            self._record_local_call(_PUSH)
-            return
-        self._send_request(_PUSH)
-        self._world.send(change.contiguous(), 0).wait()
+        if self._rank != 0:
+            self._send_request(_PUSH)
+            self._world.send(change.contiguous(), 0).wait()
         self._value = self.value + change
-        self._version = self._version + 1
+        self._version += 1
+        if self._rank == 0:
+            self._record_local_call(_PUSH)
 
     def commit(self) -> None:
         """Apply the staged changes."""

@@ -34,6 +34,7 @@ from functools import partial
 from torch import Tensor
 
 from shoal.data.coverage import EMPTY, Coverage
+from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.transfer.parameter_server import (
     ParameterServerConnection,
     ParameterServerState,
@@ -42,7 +43,7 @@ from shoal.distributed.transfer.parameter_server import (
 )
 from shoal.distributed.transfer.serialization import TransferError
 from shoal.errors import ExchangeFailed
-from shoal.fleet.rounds.async_leader import AsyncRounds, StatusStore
+from shoal.fleet.rounds.async_leader import AsyncRounds
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.exchange import FleetExchange, worker_number
 from shoal.fleet.rounds.messages import Message, ServerReport
@@ -68,26 +69,22 @@ class ParameterServerFailover:
     """
 
     server_state: ParameterServer
-    status_store: StatusStore
+    status_store: CoordinationClient
     name: str
     _: KW_ONLY
     connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]]
     push_again: Callable[[], None]
 
     def __post_init__(self) -> None:
-        self.primary = ""
-        self.address = ""
-        self.known_version = 0
-        self._backups: list[tuple[str, str]] = []
         self._agreed_in: FleetExchange | None = None
-        # Set from the loss of a primary until all pushes have been resent.
-        self._loss = ServerReport()
+        self.forget()
 
     def forget(self) -> None:
         """Reset after loading another worker's state."""
         self.primary = ""
         self.address = ""
-        self._backups = []
+        self._backups: list[tuple[str, str]] = []
+        # Set from the loss of a primary until all pushes have been resent.
         self._loss = ServerReport()
         self.known_version = 0
 
@@ -284,7 +281,7 @@ class ParameterServerClient(AsyncRounds):
         self,
         rounds: SyncDriver,
         transport: HttpTransport,
-        status_store: StatusStore,
+        status_store: CoordinationClient,
         name: str,
         token: str,
         *,

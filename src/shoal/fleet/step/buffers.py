@@ -217,7 +217,7 @@ class ModelBuffers:
     def as_bytes(self) -> dict[str, Tensor]:
         """Return the raw bytes of each buffer, by name."""
         pairs = zip(self._names, self._current(), strict=True)
-        return {name + BYTES: as_bytes(buffer) for name, buffer in pairs}
+        return {name + BYTES: byte_view(buffer) for name, buffer in pairs}
 
     def load_bytes(self, values: Mapping[str, Tensor]) -> None:
         """Invert :meth:`as_bytes`, ignoring unknown names."""
@@ -268,7 +268,9 @@ class ModelBuffers:
             tensors = [*(current[i] for i in indices), *started.values()]
             broadcast_tensors(tensors, all_reduce, is_source=is_source)
             for i, value in started.items():
-                if not (self._has_warned or torch.equal(as_bytes(value), as_bytes(self._base[i]))):
+                if not (
+                    self._has_warned or torch.equal(byte_view(value), byte_view(self._base[i]))
+                ):
                     self._has_warned = True
                     logger.warning(
                         "Buffer %s was edited between steps, and not equally on all workers. This "
@@ -351,18 +353,13 @@ class RegisteredBuffers:
         self._saved = []
 
 
-def as_bytes(buffer: Tensor) -> Tensor:
-    """Return a buffer's elements as a vector of bytes, without a copy where possible."""
-    return byte_view(buffer)
-
-
 def put_bytes(buffer: Tensor, value: Tensor) -> None:
-    """Invert :func:`as_bytes`. A value of another length is ignored."""
+    """Invert :func:`byte_view`. A value of another length is ignored."""
     value = value.to(buffer.device)
     if buffer.nbytes != value.numel():
         return
     # An expanded view cannot be written. Comparing any other would only make the host wait for a GPU.
-    if (buffer.is_cuda and 0 not in buffer.stride()) or not torch.equal(as_bytes(buffer), value):
+    if (buffer.is_cuda and 0 not in buffer.stride()) or not torch.equal(byte_view(buffer), value):
         # The clone aligns bytes that were cut from a larger vector.
         buffer.copy_(value.clone().view(buffer.dtype).view(buffer.shape))
 
@@ -391,7 +388,7 @@ def broadcast_tensors(
     parts = words.view(torch.uint8)[: sum(sizes)].split(sizes)
     if is_source:
         for part, tensor in zip(parts, tensors, strict=True):
-            part.copy_(as_bytes(tensor))
+            part.copy_(byte_view(tensor))
     all_reduce(words).wait()
     for part, tensor in zip(parts, tensors, strict=True):
         put_bytes(tensor, part)

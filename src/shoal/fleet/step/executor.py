@@ -535,7 +535,7 @@ class StepExecutor:
         attempt.device_loss = added if attempt.device_loss is None else attempt.device_loss + added
 
     def _list_host_slots(self) -> list[float]:
-        """Return the start of this worker's header, without ``_device_loss``."""
+        """Return the start of this worker's header, without the attempt's ``device_loss``."""
         return [*self._attempt.local_sums, *self.signals, *self.reducer.usage]
 
     def _read_header(self) -> list[float]:
@@ -582,7 +582,7 @@ class StepExecutor:
             # The loop may still touch p.grad before it learns that the step is aborted.
             reducer.publish(reducer.usage)
             return False
-        total, weight = plan.stop - plan.start, self.summed_weight
+        total, weight = plan.stop - plan.start, attempt.summed_weight
         assert total >= _EXACT_FLOAT32 or attempt.sums[_SAMPLES] == total, "each sample counts once"
         if self.loss_scale is not None:
             self.overflowed = self._unscale(self.loss_scale.value)
@@ -676,7 +676,7 @@ class StepExecutor:
         committed = CommittedStep(
             plan=attempt.plan,
             loss=attempt.mean_loss,
-            weight=self.summed_weight,
+            weight=attempt.summed_weight,
             lr=rate * factor * multiplier,
             lr_target=rate * factor * self.rule.target(state, attempt.at),
             multiplier=multiplier,

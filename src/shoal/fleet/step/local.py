@@ -36,30 +36,14 @@ class LocalProgress:
         self._steps = self._leased = 0
 
     @property
-    def step(self) -> int:
-        """The optimizer steps in this worker's history."""
-        return self._progress.step
-
-    @property
     def cursor(self) -> int:
         """The estimated samples that the fleet has trained, capped at the end of the epoch."""
         left = self._leased or (self._progress.samples or 1) - self._progress.offset
         return self._progress.cursor + min(self.since, left)
 
-    @property
-    def samples(self) -> int | None:
-        """The length of the training set."""
-        return self._progress.samples
-
-    @property
-    def epoch(self) -> int:
-        """The current epoch."""
-        return self._progress.epoch
-
-    @property
-    def row(self) -> str:
-        """The id of the last step."""
-        return self._progress.row
+    def __getattr__(self, name: str) -> Any:
+        """Read what needs no estimate, such as ``step`` and ``epoch``, from the run's progress."""
+        return getattr(self._progress, name)
 
     def commit(self, *, token: str, cursor: int | None = None) -> None:
         """Count one local step."""

@@ -65,7 +65,7 @@ class LearningRates:
         self._base: list[float] = []
         self._shown: list[Any] = []
         self.script = ScriptStack()
-        self._finder = SchedulerFinder(self.script, self._hand_over)
+        self.finder = SchedulerFinder(self.script, self._hand_over)
         self.clock: SchedulerClock | None = None
         self.imposed: Callable[[], Settings] | None = None
         self._own_rates: list[float] = []  # which the script goes on to see
@@ -83,20 +83,20 @@ class LearningRates:
         model: object = None,
     ) -> None:
         """Set the optimizers and wrappers that the script holds, and the schedulers that shoal steps."""
-        self._finder.handles = list_wrapped(handles)
-        self._finder.model = model
+        self.finder.handles = list_wrapped(handles)
+        self.finder.model = model
         if schedulers is not None:
             self._hand_over()
         if schedulers:
             self.clock = SchedulerClock(schedulers, reference_batch)
-            self._finder.named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
+            self.finder.named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
 
     def track(self, name: str, scheduler: Any) -> None:
         """Take note of a registered scheduler, unless it belongs to another optimizer."""
         scheduler = unwrap_scheduler(scheduler)
-        if getattr(scheduler, "optimizer", None) in self._finder.handles:
-            self._finder.named[name] = scheduler
-            self._finder.has_searched = False
+        if getattr(scheduler, "optimizer", None) in self.finder.handles:
+            self.finder.named[name] = scheduler
+            self.finder.has_searched = False
             self._hand_over()
 
     @property
@@ -119,8 +119,8 @@ class LearningRates:
 
     def scale(self, factor: float, multiplier: float) -> list[float]:
         """Write a step's rates into the groups. Pass the result to :meth:`unscale` after the step."""
-        if not self._finder.has_searched and factor * multiplier != 1 and not self.is_user_owned:
-            self.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
+        if not self.finder.has_searched and factor * multiplier != 1 and not self.is_user_owned:
+            self.finder.search()  # ReduceLROnPlateau leaves no mark, and must never read a scaled rate
         rates = self._own_rates = self.unscaled()
         if self.imposed is not None:
             rates = self._impose(self.imposed())
@@ -167,7 +167,7 @@ class LearningRates:
         if self.is_user_owned:
             return
         self.is_user_owned = True
-        self._finder.has_searched = False
+        self.finder.has_searched = False
         for i, base in enumerate(self.base):
             group, shown = self._optimizer.param_groups[i], self._shown[i]
             if shown == base:
@@ -191,24 +191,16 @@ class LearningRates:
 
     # Schedulers
 
-    def search(self, *, is_thorough: bool = False) -> None:
-        """Look for unregistered schedulers in the script's variables."""
-        self._finder.search(is_thorough=is_thorough)
-
-    def list_schedulers(self) -> list[Any]:
-        """Return the schedulers that are registered or have been found."""
-        return self._finder.list_all()
-
     def list_objects(self) -> list[Any]:
         """Return the optimizers and schedulers whose state is carried."""
         self._detect_writes()
         if self.is_user_owned:
-            self.search()
-        return [*self._finder.handles, *self.list_schedulers()]
+            self.finder.search()
+        return [*self.finder.handles, *self.finder.list_all()]
 
     def mark_stepped(self) -> None:
         """Avoid torch's warning about the order of calls, after an update that it did not see."""
-        for handle in self._finder.handles:
+        for handle in self.finder.handles:
             vars(handle)[STEPPED_MARK] = True
 
     # Rewinding
@@ -216,7 +208,7 @@ class LearningRates:
     def hold(self, epoch: int) -> None:
         """Arrange to undo what the rest of the loop body does to the rates. A step's first hold counts."""
         if self.place != "in_step" or self._rewind_to is None:
-            self.search(is_thorough=True)
+            self.finder.search(is_thorough=True)
             self._rewind_to = epoch, self._capture()
 
     def drop_hold(self) -> None:
@@ -249,7 +241,7 @@ class LearningRates:
         """Return the state. ``epoch`` is the first whose loop body has not ended."""
         self._detect_writes()
         if self.is_user_owned:
-            self.search(is_thorough=True)
+            self.finder.search(is_thorough=True)
         now = self._capture()
         in_loop = self._after_batches if self.place == "outside" else (epoch, now)
         return {"now": now, "in_loop": self._rewind_to or in_loop}
@@ -281,8 +273,8 @@ class LearningRates:
     def _capture(self) -> dict[str, Any]:
         self._detect_writes()
         if self.is_user_owned:
-            self.search()
-        schedulers = dict(sorted(self._finder.by_name().items()))
+            self.finder.search()
+        schedulers = dict(sorted(self.finder.by_name().items()))
         indices = {id(group): i for i, group in enumerate(self._optimizer.param_groups)}
         return {
             "is_user_owned": self.is_user_owned,
@@ -318,10 +310,10 @@ class LearningRates:
             return []
         self.is_user_owned = True
         self.mark_stepped()
-        if state["schedulers"].keys() - self._finder.by_name().keys():
-            self._finder.has_searched = False
-            self.search()
-        schedulers = self._finder.by_name()
+        if state["schedulers"].keys() - self.finder.by_name().keys():
+            self.finder.has_searched = False
+            self.finder.search()
+        schedulers = self.finder.by_name()
         for name in schedulers.keys() & state["schedulers"].keys():
             SchedulerState(schedulers[name]).load_state_dict(state["schedulers"][name])
         if self.clock is not None and state["clock"]:

@@ -76,12 +76,13 @@ class SchedulerFinder:
         self._ambiguous: set[str] = set()
 
     def list_all(self) -> list[Any]:
+        """Return the schedulers that are registered or have been found."""
         return [*self.named.values(), *self._found.values()]
 
     def by_name(self) -> dict[str, Any]:
         return {**self._found, **self.named}
 
-    def search(self, *, is_thorough: bool) -> None:
+    def search(self, *, is_thorough: bool = False) -> None:
         """Look for unregistered schedulers in the script's variables.
 
         The first search and a thorough one also look inside the variables' objects and the model.

@@ -31,7 +31,7 @@ from shoal.distributed.base import Membership
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.checks import consistency
 from shoal.fleet.checks.replica_check import ReplicaCheck
-from shoal.fleet.session import Collective, WorkerSession
+from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.step.checksum import checksums_agree, encode_checksum
 from shoal.fleet.step.executor import CommittedStep
@@ -117,7 +117,7 @@ class AllReduceStrategy(SyncStrategy):
     def _join_epoch(self) -> None:
         self.begin("train")
         self.session.bind_source()
-        self.session.epochs.draw_from(self.progress.epoch)
+        self.session.epochs.drawing = self.progress.epoch
 
     def next_step(self) -> StepPlan | None:
         session = self.session
@@ -133,7 +133,7 @@ class AllReduceStrategy(SyncStrategy):
             # since they have evaluated nothing. The loop undoes what it does to the loaded state.
             return None
         if expected == "train":  # healed after an absence, possibly in a later epoch
-            session.epochs.draw_from(progress.epoch)
+            session.epochs.drawing = progress.epoch
         if expected in ("train", "evaluate"):
             session.epochs.follow_peers()
         if session.wants_stop and not session.is_epoch_over:
@@ -303,7 +303,7 @@ class AllReduceStrategy(SyncStrategy):
         else:
             if not session.world.left:  # The peers are in a call that the script has skipped here.
                 session.disconnect()
-        session.mark_left()
+        session.lifecycle = Lifecycle.LEFT
 
     def _leave_before_evaluation(self) -> None:
         world = self.session.world
@@ -314,16 +314,15 @@ class AllReduceStrategy(SyncStrategy):
         if world.left:
             self._leave()
         else:
-            self.session.mark_left()
+            self.session.lifecycle = Lifecycle.LEFT
             self.session.disconnect()
 
-    def _barrier(self) -> bool:
+    def _barrier(self) -> None:
         try:
             _, flags = consistency.gather_messages(self.session, [GatherMessage(MessageKind.READY)])
         except ExchangeFailed:
             flags = None
         self.session.end_collective(flags)
-        return flags is not None
 
     def finalize(self) -> None:
         """Run one more collective, which heals a worker that alone saw the last step fail."""

@@ -112,7 +112,7 @@ class AsyncStrategy(PeriodicStrategy):
 
     def _commit_sync_point(self) -> None:
         super()._commit_sync_point()
-        self.session.mark_departed(self.quorum.sync_point.leaving)
+        self.session.departed = self.quorum.sync_point.leaving
         self._take_lease()
         if self._own.is_interrupted:
             self._run_own_round()
@@ -220,7 +220,9 @@ class AsyncStrategy(PeriodicStrategy):
         has_rounds = rounds.rule.period is not None
         is_due = rounds.is_due if has_rounds else rounds.steps % self._period == 0
         if is_due and not rounds.averages:
-            self._store.record_trained(rounds.coverage - self._accounted)
+            ledger = self.accounts.ledger
+            accounted = ledger.accounted - ledger.late if ledger else EMPTY
+            self._store.record_trained(rounds.coverage - accounted)
         if is_due and has_rounds:
             self._run_own_round()
         else:
@@ -240,11 +242,6 @@ class AsyncStrategy(PeriodicStrategy):
                 self._take_lease()
         if is_due:
             self._schedule_checkpoint()
-
-    @property
-    def _accounted(self) -> Coverage:
-        ledger = self.accounts.ledger
-        return ledger.accounted - ledger.late if ledger else EMPTY
 
     def _call_sync_point(self) -> None:
         self._catch_up()

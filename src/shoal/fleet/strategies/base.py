@@ -118,7 +118,8 @@ class SyncStrategy(ABC):
 
     def _set_source(self, source: BatchSource) -> None:
         """Select the next epoch's data, without communicating."""
-        self.session.set_source(source)
+        self.session.source = source
+        source.start_epoch()
 
     @abstractmethod
     def _join_epoch(self) -> None:

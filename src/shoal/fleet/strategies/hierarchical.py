@@ -123,7 +123,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._step_positions = Coverage()  # of all members, in the step that was planned last
         self._untrained = Coverage()  # before that step
         self._shared = _GroupState()
-        self.session.mark_run_over(False)
+        self.session.is_run_over = False
         self._polls = _PollHistory()
         self.replica.register(GROUP_STATE, self)
         self.replica.started = self._reset_entry
@@ -149,7 +149,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         # States of earlier releases lack these keys.
         newer = {"training": groups, "waits": False, "compared": False, "signaled": False}
         self._shared.load_state_dict(newer | state_dict)
-        self.session.mark_run_over(bool(state_dict["ended"]))
+        self.session.is_run_over = bool(state_dict["ended"])
         if "accounts" in state_dict:
             self.samples.load_state_dict(state_dict["accounts"])
         else:
@@ -158,7 +158,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _reset_entry(self) -> None:
         self._shared.entered = False
-        self.session.mark_run_over(False)
+        self.session.is_run_over = False
         # The resumed script may have more epochs, so the loop decides again whether this one is over.
         self.samples.status = EpochStatus.TRAINING
         self._shared.waits = False
@@ -202,7 +202,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     def next_step(self) -> StepPlan | None:
         self._follow_syncs()
         if self.session.is_writer and self._trigger.has_heard_stop:
-            self.session.request_stop()
+            self.session.stop_requested = True
         while (plan := super().next_step()) is None:
             if self.session.is_epoch_over or self.progress.stopped:
                 return None
@@ -278,7 +278,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             log_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
-        session.mark_run_over(False)
+        session.is_run_over = False
         self._shared.has_compared_replicas = False
         self._shared.is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
         if not self._is_round_due:
@@ -332,7 +332,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         # An exception may have ended the loop, so the other groups must not wait for this one.
         self._representative.close()
         if self.session.is_writer and self._shared.entered:
-            self.session.on_next_call(self._fetch_final_models)
+            self.session.rest_of_leave = self._fetch_final_models
 
     def _fetch_final_models(self) -> None:
         """Fetch the output models for a group whose members have all left."""
@@ -516,7 +516,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _apply_end(self, result: OperationResult) -> None:
         recorder = self.session.recorder
         step = self.progress.step
-        self.session.mark_run_over(True)
+        self.session.is_run_over = True
         for which, state in result.served.items():
             model = self.session.executor.model
             self._selector.served[which] = load_output_model(cast(Which, which), step, state, model)
@@ -578,7 +578,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         self.samples.trained = EMPTY
         self._shared.waits = waits
         self._shared.has_compared_replicas = has_compared
-        self.session.notify_state_loaded()
+        self.session.on_state_loaded.call()
 
     def _log_replacement(self, *, is_new: bool) -> None:
         progress = self.progress

@@ -159,11 +159,11 @@ class PeriodicStrategy(SyncStrategy):
             source.check_fixed_shards()
 
     def _join_epoch(self) -> None:
-        self.session.epochs.draw_from(self.progress.epoch)
+        self.session.epochs.drawing = self.progress.epoch
         if self.lease is None or self.lease.is_over or self._source.ends_early:
             self._synchronize()
             # A worker that joins at an epoch's last sync point has nothing to train in that epoch.
-            self.session.epochs.draw_from(self._quorum_epoch)
+            self.session.epochs.drawing = self._quorum_epoch
             self.end_step(checkpoint=True)
         else:
             self.session.bind_source()
@@ -302,7 +302,7 @@ class PeriodicStrategy(SyncStrategy):
             self._request = WorkerReport()
         if self.session.replica.expected_kind in ("train", "output", "evaluate"):
             self.session.epochs.follow_peers()
-            self.session.epochs.draw_from(self._quorum_epoch)
+            self.session.epochs.drawing = self._quorum_epoch
         if done:
             step = self.progress.step
             reports = self._reports
@@ -454,7 +454,9 @@ class PeriodicStrategy(SyncStrategy):
         progress = self.progress
         batching = self._source.batching
         quorum = self.quorum
-        self._commit_samples(rereads=self._rereads)
+        # Samples that are lost after their epoch's end may be trained in a later epoch.
+        is_ruled_out = self._source.ends_early or self._discards or self._shards
+        self._commit_samples(rereads=self._source.reader.rereads and not is_ruled_out)
         progress.step = max([progress.step, *(report.step for report in self._reports)])
         progress.commit(token=quorum.membership.token)
         self._apply_requests()
@@ -540,12 +542,6 @@ class PeriodicStrategy(SyncStrategy):
     def _list_drawn(self) -> tuple[Coverage, Coverage]:
         """Return :attr:`WorkerReport.drawn` and :attr:`WorkerReport.returned`."""
         return (EMPTY, EMPTY) if self.lease is None else (self._leased, self.lease.undrawn)
-
-    @property
-    def _rereads(self) -> bool:
-        """Whether samples that are lost after their epoch's end are trained in a later epoch."""
-        source = self._source
-        return source.reader.rereads and not (source.ends_early or self._discards or self._shards)
 
     def _commit_samples(self, *, rereads: bool) -> None:
         """Reconcile the ledger with the sync point's reports, and publish it."""
@@ -786,14 +782,12 @@ class PeriodicStrategy(SyncStrategy):
         self.session.begin_leave()
         if not self.world.left and self.session.source is not None:
             self._synchronize()
-        self.session.mark_left()
+        self.session.lifecycle = Lifecycle.LEFT
         self.outputs.show()
 
-    def _exchange_final_models(self, exchange: FleetExchange) -> bool:
-        return self.outputs.exchange_models(list_outputs(self.rounds.rule), exchange)
-
     def finalize(self) -> None:
-        if not self._run_sync_point("end", self._exchange_final_models):
+        exchange_all = partial(self.outputs.exchange_models, list_outputs(self.rounds.rule))
+        if not self._run_sync_point("end", exchange_all):
             return
         if not self.outputs.end_run():
             self._commit_samples(rereads=False)
