@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from shoal._support.cpu import available_cpus
+from shoal._support.limits import available_cpus
 from shoal.cli import application, main, run
 from shoal.cli.help import EXAMPLES
 from shoal.cli.torchrun import UNSUPPORTED

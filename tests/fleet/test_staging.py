@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import shoal
-from shoal._support.cpu import available_memory_bytes
+from shoal._support.limits import available_memory_bytes
 from shoal.fleet.state import checkpoint, staging
 from shoal.fleet.state.checkpoint import Checkpointer, is_finite
 from shoal.fleet.state.staging import StagingBuffers, StagingFile

@@ -10,7 +10,7 @@ import pytest
 
 SCRIPT = """
 import os, pathlib, signal, torch, shoal
-from shoal._support.cpu import available_cpus
+from shoal._support.limits import available_cpus
 from shoal.distributed.transfer.shm import boot_identity
 
 assert not hasattr(os, "waitid") and not boot_identity() and available_cpus()

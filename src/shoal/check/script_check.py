@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from shoal._support.cpu import available_cpus
+from shoal._support.limits import available_cpus
 from shoal.check import comparison, hazards
 from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, VARIABLE, Difference
 from shoal.check.hazards import Hazard

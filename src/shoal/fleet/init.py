@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from shoal._support.cpu import require_open_files
+from shoal._support.limits import require_open_files
 from shoal._support.patches import Patch
 from shoal._support.urls import parse_url
 from shoal.distributed.base import World, adopt_released_methods

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
-from shoal._support.cpu import available_cpus
 from shoal._support.journal import read
+from shoal._support.limits import available_cpus
 from shoal.distributed.control.client import MAX_PORT
 from shoal.distributed.control.event_script import ScriptedEvent
 from shoal.distributed.control.overrides import RunOverrides

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-from shoal._support.cpu import available_cpus
 from shoal._support.fs import write_json
+from shoal._support.limits import available_cpus
 from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control.event_script import worker_counts
 from shoal.distributed.control.failover import LEASE_VARIABLE

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from shoal._support.cpu import available_cpus
 from shoal._support.fs import write_json
+from shoal._support.limits import available_cpus
 from shoal._support.processes import die_with_parent
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.result import to_json_value

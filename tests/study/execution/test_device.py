@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import torch
 
-from shoal._support.cpu import available_cpus
+from shoal._support.limits import available_cpus
 from shoal.cli import main
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory

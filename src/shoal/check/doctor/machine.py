@@ -17,8 +17,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from shoal._support.cpu import available_cpus
 from shoal._support.format import format_bytes
+from shoal._support.limits import available_cpus
 from shoal.check.doctor.findings import Check, ok, problem
 from shoal.check.doctor.run_config import Config, get_section
 from shoal.distributed.control.http import join_address

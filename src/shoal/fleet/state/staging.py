@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from shoal._support.cpu import available_memory_bytes
+from shoal._support.limits import available_memory_bytes
 from shoal._support.trees import read_bytes
 from shoal.distributed.transfer.serialization import copy_tensor_to_host
 

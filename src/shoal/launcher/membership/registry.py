@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
-from shoal._support.cpu import require_open_files
+from shoal._support.limits import require_open_files
 from shoal.distributed.elastic.timeouts import MAX_POLL_SECONDS, ElasticTimeouts, fleet_scale
 from shoal.errors import UsageError
 from shoal.launcher.membership import grouping

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from shoal._support.cpu import require_open_files
+from shoal._support.limits import require_open_files
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address, listen
 from shoal.errors import ResumableStop, ShoalError

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TextIO
 
-from shoal._support.cpu import available_cpus
+from shoal._support.limits import available_cpus
 from shoal.study import Space, StudySpec
 from shoal.study.analysis.boundaries import RangeLocation, recenter
 from shoal.study.analysis.results import StudyAnalysis, analyse, searched_parameters, settings_of

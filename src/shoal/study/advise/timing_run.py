@@ -13,8 +13,8 @@ import numpy as np
 import torch
 
 from shoal._support.console import echo
-from shoal._support.cpu import available_cpus
 from shoal._support.journal import read
+from shoal._support.limits import available_cpus
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import ShoalError, UsageError
 from shoal.report.run import find_run, load_run

@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args
 import torch
 
 from shoal._support.config import check_choice
-from shoal._support.cpu import available_cpus
+from shoal._support.limits import available_cpus
 from shoal.errors import UsageError
 from shoal.study.directory import StudyDirectory
 

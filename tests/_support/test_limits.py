@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from shoal._support import cpu
+from shoal._support import limits
 from shoal._support.fs import atomic_write
 
 
@@ -27,11 +27,11 @@ def test_quota(tmp_path, membership, files, expected):
     atomic_write(tmp_path / "proc/self/cgroup", membership)
     for name, content in files.items():
         atomic_write(tmp_path / "sys/fs/cgroup" / name, content)
-    assert cpu.cgroup_cpu_quota(tmp_path) == expected
+    assert limits.cgroup_cpu_quota(tmp_path) == expected
 
 
 @pytest.mark.parametrize(("quota", "expected"), [(0.2, 1), (4, 4), (math.inf, 128)])
 def test_quota_caps_the_affinity_mask(monkeypatch, quota, expected):
     monkeypatch.setattr("os.sched_getaffinity", lambda _: range(128), raising=False)
-    monkeypatch.setattr(cpu, "cgroup_cpu_quota", lambda: quota)
-    assert cpu.available_cpus() == expected
+    monkeypatch.setattr(limits, "cgroup_cpu_quota", lambda: quota)
+    assert limits.available_cpus() == expected
