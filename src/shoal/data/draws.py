@@ -103,7 +103,12 @@ class Draws:
         self.check_length()
         # Validate the length and seed early.
         Order(n=self.n, seed=seed, epoch=0)
-        self._pins = _may_pin(pin_memory)
+        self._pins = pin_memory and torch.accelerator.is_available()
+        if pin_memory and not self._pins:
+            warnings.warn(
+                "pin_memory = True has no effect, because no accelerator is available.",
+                stacklevel=2,
+            )
         self._prefetcher: _Prefetcher | None = None
         self._reader = SpanReader(
             self._source, n=self.n, seed=seed, shuffled=shuffled, restores=restores
@@ -348,13 +353,3 @@ def _default_context() -> str:
 
 def _unchanged(answer: object) -> object:
     return answer
-
-
-def _may_pin(asked: bool) -> bool:
-    if asked and not torch.accelerator.is_available():
-        warnings.warn(
-            "pin_memory = True has no effect, because no accelerator is available.",
-            stacklevel=3,
-        )
-        return False
-    return asked

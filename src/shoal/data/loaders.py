@@ -483,14 +483,6 @@ def continues_order(settings: LoaderSettings, *, seed: int, checksum: int) -> bo
     return run_sampler(copied, seed=seed, epoch=0, missed=0).checksum == checksum
 
 
-def _refuse_endless(sampler: object) -> None:
-    if isinstance(sampler, RandomSampler) and len(sampler) >= _ENDLESS_DRAWS:
-        raise UsageError(
-            f"The sampler draws {len(sampler):,} indices in an epoch, and shoal holds them all in memory. "
-            "Give it num_samples=len(dataset), and loop over fleet.steps, which starts new epochs."
-        )
-
-
 def run_sampler(
     settings: LoaderSettings, *, seed: int, epoch: int, missed: int, overrides_epoch: bool = False
 ) -> SampledEpoch:
@@ -499,7 +491,11 @@ def run_sampler(
     It first repeats the ``missed`` epochs before this one.
     """
     sampler = settings.epoch_sampler()
-    _refuse_endless(sampler)
+    if isinstance(sampler, RandomSampler) and len(sampler) >= _ENDLESS_DRAWS:
+        raise UsageError(
+            f"The sampler draws {len(sampler):,} indices in an epoch, and shoal holds them all in memory. "
+            "Give it num_samples=len(dataset), and loop over fleet.steps, which starts new epochs."
+        )
     setters = _epoch_setters(sampler)
     drawn: list[Any] = []
     generator = None

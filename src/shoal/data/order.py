@@ -212,9 +212,7 @@ def order(index: int | Indices, *, n: int, seed: int, epoch: int) -> int | Indic
         >>> sorted(order(i, n=5, seed=7, epoch=1) for i in range(5))
         [0, 1, 2, 3, 4]
     """
-    return _recent(n, seed, epoch)[index]
+    return _recent_order(n=n, seed=seed, epoch=epoch)[index]
 
 
-@lru_cache(maxsize=8)
-def _recent(n: int, seed: int, epoch: int) -> Order:
-    return Order(n=n, seed=seed, epoch=epoch)
+_recent_order = lru_cache(maxsize=8)(Order)

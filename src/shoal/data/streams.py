@@ -25,6 +25,7 @@ import zlib
 from collections import deque
 from collections.abc import Iterator, MutableMapping
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -342,19 +343,16 @@ def repeat_passes(stream: Stream, passes: list[StreamPosition], *, seed: int) ->
 def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> StreamWindow:
     """Open a stream at a bookmark, or raise UsageError if it now has other samples before that."""
     stream, epoch = source.settings.dataset, bookmark["epoch"]
-    options: dict[str, Any] = {
-        "seed": seed,
-        "epoch": epoch,
-        "version": _checksum_version(source, bookmark),
-    }
+    version = _checksum_version(source, bookmark)
+    open_stream = partial(StreamWindow, source, seed=seed, epoch=epoch, version=version)
     initial = None
-    if bookmark["saved"] and options["version"]:  # only checksums show that a state is exact
+    if bookmark["saved"] and version:  # only checksums show that a state is exact
         if _is_stateful(stream):
             # A Hugging Face stream reports its last iteration's state, and restarts with an empty one.
             is_hugging_face = type(stream).__module__.startswith("datasets.")
             initial = {} if is_hugging_face else copy.deepcopy(stream.state_dict())
         try:
-            window = StreamWindow(source, **options, saved=bookmark["saved"])
+            window = open_stream(saved=bookmark["saved"])
             if window.reaches(bookmark):
                 return window
             window.close()
@@ -368,7 +366,7 @@ def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> Strea
         )
         if initial is not None:
             stream.load_state_dict(initial)
-    window = StreamWindow(source, **options)
+    window = open_stream()
     if not window.reaches(bookmark):
         window.close()
         if initial is not None:

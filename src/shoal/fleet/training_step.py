@@ -97,14 +97,10 @@ class TrainingStep:
                 raise
             self._fetched += 1
             if in_use is None:
-                self._seed(index)
+                self._generators.start_micro_batch(self._plan.micro_batches[index][0])
             else:
                 in_use.restore()
             yield batch
-
-    def _seed(self, index: int) -> None:
-        position = self._plan.micro_batches[index][0]
-        self._generators.start_micro_batch(position)
 
     def backward(
         self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"
@@ -140,7 +136,7 @@ class TrainingStep:
         if is_last:
             self._generators.start_update()
         elif self.backward_calls < self._fetched:
-            self._seed(self.backward_calls)
+            self._generators.start_micro_batch(self._plan.micro_batches[self.backward_calls][0])
 
     def skip(self) -> None:
         """Count the next micro-batch as used without training on it."""

@@ -35,19 +35,6 @@ def _warmup(samples: float, warmup_samples: int) -> float:
     return 1.0 if samples >= warmup_samples else samples / warmup_samples
 
 
-def _check_length(owner: str, warmup_samples: int, total_samples: int | None) -> None:
-    whole_number(owner, "warmup_samples", warmup_samples, at_least=0)
-    if total_samples is None:
-        return
-    whole_number(owner, "total_samples", total_samples, at_least=1)
-    if warmup_samples >= total_samples:
-        raise UsageError(
-            f"{owner} expects warmup_samples to be below the schedule's {total_samples} "
-            f"samples, got {warmup_samples}. Lower warmup_samples, train longer, or raise "
-            "total_samples."
-        )
-
-
 @dataclass(frozen=True, kw_only=True)
 class Constant:
     """Factor 1 after a linear warm-up; made by :func:`constant` and :func:`linear_warmup`."""
@@ -80,7 +67,15 @@ class Decay:
     floor: float = 0.0
 
     def __post_init__(self) -> None:
-        _check_length(self.owner, self.warmup_samples, self.total_samples)
+        whole_number(self.owner, "warmup_samples", self.warmup_samples, at_least=0)
+        if self.total_samples is not None:
+            whole_number(self.owner, "total_samples", self.total_samples, at_least=1)
+            if self.warmup_samples >= self.total_samples:
+                raise UsageError(
+                    f"{self.owner} expects warmup_samples to be below the schedule's {self.total_samples} "
+                    f"samples, got {self.warmup_samples}. Lower warmup_samples, train longer, or raise "
+                    "total_samples."
+                )
         number_in(self.owner, "floor", self.floor, low=0.0, high=1.0)
 
     def resolve(self, total_samples: int) -> Decay:

@@ -100,7 +100,12 @@ class PowerSGD(CheckedFields, SyncRule[PowerSGDState]):
         if not self.warm_start:
             factors = self._fresh(factors.shape[1], state.steps, gradients)
         mean, factors = self._mean(full, matrices, factors, exchange, signals)
-        errors = None if state.errors is None else self._residuals(full, mean, matrices)
+        errors = None
+        if state.errors is not None:
+            errors = torch.zeros_like(full)
+            for at, a, b in matrices:
+                piece = slice(at, at + a * b)
+                errors[:, piece] = full[:, piece] - mean[:, piece]
         return mean.expand_as(gradients), replace(state, factors=factors, errors=errors)
 
     def _mean(
@@ -135,14 +140,6 @@ class PowerSGD(CheckedFields, SyncRule[PowerSGDState]):
             size = piece.stop - piece.start
             mean[:, piece], rest = rest[:, :size], rest[:, size:]
         return mean, factors
-
-    @staticmethod
-    def _residuals(full: Tensor, mean: Tensor, matrices: list[list[int]]) -> Tensor:
-        errors = torch.zeros_like(full)
-        for at, a, b in matrices:
-            piece = slice(at, at + a * b)
-            errors[:, piece] = full[:, piece] - mean[:, piece]
-        return errors
 
     def _matrices(self, layout: Sequence[Size], numbers: int) -> list[list[int]]:
         if sum(prod(shape) for shape in layout) != numbers:

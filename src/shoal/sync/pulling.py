@@ -27,9 +27,7 @@ def interpolate(
     Rows in the ``exempt`` mask do not move. If no row moves, the result is ``x`` itself. Operations are
     never fused, so a row's result does not depend on how many rows are computed together.
     """
-    if fraction == 0:
-        return x
-    if exempt is not None and bool(exempt.all()):
+    if fraction == 0 or (exempt is not None and bool(exempt.all())):
         return x
     moved = target.expand_as(x).clone() if fraction == 1 else (target - x).mul_(fraction).add_(x)
     # Copying the few exempt rows is cheaper than allocating another tensor.
@@ -175,7 +173,10 @@ def follow_accepted(
         move = follow(x, sources, fraction, exchange, signals, origin)
         if signals.judge is None or fraction == 0 or not exchange.is_together:
             return [move], left
-        refuses = _votes(move, exchange)
+        votes = torch.zeros((len(exchange.ranks), exchange.workers), dtype=torch.int64)
+        for row in move.refused:
+            votes[row, exchange.ranks[row]] = 1
+        refuses: list[int] = exchange.largest(votes)[0].tolist()
         tried.append((sum(refuses), move, list(left)))
         refused = [leader for leader in set(sources) if _is_refused(leader, sources, refuses)]
         if not refused:
@@ -185,13 +186,6 @@ def follow_accepted(
     else:
         tried.append(tried.pop(min(range(len(tried)), key=lambda place: tried[place][0])))
     return [move for _, move, _ in tried], tried[-1][2]
-
-
-def _votes(move: PullResult, exchange: Exchange) -> list[int]:
-    votes = torch.zeros((len(exchange.ranks), exchange.workers), dtype=torch.int64)
-    for row in move.refused:
-        votes[row, exchange.ranks[row]] = 1
-    return exchange.largest(votes)[0].tolist()
 
 
 def _is_refused(leader: int, sources: Sequence[int], refuses: Sequence[int]) -> bool:

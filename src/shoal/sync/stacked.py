@@ -62,11 +62,8 @@ class Stacked:
         )
         self.members: tuple[int, ...] = self.ranks if members is None else tuple(members)
         places = self.group_of if nodes is None else tuple(nodes)
-        for label, value in (
-            ("group_of", self.group_of),
-            ("members", self.members),
-            ("nodes", places),
-        ):
+        by_rank = {"group_of": self.group_of, "members": self.members, "nodes": places}
+        for label, value in by_rank.items():
             if len(value) != workers:
                 raise UsageError(
                     f"{label} needs one entry per rank for {workers} workers, got {value}."

@@ -182,11 +182,8 @@ class FleetPeers:
             return collectives.gather(call, payload, size) or [payload] * size
 
     def sum(self, call: str, tensor: Tensor) -> Tensor | None:
-        if (
-            self.session.is_alone
-            or self.is_local()
-            or (collectives := self._open_collectives()) is None
-        ):
+        collectives = None if self.session.is_alone or self.is_local() else self._open_collectives()
+        if collectives is None:
             return None
         with self._waiting(call):
             return collectives.sum(call, tensor, self.position()[1])

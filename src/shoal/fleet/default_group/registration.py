@@ -139,12 +139,9 @@ class _Registration:
     """
 
     def __init__(self) -> None:
-        self.group: ElasticDefaultGroup | None = None
         self.fleets: dict[int, FleetPeers] = {}
-        self.outside = SetupPeers()
-        self.connect: Callable[[], SetupPeers] | None = _connect
-        self.reads = StartupReads()
         self.undo: list[Undo] = []
+        self.reset()
 
     def peers(self) -> Peers:
         # Autograd runs backward on a GPU in a thread of its own.
@@ -155,12 +152,12 @@ class _Registration:
         if self.peers() is self.outside:
             self.reads.record_call(what)
 
-    def remove(self) -> None:
+    def reset(self) -> None:
         while self.undo:
             self.undo.pop()()
-        self.group = None
+        self.group: ElasticDefaultGroup | None = None
         self.outside = SetupPeers()
-        self.connect = _connect
+        self.connect: Callable[[], SetupPeers] | None = _connect
         self.reads = StartupReads()
 
 
@@ -240,7 +237,11 @@ def install() -> None:
         dist.Backend.register_backend(BACKEND, lambda *_: state.group, devices=["cpu", "cuda"])
     excepthook = sys.excepthook
     if is_torchrun:
-        group.transport = _create_transport()
+        if not dist.is_initialized():
+            os.environ.setdefault("TORCH_NCCL_BLOCKING_WAIT", "1")
+            dist.init_process_group("cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo")
+        assert dist.group.WORLD is not None
+        group.transport = dist.group.WORLD
         gather = partial(_gather_with_torch, dist.all_gather_object, group.transport)
         state.outside = SetupPeers(group.transport.rank(), group.transport.size(), gather)
         state.group = group
@@ -251,18 +252,10 @@ def install() -> None:
     sys.excepthook = excepthook  # torch's would label every traceback with a fixed rank.
     state.reads = StartupReads(*state.outside.position())
     state.undo = override_torch(group)
-    group.on_shutdown = state.remove
+    group.on_shutdown = state.reset
     for fleet in state.fleets.values():
         fleet.enable()
         fleet.warn_about_scope()
-
-
-def _create_transport() -> dist.ProcessGroup:
-    if not dist.is_initialized():
-        os.environ.setdefault("TORCH_NCCL_BLOCKING_WAIT", "1")
-        dist.init_process_group("cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo")
-    assert dist.group.WORLD is not None
-    return dist.group.WORLD
 
 
 def _gather_with_torch(gather: Any, group: dist.ProcessGroup, payload: bytes) -> list[bytes]:

@@ -276,8 +276,7 @@ class FleetExchange:
         """All-gather a short text."""
         self.needs_confirmation = True
         membership = self.sync_point.membership
-        device = torch.device("cpu")
-        gathered, _ = all_gather_bytes(self._world, membership, [own.encode()], device)
+        gathered, _ = all_gather_bytes(self._world, membership, [own.encode()], torch.device("cpu"))
         return [one.decode() for one in gathered]
 
     def confirm(self) -> None:
@@ -292,19 +291,14 @@ class FleetExchange:
 
     @property
     def _server(self) -> SynchronousServerRound:
+        self.needs_confirmation = self.needs_confirmation or self.workers > 1
         if self._server_round is None:
             self._server_round = SynchronousServerRound(
                 self._world, self.sync_point, self._server_state, self._quantize
             )
             if self._server_state.value is not None and self.workers > 1:
-                self.needs_confirmation = True
-                self._server_round.align(
-                    [
-                        -1 if name in self.joiners else one.server_version
-                        for name, one in self.reports.items()
-                    ]
-                )
-        self.needs_confirmation = self.needs_confirmation or self.workers > 1
+                known = {name: one.server_version for name, one in self.known.items()}
+                self._server_round.align([known.get(name, -1) for name in self.reports])
         return self._server_round
 
     def _bf16_mean(self, row: Tensor, weights: Tensor | None) -> Tensor:

@@ -74,7 +74,6 @@ class FlatWeights:
     def select(self, indices: list[int]) -> None:
         """Rebuild the vector from the current values of the parameters ``indices``."""
         self.release()
-        model = self._model
         self.indices = indices
         self.parameters = [self._named[i][1] for i in indices]
         if not self.parameters:
@@ -85,9 +84,9 @@ class FlatWeights:
                 f"The model has parameters in {sorted(kinds)}, but a sync rule exchanges them as one "
                 "vector. Convert them to one device and one dtype before shoal.init."
             )
-        recurrent = (module for module in model.modules() if isinstance(module, nn.RNNBase))
+        recurrent = (module for module in self._model.modules() if isinstance(module, nn.RNNBase))
         self._cudnn_weights = {p for rnn in recurrent for p in rnn.parameters() if p.is_cuda}
-        self._sparse_weights = find_sparse_weights(model)
+        self._sparse_weights = find_sparse_weights(self._model)
         self._flat = self.parameters[0].new_empty(sum(p.numel() for p in self.parameters))
         self._attach()
 
@@ -266,25 +265,23 @@ class AuxiliaryStateView:
         """Pack the statistics, and optionally the momentum, into one vector per kind and dtype."""
         found: dict[str, Tensor] = {}
         for kind, tensors in zip("ms", self._transferred(momentum=momentum), strict=True):
-            for dtype in _dtypes(tensors):
+            for name, dtype in _name_parts(kind, tensors).items():
                 parts = [t.detach().reshape(-1) for t in tensors.values() if t.dtype == dtype]
-                found[_part_name(kind, dtype)] = torch.cat(parts)
+                found[name] = torch.cat(parts)
         return found
 
     def part_names(self, *, momentum: bool) -> tuple[list[str], list[str]]:
         """Return the names of the packed momentum and statistics vectors, in request order."""
         moving, statistics = self._transferred(momentum=momentum)
-        return (
-            [_part_name("m", dtype) for dtype in _dtypes(moving)],
-            [_part_name("s", dtype) for dtype in _dtypes(statistics)],
-        )
+        return list(_name_parts("m", moving)), list(_name_parts("s", statistics))
 
     def _transferred(self, *, momentum: bool) -> tuple[Mapping[str, Tensor], Mapping[str, Tensor]]:
         if momentum:
             # Without a sync point, workers cannot tell each other which buffers they have.
             self.expect(self.buffer_names())
         aux_state = self.read()
-        return _without_counts(aux_state.momentum) if momentum else {}, aux_state.statistics
+        moving = {name: v for name, v in aux_state.momentum.items() if not name.endswith("step")}
+        return moving if momentum else {}, aux_state.statistics
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the slow momentum. Everything else is in the model and the optimizer."""
@@ -362,16 +359,9 @@ def _initial_buffer(key: str, parameter: Tensor, optimizer: torch.optim.Optimize
     return initial
 
 
-def _without_counts(momentum: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
-    return {name: value for name, value in momentum.items() if not name.endswith("step")}
-
-
-def _dtypes(tensors: Mapping[str, Tensor]) -> list[torch.dtype]:
-    return sorted({tensor.dtype for tensor in tensors.values()}, key=str)
-
-
-def _part_name(kind: str, dtype: torch.dtype) -> str:
-    return f"{kind}.{str(dtype).removeprefix('torch.')}"
+def _name_parts(kind: str, tensors: Mapping[str, Tensor]) -> dict[str, torch.dtype]:
+    dtypes = sorted({tensor.dtype for tensor in tensors.values()}, key=str)
+    return {f"{kind}.{str(dtype).removeprefix('torch.')}": dtype for dtype in dtypes}
 
 
 def _named_statistics(layers: Sequence[nn.Module]) -> list[tuple[str, Tensor]]:
@@ -458,8 +448,7 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         optimizer: torch.optim.Optimizer,
         buffers: ModelBuffers | None = None,
     ) -> None:
-        device = flat.flat.device
-        self._device = device
+        self._device = flat.flat.device
         self._slow = {}
         self._optimizer = optimizer
         self._parameters = flat.parameters
@@ -472,13 +461,12 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
         for state in self._states:
             for key, value in state.items():
                 if isinstance(value, Tensor) and not key.endswith("step"):
-                    state[key] = value.to(device)
+                    state[key] = value.to(self._device)
         self._find_entries()
         self._model = tree["model"]
-        layers = {id(layer) for layer in layers_with_statistics(unwrap_compiled(model))}
-        named = [
-            name for name, module in unwrap_compiled(model).named_modules() if id(module) in layers
-        ]
+        model = unwrap_compiled(model)
+        layers = {id(layer) for layer in layers_with_statistics(model)}
+        named = [name for name, module in model.named_modules() if id(module) in layers]
         self._statistic_keys = {
             f"{number}.{key}": full
             for number, layer in enumerate(named)
@@ -486,8 +474,8 @@ class SnapshotAuxiliaryView(AuxiliaryStateView):
             if (full := f"{layer}.{key}" if layer else key) in self._model
         }
         for full in self._statistic_keys.values():
-            self._model[full] = self._model[full].to(device)
-        live_state = unwrap_compiled(model).state_dict(keep_vars=True)
+            self._model[full] = self._model[full].to(self._device)
+        live_state = model.state_dict(keep_vars=True)
         # A buffer that modules share has several names.
         self._buffer_names = {
             name: [other for other, value in live_state.items() if value is live_state[first]]

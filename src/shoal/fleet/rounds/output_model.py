@@ -92,9 +92,8 @@ class LocalModelSelector:
         """Return the latest round's leader or center if it is wanted and known, or else this worker's model."""
         rounds = self._rounds
         leader = self._rounds.leader_snapshot
-        if rounds.reduces:
-            return self._own  # replicas are equal
-        if leader is None and self._tracks(which):
+        # The replicas of a rule that reduces are equal.
+        if rounds.reduces or (leader is None and self._tracks(which)):
             return self._own
         if which == "center" and rounds.rule.center_at == "state":
             return rounds.flat.copy_model(self._own, rounds.local_center[0])

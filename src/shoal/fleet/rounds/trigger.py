@@ -140,9 +140,7 @@ class TotalCountTrigger:
         """Check the shared step count."""
         if rounds.rule.period is None:
             return False
-        if self._counter is None:
-            return rounds.is_due
-        return self._counter.is_due
+        return rounds.is_due if self._counter is None else self._counter.is_due
 
     def is_due(self, rounds: SyncDriver, since: Sequence[int], before: int) -> bool:
         """Check the exact counts reported at the sync point."""

@@ -29,7 +29,7 @@ from torch.utils.data import ConcatDataset, Subset
 from shoal._support.trees import attributes_of
 from shoal.data.isolation import run_isolated
 from shoal.data.randomness import SampleRandomness
-from shoal.data.sources import IndexedSource, runs_user_code, source_of
+from shoal.data.sources import runs_user_code, source_of
 from shoal.distributed.base import Membership, World
 from shoal.distributed.gather import all_gather_bytes
 from shoal.errors import ExchangeFailed, UsageError
@@ -115,7 +115,9 @@ def fingerprint_dataset(dataset: Any, *, reads_samples: bool = True) -> Fingerpr
         return replace(found, samples=json.loads(answer or "{}"))
     try:
         if source.in_memory:
-            return replace(found, samples=_summarize_columns(source))
+            rows = np.array(_evenly_spaced(len(source), _COLUMN_ROWS), dtype=np.int64)
+            columns = source.batch(rows, seed=0, epoch=0, restores=True)
+            return replace(found, samples={":": _summarize(columns)})
         return replace(found, samples=_summarize_samples(dataset, found.length, 1))
     except Exception:  # a sample of an unusual type must not stop the training
         return replace(found, samples={})
@@ -268,11 +270,6 @@ def _checksum_subsets(dataset: Any, crc: int = 0) -> int:
 
 def _evenly_spaced(length: int, count: int) -> list[int]:
     return sorted({i * (length - 1) // (count - 1) for i in range(count)})
-
-
-def _summarize_columns(source: IndexedSource) -> dict[str, dict[str, Summary]]:
-    rows = np.array(_evenly_spaced(len(source), _COLUMN_ROWS), dtype=np.int64)
-    return {":": _summarize(source.batch(rows, seed=0, epoch=0, restores=True))}
 
 
 def _summarize_samples(dataset: Any, length: int, reads: int) -> dict[str, dict[str, Summary]]:

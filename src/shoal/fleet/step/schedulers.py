@@ -27,16 +27,13 @@ _SEARCH_DEPTH = 4
 
 def is_scheduler(obj: object) -> bool:
     """Recognize the schedulers of torch, transformers, timm and Accelerate, which share no base class."""
-    return _looks_like_scheduler(type(obj)) and _has_state_dict(obj)
+    methods = ("state_dict", "load_state_dict")
+    return _looks_like_scheduler(type(obj)) and all(hasattr(type(obj), name) for name in methods)
 
 
 @functools.lru_cache(maxsize=1024)
 def _looks_like_scheduler(kind: type) -> bool:
     return any("Scheduler" in base.__name__ for base in kind.__mro__) and hasattr(kind, "step")
-
-
-def _has_state_dict(obj: object) -> bool:
-    return hasattr(type(obj), "state_dict") and hasattr(type(obj), "load_state_dict")
 
 
 def unwrap_scheduler(scheduler: Any) -> Any:

@@ -310,19 +310,17 @@ class AllReduceStrategy(SyncStrategy):
         world.request_leave()
         if not world.left:
             self.begin("evaluate")
-            self._barrier()
+            ready = [GatherMessage(MessageKind.READY)]
+            try:
+                _, flags = consistency.gather_messages(self.session, ready)
+            except ExchangeFailed:
+                flags = None
+            self.session.end_collective(flags)
         if world.left:
             self._leave()
         else:
             self.session.lifecycle = Lifecycle.LEFT
             self.session.disconnect()
-
-    def _barrier(self) -> None:
-        try:
-            _, flags = consistency.gather_messages(self.session, [GatherMessage(MessageKind.READY)])
-        except ExchangeFailed:
-            flags = None
-        self.session.end_collective(flags)
 
     def finalize(self) -> None:
         """Run one more collective, which heals a worker that alone saw the last step fail."""
