@@ -526,7 +526,8 @@ def test_checkpoints_add_no_attribute_to_a_data_module(tmp_path):
     data, seen = Data(), []
     note = callbacks.LambdaCallback(on_train_batch_end=lambda *_: seen.append({*vars(data)}))
     saving = {"enable_checkpointing": True, "default_root_dir": tmp_path}
-    fit(ShoalStrategy(), module=Scheduled, datamodule=data, patience=0, extra=[note], **saving)
+    strategy = ShoalStrategy(run_dir=tmp_path / "run")  # Only a run that can resume watches.
+    fit(strategy, module=Scheduled, datamodule=data, patience=0, extra=[note], **saving)
     assert seen[0] == seen[-1]
 
 
