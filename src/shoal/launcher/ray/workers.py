@@ -90,8 +90,8 @@ class RayWorkerGroup(WorkerGroup[RayProcess]):
     def start(self, name: str, group: int | None = None) -> None:
         config, run, node = self.config, self.run, self.pool.next_node
         command = config.command
-        if config.runner is not None:
-            command[0] = str(node.package / config.runner.relative_to(PACKAGE))
+        if config.runner or config.module:  # The command starts with a file of shoal's.
+            command[0] = str(node.package / Path(command[0]).relative_to(PACKAGE))
         # Ray shows each actor only its own GPUs, so every local rank is 0.
         environment = worker_environment(config, name, 0, run.address, run.token, group, {}) | {
             "OMP_NUM_THREADS": str(self.threads),
