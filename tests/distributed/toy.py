@@ -289,7 +289,7 @@ def train(
             Gpu.active = None
 
     if has_gpus:
-        world._rendezvous._resources.uses_nccl = True
+        world._rendezvous.resources.uses_nccl = True
         nccl.connect = Gpu
         nccl.check_alone = lambda *_: None
     if die_serving:

@@ -207,7 +207,7 @@ def step_is_needed(world: ElasticWorld) -> bool:
         return True
     background = world._protocol._background
     if background is not None:
-        return background.is_ready or background.has_failed
+        return background.ready is not None or background.has_failed
     return rendezvous.has_join_request and time.monotonic() >= world._protocol._defer_until
 
 

@@ -27,11 +27,11 @@ def test_completion_depends_on_the_last_workers_to_train(host, groups, history, 
     registry = WorkerRegistry(start=2, groups=groups, clock=itertools.count(1).__next__)
     names = {key: registry.add(host).name for key in ("a", "b", "late")}
     for key in "ab":
-        registry.record_progress(names[key], {"commits": 1, "step": 1}, 0.0)
+        registry.on_progress(names[key], {"commits": 1, "step": 1}, 0.0)
     for key, action in (item.split(":") for item in history.split()):
         assert not registry.state.finished
         if action == "step":
-            registry.record_progress(names[key], {"commits": 2, "step": 2}, 0.0)
+            registry.on_progress(names[key], {"commits": 2, "step": 2}, 0.0)
         elif action == "leave":
             registry.request_leave(names[key])
         else:
@@ -47,8 +47,8 @@ def test_completion_depends_on_the_last_workers_to_train(host, groups, history, 
 def test_late_workers_wait_for_a_remote_worker_that_is_still_saving():
     registry = WorkerRegistry(start=1, clock=itertools.count(0, 60).__next__)
     remote = registry.add("remote").name
-    registry.record_progress(remote, {"commits": 1}, 0.0)
-    registry.record_disconnect(remote)
+    registry.on_progress(remote, {"commits": 1}, 0.0)
+    registry.on_bye(remote)
     assert registry.state_for(registry.add().name)["trained"]
 
 

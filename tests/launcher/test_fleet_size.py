@@ -46,7 +46,7 @@ def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     registry = WorkerRegistry(start=1, clock=lambda: now)
     registry.timing.timeout_scale = 2
     assert registry.wait_ready(registry.add().name, 0)
-    registry.record_progress("w0", {"commits": 1}, 0)
+    registry.on_progress("w0", {"commits": 1}, 0)
     registry.record_connect(registry.add().name, 1, "")
     registry.add()
     assert not registry.wait_ready("w1", 0)

@@ -32,7 +32,7 @@ def groups_of(registry):
 
 def train(registry, *names):
     for name in names:
-        registry.record_progress(name, {"commits": 3}, 0.0)
+        registry.on_progress(name, {"commits": 3}, 0.0)
 
 
 def test_machine_is_never_in_two_groups():

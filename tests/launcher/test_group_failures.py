@@ -53,7 +53,7 @@ class GroupScenario:
         self.exits = ExitHandler(settings, self.registry, self.out, self.end, workers)
 
     def train(self, name, commits=20):
-        self.registry.record_progress(name, {"commits": commits}, 0.0)
+        self.registry.on_progress(name, {"commits": commits}, 0.0)
 
     def diverge(self, *names, now=0.0):
         for name in names:

@@ -29,7 +29,7 @@ def fleet(start=4, groups=2, **more):
 
 
 def train(registry, member):
-    registry.record_progress(member.name, {"commits": 3}, 0.0)
+    registry.on_progress(member.name, {"commits": 3}, 0.0)
     return member
 
 
@@ -95,7 +95,7 @@ def test_join_requests_and_trained_are_per_group():
     registry = WorkerRegistry(start=4, groups=2)
     for _ in range(4):
         registry.add()
-    registry.record_join_requests("w0", 2)
+    registry.on_announce("w0", 2)
     train(registry, registry.get("w1"))
     heard = {name: registry.state_for(name) for name in ("w0", "w1", "w2", "w3")}
     assert [heard[name]["joins"] for name in heard] == [0, 0, 2, 0]

@@ -136,7 +136,7 @@ def test_dismissed_worker_neither_passes_nor_blocks_the_barrier(serve):
     when_at_barrier(served.registry, "w1", lambda: served.call("leave", name="w1"))
     with pytest.raises(ResumableStop):
         second.ready()
-    assert served.registry.state_for("w1")["turned_back"]
+    assert served.registry.is_unneeded("w1")
     assert not entered.is_set()
     assert served.registry.resize(1) == (2, 1)  # w2 has not reached the barrier
     waiting.join(10)
@@ -144,23 +144,23 @@ def test_dismissed_worker_neither_passes_nor_blocks_the_barrier(serve):
     with pytest.raises(ResumableStop):
         third.ready()  # though it is open
     served.registry.stop()
-    assert not served.registry.state_for("w1")["turned_back"]  # the run can be resumed with it
+    assert not served.registry.is_unneeded("w1")  # the run can be resumed with it
 
 
 def test_trained_worker_is_not_dismissed():
     registry = WorkerRegistry(start=2)
     for name in ("w0", "w1"):
         registry.add()
-        registry.record_progress(name, {"commits": 3}, 0.0)
+        registry.on_progress(name, {"commits": 3}, 0.0)
     registry.request_leave("w1")
-    assert not registry.state_for("w1")["turned_back"]
+    assert not registry.is_unneeded("w1")
 
 
 def test_fleet_loss_resets_the_barrier():
     registry = WorkerRegistry(start=2)
     for name in ("w0", "w1"):
         registry.add()
-        registry.record_progress(name, {"commits": 3}, 0.0)
+        registry.on_progress(name, {"commits": 3}, 0.0)
         is_open = registry.wait_ready(name, 0.0)
     assert is_open
     registry.record_exit("w0", -9)
@@ -205,7 +205,7 @@ def test_silent_remote_worker_is_presumed_dead():
     (far,) = registry.admit(1, "far")
     registry.add()
     assert far.name == "x0"
-    registry.record_progress(far.name, {"commits": 1}, 0.0)
+    registry.on_progress(far.name, {"commits": 1}, 0.0)
     assert registry.state_for("w1")["trained"]
     now[0] = REMOTE_SILENCE_SECONDS + 0.1
     assert not registry.state_for("w1")["trained"]

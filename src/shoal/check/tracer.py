@@ -78,13 +78,9 @@ class FleetTracer:
                     self._attempt.setdefault("draws_from", torch.initial_seed())
                 yield batch
 
-        patches = (
-            (Fleet, "begin_step", traced_step),
-            (WorkerSession, "begin", traced_collective),
-            (TrainingStep, "micro_batches", property(traced_batches)),
-        )
-        for owner, name, replacement in patches:
-            _TRACING.set(owner, name, replacement)
+        _TRACING.set(Fleet, "begin_step", traced_step)
+        _TRACING.set(WorkerSession, "begin", traced_collective)
+        _TRACING.set(TrainingStep, "micro_batches", property(traced_batches))
 
     @property
     def _has_ended_loop(self) -> bool:

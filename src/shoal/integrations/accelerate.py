@@ -596,9 +596,8 @@ class Accelerator(FleetAccelerator):
 
         def write() -> None:
             if is_repeated and project.automatic_checkpoint_naming:
-                shutil.rmtree(
-                    output_dir, ignore_errors=True
-                )  # The last primary's may be incomplete.
+                # The last primary's may be incomplete.
+                shutil.rmtree(output_dir, ignore_errors=True)
             alone = overriding(self, wait_for_everyone=lambda: None)
             with overriding(project, iteration=iteration), alone:
                 save(output_dir, *args, **kwargs)

@@ -233,9 +233,8 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
         rank, size = outside().position() if self.workers is None else self.workers.share_position
         state: Any = SimpleNamespace(num_processes=size, process_index=rank, device=self.device)
         split = accelerate.PartialState.split_between_processes
-        own = (
-            copy.copy(inputs) if isinstance(inputs, dict) else inputs
-        )  # Accelerate changes a dict.
+        # Accelerate changes a dict.
+        own = copy.copy(inputs) if isinstance(inputs, dict) else inputs
         with split(state, own, apply_padding) as share:
             yield _pad_tensors(share, inputs, size) if apply_padding else share
 

@@ -29,7 +29,6 @@ from shoal.distributed.control.http import listen
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
-from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
 from shoal.launcher.membership.registry import get_number
@@ -100,6 +99,7 @@ class SupervisorLink:
         orders: Its last reply to a poll.
         table, setup: The copies of its table of workers and of its set-up exchange. They outlast it.
         valid_until: The end of its lease, once the primary runs the final code.
+        awaits_result: A worker has run the script's current fleet to its end.
     """
 
     def __init__(self) -> None:
@@ -113,6 +113,7 @@ class SupervisorLink:
         self.table: dict[str, Any] = {"version": -1, "workers": []}
         self.setup: dict[str, Any] = {}
         self.valid_until = math.inf
+        self.awaits_result = False
         self.polled_at = self.answered_at = self.warned_at = -math.inf
 
     @property
@@ -129,15 +130,8 @@ class SupervisorLink:
         """How long a reply may take, which grows with the fleet."""
         return max(POLL_TIMEOUT_SECONDS, 10 * self.orders["seconds"])
 
-    def describe_copy(self, *, is_new: bool) -> dict[str, object]:
-        """Say how much of the tables is here, so that the supervisor sends only the rest."""
-        return {
-            "version": -1 if is_new else self.table["version"],
-            "generation": self.setup.get("generation", ""),
-            "results": len(self.setup.get("results", ())),
-        }
-
     def store_orders(self, orders: dict[str, Any]) -> None:
+        self.awaits_result &= orders["fleet"] == self.orders.get("fleet", orders["fleet"])
         self.orders = orders
         self.valid_until = self.polled_at + orders.get("valid_seconds", math.inf)
         self.answered_at = time.monotonic()
@@ -156,7 +150,7 @@ class SupervisorLink:
 class _WorkerExits:
     """The exits of an agent's workers, the restarts that are left, and how the agent itself will end."""
 
-    def __init__(self, max_restarts: int) -> None:
+    def __init__(self, config: LaunchConfig) -> None:
         self.started_at: dict[str, float] = {}
         self.codes: dict[str, int] = {}
         self.unreported: dict[str, int] = {}
@@ -164,15 +158,15 @@ class _WorkerExits:
         self.cancelled: set[str] = set()  # terminated before they connected
         self.own_code = RESUMABLE
         self.message = ""
-        self._max_restarts = max_restarts
-        self._restarts_left = max_restarts
+        self._config = config
+        self._restarts_left = config.max_restarts
         self._samples_at_failure = 0.0
         self._repeated_errors = RepeatedErrorDetector()
 
     def record(self, name: str, code: int) -> None:
         self.codes[name] = self.unreported[name] = code
 
-    def count_failure(self, name: str, code: int, rows: list[dict[str, Any]], log: Path) -> None:
+    def count_failure(self, name: str, code: int, rows: list[dict[str, Any]]) -> None:
         """Allow restarts again after progress, and none after an error that repeats without it.
 
         Args:
@@ -181,19 +175,18 @@ class _WorkerExits:
         samples = max(get_number(row, "samples", 0) for row in rows)
         step = max(get_number(row, "global_batch", 1) for row in rows)
         if samples > self._samples_at_failure + MIN_PROGRESS_STEPS * step:
-            self._restarts_left = self._max_restarts
+            self._restarts_left = self._config.max_restarts
         self._samples_at_failure = samples
-        traceback = last_traceback(log)
+        traceback = last_traceback(rundir.log_file(self._config.run_dir, name))
         times = {"started_at": self.started_at[name], "now": time.monotonic()}
         if code > 0 and self._repeated_errors.is_repeated(
             traceback, samples=samples, step=step, **times
         ):
             self.final_errors[name] = traceback
 
-    def take_restart(
-        self, name: str, code: int, log: Path, *, rejoin: bool, is_stopping: bool
-    ) -> bool:
+    def take_restart(self, name: str, code: int, *, rejoin: bool, is_stopping: bool) -> bool:
         """Return whether a reported exit gets one of the restarts. A failure that gets none is the agent's."""
+        log = rundir.log_file(self._config.run_dir, name)
         if name in self.cancelled:
             return False
         if name in self.final_errors:
@@ -238,27 +231,19 @@ class NodeAgent:
         self.has_given_up = False
         self.is_stopping = False
         self.is_supervisor_gone: Callable[[], bool] = lambda: False
+        self.processes = machine.workers.processes
         self._machine = machine
         self._own = config  # this machine's options, some of which the run's settings replace
         self._script = ScriptChangeWatcher(config.train_script)
-        self._exits = _WorkerExits(config.max_restarts)
+        self._exits = _WorkerExits(config)
         self._is_leaving = False
-        self._awaits_result = False  # a worker has run the script to its end
         self._kill_at = math.inf
-
-    @property
-    def _processes(self) -> dict[str, ChildProcess]:
-        return self._machine.workers.processes
 
     @property
     def summary(self) -> dict[str, object]:
         """The exit codes of the agent and its workers, after :meth:`finish`."""
         joined = self.link.client.address
         return {"joined": joined, "workers": self._exits.codes, "exit_code": self._exits.own_code}
-
-    @property
-    def has_workers(self) -> bool:
-        return bool(self._processes)
 
     @property
     def is_answered(self) -> bool:
@@ -345,9 +330,9 @@ class NodeAgent:
         self.link.client = client
         self.link.token = token
         self.link.launch = orders["launch"]
-        self.link.connection.callback(Heartbeat(address, token, self._processes).close)
+        self.link.connection.callback(Heartbeat(address, token, self.processes).close)
         self.discard_workers(None if self.has_given_up else orders["kill"])
-        self._take_orders(orders)
+        self.link.store_orders(orders)
 
     def join(self, lease: Path | None, *, is_shared: bool) -> None:
         """Move the running workers to the connected supervisor, and start the missing ones.
@@ -368,10 +353,10 @@ class NodeAgent:
         while self._exits.unreported:
             self._report_exit(*self._exits.unreported.popitem())
         self.has_given_up = False
-        if self._processes or self.is_stopping:
+        if self.processes or self.is_stopping:
             self.needs_workers = False
-            self._request_leave(list(self._processes) if self._is_leaving else [])
-            for _ in range(0 if self.is_stopping else config.start - len(self._processes)):
+            self._request_leave(list(self.processes) if self._is_leaving else [])
+            for _ in range(0 if self.is_stopping else config.start - len(self.processes)):
                 self._replace_worker()
             return
         if not is_shared:
@@ -394,7 +379,7 @@ class NodeAgent:
             events=(),
         )
         self.is_standby = is_shared
-        self.needs_workers = self._awaits_result = False
+        self.needs_workers = self.link.awaits_result = False
         self._kill_at = math.inf
         self._machine.workers.set_endpoint(self.config, endpoint, may_change=is_shared)
         self._start(reply)
@@ -402,7 +387,7 @@ class NodeAgent:
     def discard_workers(self, names: list[str] | None = None) -> None:
         """Kill workers that no supervisor counts on, by default all. The next :meth:`join` replaces them."""
         self.needs_workers = True
-        for name in list(self._processes) if names is None else names:
+        for name in list(self.processes) if names is None else names:
             self._machine.workers.discard([name])
             self._exits.record(name, -signal.SIGKILL)
 
@@ -419,11 +404,11 @@ class NodeAgent:
         self._handle_signals()
         if not self.needs_workers:
             self._poll_supervisor()
-        if change := self._processes and self._script.poll(time.monotonic()):
+        if change := self.processes and self._script.poll(time.monotonic()):
             self._machine.print(str(change["text"]))
-        self._machine.console.follow({name: name for name in self._processes})
+        self._machine.console.follow({name: name for name in self.processes})
         self._reap()
-        if self._processes:
+        if self.processes:
             return False
         if self.is_stopping and not self.config.takeover:
             raise ResumableStop("Stopped while waiting for a supervisor.")
@@ -433,7 +418,7 @@ class NodeAgent:
         if self.needs_workers or self._exits.unreported:
             return False
         is_known = not self.is_standby and self.link.orders["exit_code"] is not None
-        return is_known or self._exits.own_code != RESUMABLE or not self._awaits_result
+        return is_known or self._exits.own_code != RESUMABLE or not self.link.awaits_result
 
     def give_up(self) -> None:
         """Tell the workers to write a checkpoint and exit."""
@@ -445,7 +430,7 @@ class NodeAgent:
         )
         seconds = max(self._own.drain_seconds, self.config.drain_seconds)
         self._kill_at = min(self._kill_at, time.monotonic() + seconds)
-        for process in self._processes.values():
+        for process in self.processes.values():
             process.send(SUPERVISOR_LOST_SIGNAL)
 
     def finish(self, result: int | None = None, *, has_unsent_files: bool = False) -> int:
@@ -527,9 +512,8 @@ class NodeAgent:
     def _start(self, registration: dict[str, Any]) -> None:
         for name, group in zip(registration["names"], registration["groups"], strict=True):
             self.config = replace(self.config, machine_group=group)
-            self._exits.codes.pop(
-                name, None
-            )  # A launch that was lost early may have issued it too.
+            # A launch that was lost early may have issued the name too.
+            self._exits.codes.pop(name, None)
             self._exits.started_at[name] = time.monotonic()
             self._machine.console.expect(name)
             try:
@@ -552,13 +536,13 @@ class NodeAgent:
         if self._is_leaving and not self.is_stopping:
             self.is_stopping = True
             self._kill_at = min(self._kill_at, now + self._own.drain_seconds)
-            self._request_leave(list(self._processes))
+            self._request_leave(list(self.processes))
         elif signal.SIGINT in stops:
             self._kill_at = now
             self._exits.own_code = INTERRUPTED
         elif names:
-            self._request_leave([name for name in names if name in self._processes])
-        for process in self._processes.values() if now >= self._kill_at else ():
+            self._request_leave([name for name in names if name in self.processes])
+        for process in self.processes.values() if now >= self._kill_at else ():
             process.kill()
 
     def _request_leave(self, names: list[str]) -> None:
@@ -574,18 +558,16 @@ class NodeAgent:
                 return
 
     def _describe(self, *, is_new: bool = False) -> dict[str, object]:
-        body = {
-            "names": list(self._processes),
-            "host": platform.node(),
-            "agent": self.link.agent_id,
-        }
+        """Build a poll. A standby says how much of the tables it has, and is sent only the rest."""
+        link = self.link
+        body = {"names": list(self.processes), "host": platform.node(), "agent": link.agent_id}
         if self.is_standby:
-            body["copy"] = self.link.describe_copy(is_new=is_new)
+            body["copy"] = {
+                "version": -1 if is_new else link.table["version"],
+                "generation": link.setup.get("generation", ""),
+                "results": len(link.setup.get("results", ())),
+            }
         return body
-
-    def _take_orders(self, orders: dict[str, Any]) -> None:
-        self._awaits_result &= orders["fleet"] == self.link.orders.get("fleet", orders["fleet"])
-        self.link.store_orders(orders)
 
     def _poll_supervisor(self) -> None:
         """Carry out the supervisor's orders and detect its loss."""
@@ -600,14 +582,14 @@ class NodeAgent:
             orders = None
         if orders is None or orders["launch"] != self.link.launch:
             return self._handle_silence()
-        self._take_orders(orders)
+        self.link.store_orders(orders)
         self.is_stopping |= orders["stopping"]
         for name in orders["kill"]:
             self._machine.workers.kill(name)
         for name in orders["end"]:
             self._exits.cancelled.add(name)
             self._machine.workers.terminate(name)
-        for name in self._processes:
+        for name in self.processes:
             self.link.forward_metrics(name)
 
     def _handle_silence(self) -> None:
@@ -639,7 +621,8 @@ class NodeAgent:
             if not has_succeeded and not (self.is_stopping and code == -signal.SIGTERM):
                 self._machine.print(f"Worker {name} exited with code {code}.")
             if code not in (SUCCESS, RESUMABLE, USER_ERROR, DIVERGED) and not self.is_stopping:
-                self._count_failure(name, code)
+                with contextlib.suppress(OSError, RequestRejected):
+                    self._exits.count_failure(name, code, self._call("status", {}, 0.0)["members"])
         for name, code in list(self._exits.unreported.items()) if self.is_answered else ():
             self.link.forward_metrics(name)
             if self.has_given_up or (self._is_leaving and code == RESUMABLE):
@@ -648,34 +631,23 @@ class NodeAgent:
             if rejoin is None:
                 return
             del self._exits.unreported[name]
-            log = rundir.log_file(self.config.run_dir, name)
-            if self._exits.take_restart(
-                name, code, log, rejoin=rejoin, is_stopping=self.is_stopping
-            ):
+            if self._exits.take_restart(name, code, rejoin=rejoin, is_stopping=self.is_stopping):
                 self._replace_worker()
             if rejoin and code != DIVERGED and not self.is_stopping:
                 self._replace_worker()
 
-    def _count_failure(self, name: str, code: int) -> None:
-        try:
-            rows = self._call("status", {}, 0.0)["members"]
-        except (OSError, RequestRejected):
-            return
-        self._exits.count_failure(name, code, rows, rundir.log_file(self.config.run_dir, name))
-
     def _report_exit(self, name: str, code: int) -> bool | None:
         """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
         body = {"name": name, "code": code, "error": self._exits.final_errors.get(name, "")}
-        agent = (
-            "" if self.is_standby else self.link.agent_id
-        )  # Others learn the result from the lease.
+        # A standby learns the result from the lease.
+        agent = "" if self.is_standby else self.link.agent_id
         try:
             reply = self._call("exited", body | {"host": platform.node(), "agent": agent})
         except RequestRejected:
             return False  # An earlier supervisor started it, and this one has not adopted it.
         except OSError:
             return None
-        self._awaits_result |= reply["has_completed"]
+        self.link.awaits_result |= reply["has_completed"]
         return reply["rejoin"]
 
     def _replace_worker(self) -> None:
@@ -684,4 +656,6 @@ class NodeAgent:
         except UsageError as error:
             self._machine.print(f"The worker is not replaced: {error}")
             # The next supervisor, or this one later, may take it.
-            self.needs_workers |= self.is_standby and not (self._processes or self._awaits_result)
+            self.needs_workers |= self.is_standby and not (
+                self.processes or self.link.awaits_result
+            )

@@ -155,7 +155,7 @@ class _Node:
                 return result
             config = agent.config
             waits = config.patience_seconds + config.drain_seconds + config.lease_seconds
-            if agent.has_workers or agent.is_answered:
+            if agent.processes or agent.is_answered:
                 self._waiting_since = time.monotonic()
             elif time.monotonic() - self._waiting_since > max(waits, config.gather_seconds):
                 raise ResumableStop(f"Could not join the run in {config.location}: {self._problem}")
@@ -211,7 +211,7 @@ class _Node:
         launch = (
             self._observer.view.stored.record.launch or self._heartbeat_launch or agent.link.launch
         )
-        launch = launch if agent.has_workers else ""
+        launch = launch if agent.processes else ""
         if launch == self._heartbeat_launch:
             return
         if not launch and self._heartbeat_launch:
@@ -237,7 +237,7 @@ class _Node:
         record = view.stored.record
         if view.free_since is None or agent.is_stopping:
             return False
-        if not agent.has_workers:
+        if not agent.processes:
             is_held = view.agents - {self._id} or agent.is_supervisor_healthy
             return not is_held and (self.may_start or agent.config.takeover)
         if agent.has_given_up or not self._has_lost_supervisor():
@@ -271,7 +271,7 @@ class _Node:
         try:
             agent.connect(record.address, record.token, record.launch)
             with self.machine.signals.interruptible():
-                self.storage.prepare_agent(record, has_survivors=agent.has_workers)
+                self.storage.prepare_agent(record, has_survivors=bool(agent.processes))
             agent.join(self.storage.find_lease_path(record.launch), is_shared=True)
         except JoinRefused:
             # Until the holder is seen alive, the address may be another run's by now.
@@ -294,7 +294,7 @@ class _Node:
                 self.storage,
                 view.stored,
                 token=agent.link.token or rundir.new_token(),
-                supervisor_state=agent.supervisor_state if agent.has_workers else None,
+                supervisor_state=agent.supervisor_state if agent.processes else None,
             )
         except LeaseLost:
             return None

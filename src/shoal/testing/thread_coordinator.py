@@ -134,7 +134,7 @@ class ThreadCoordinator:
             return self.exchange > before
         return bool(self.members) and all(n in self.gone for n in self.members)
 
-    def _form(self) -> bool:
+    def _form(self) -> None:
         """Form the next membership if the supervisor's rule gives a quorum."""
         following = self.exchange + 1
         first = [n for n in range(self._workers) if n not in self.script.joins]
@@ -145,9 +145,8 @@ class ThreadCoordinator:
         live = {f"t{n}" for n in members + (due if is_open else []) if n not in self.gone}
         chosen = tuple(sorted(int(name[1:]) for name in self._rule.form(live.__contains__, 0.0)))
         if not chosen:
-            return False
-        states = {(self._positions[n].commits, self._positions[n].lineage) for n in chosen}
-        if chosen != self.members or len(states) > 1:
+            return
+        if chosen != self.members or self._differ(chosen):
             self.token = f"threads-{following}"
         left = {f"t{n}" for n, how in self.gone.items() if how == "leave"}
         changes = changes_between([f"t{n}" for n in self.members], [f"t{n}" for n in chosen], left)
@@ -156,7 +155,10 @@ class ThreadCoordinator:
         self._waiting = {n: mode for n, mode in self._waiting.items() if n not in chosen}
         self._current = _Exchange(self._elect(), changes)
         self.turn.notify_all()
-        return True
+
+    def _differ(self, numbers: Collection[int]) -> bool:
+        """Return whether these workers hold different states."""
+        return len({(self._positions[n].commits, self._positions[n].lineage) for n in numbers}) > 1
 
     def _elect(self) -> int:
         """Choose the worker with the most commits or, at startup, the newest checkpoint."""
@@ -185,9 +187,7 @@ class ThreadCoordinator:
             if self._positions[number].commits < 0:
                 holder.bootstrap()
             self._positions[number] = holder.position()
-            own = self._positions[number]
-            peers = [self._positions[n] for n in self.members]
-            if any((p.commits, p.lineage) != (own.commits, own.lineage) for p in peers):
+            if self._differ(self.members):
                 self._current.snapshot = holder.snapshot()
             self._current.ready.add(number)
             self.turn.notify_all()
@@ -197,11 +197,7 @@ class ThreadCoordinator:
             lambda: donor in self._current.ready or donor in self.gone,
             f"worker {number} waits for the state of worker {donor}",
         )
-        own, its = self._positions[number], self._positions[donor]
-        if self._current.snapshot is not None and (own.commits, own.lineage) != (
-            its.commits,
-            its.lineage,
-        ):
+        if self._current.snapshot is not None and self._differ((number, donor)):
             holder.restore(map_tensors(Tensor.clone, self._current.snapshot))
 
     def leave(self, number: int, how: str) -> None:

@@ -100,13 +100,13 @@ def test_member_checks_after_a_failure_and_exits_if_it_persists(hosts):
     member.check(fine)
     member.entered()
     member.check(lost)
-    member.failed()
+    member.needs_check = True
     with pytest.raises(RendezvousError):
         member.check(lost)
     with pytest.raises(ResumableStop, match="others continue without this worker"):
         member.check(lost)
     member.entered()
-    member.failed()
+    member.needs_check = True
     member.check(fine)
 
 

@@ -26,7 +26,7 @@ SHORT, LONG = 0.001, 10.0
 class FakeRendezvous:
     def __init__(self) -> None:
         self.timing = ElasticTimeouts()
-        self.coordinator_reachable = True
+        self.coordinator = SimpleNamespace(reachable=True)
         self.has_join_request = False
         self.is_below_minimum = False
         self.departed: frozenset[str] = frozenset()
@@ -106,7 +106,10 @@ class Trio:
             for m in self.members
             if m._background and m._name not in m._background.leavers
         ]
-        while any(not (background.is_ready or background.has_failed) for background in backgrounds):
+        while any(
+            not (background.ready is not None or background.has_failed)
+            for background in backgrounds
+        ):
             assert time.monotonic() < deadline
             time.sleep(0.0005)
 

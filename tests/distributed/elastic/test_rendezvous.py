@@ -127,7 +127,7 @@ def test_an_exchange_does_not_wait_for_a_peer_that_lost_the_quorums_reply(enter)
     patient = replace(FAST, first_exchange_seconds=300.0, heal_seconds=300.0)
     first, second = enter(patient), enter(patient)
     join_both(first, second)
-    client = second._rendezvous._coordinator._idle_clients[-1]
+    client = second._rendezvous.coordinator._idle_clients[-1]
     call = client.call
 
     def lose_reply(*arguments, **options):

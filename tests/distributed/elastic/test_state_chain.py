@@ -55,7 +55,7 @@ def test_each_worker_sends_the_state_once(servers):
     assert hashes[0] and set(hashes) == {hashes[0]}
     for server in list(servers.values())[:-1]:
         assert server._weights.drain(30)
-        assert server._weights.served().payload_bytes == pytest.approx(4 * BALLAST, rel=0.02)
+        assert server._weights.payload_bytes == pytest.approx(4 * BALLAST, rel=0.02)
 
 
 def test_a_dead_worker_fails_only_the_rest_of_the_chain(servers):

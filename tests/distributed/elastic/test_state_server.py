@@ -143,21 +143,21 @@ def test_a_damaged_state_is_fetched_again_and_a_broken_connection_resumed(
     with spoiled(server, cut, Fault(flip=BLOCK_BYTES)):
         assert same(fetch(server, "key"), large)
     assert server._weights is not None
-    sent = server._weights.served().payload_bytes
+    sent = server._weights.payload_bytes
     assert total < sent < 2 * total, "only what was missing or damaged is sent again"
 
 
 def test_on_one_host_a_state_comes_through_shared_memory(server: StateServer) -> None:
     server.publish("key", state(), shared=True)
     assert same(fetch(server, "key"), state())
-    assert server._weights is not None and server._weights.served().payload_bytes == 0
+    assert server._weights is not None and server._weights.payload_bytes == 0
 
 
 def test_a_large_state_is_not_copied_to_shared_memory(server: StateServer) -> None:
     large = {"weights": torch.ones(17 << 20)}
     server.publish("key", large, shared=True)
     assert same(fetch(server, "key"), large)
-    assert server._weights.served().payload_bytes > 0
+    assert server._weights.payload_bytes > 0
 
 
 @pytest.mark.parametrize("cut", [0, 1, 20, 200])

@@ -48,6 +48,7 @@ class FaultyServer:
         self._listening = listen("127.0.0.1")
         self.address = join_address("127.0.0.1", self._listening.getsockname()[1])
         self.reached, self.resume, self._closed = (threading.Event() for _ in range(3))
+        self.connections = 0
         self._threads: list[threading.Thread] = []
         self._sockets: list[socket.socket] = []
         self._start(self._accept)
@@ -75,6 +76,7 @@ class FaultyServer:
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listening.accept()
+                self.connections += 1
                 self._sockets.append(client)
                 try:
                     upstream = Connection(self._target, self._token, 10)

@@ -96,7 +96,7 @@ def test_p_workers_move_p_minus_1_times_the_payload(make_servers, workers: int, 
     servers[order[0]].publish("k", weights, wire=wire)
     arrived = relays.arrived()
     total = N if wire == "fp32" else N - 2 * NUMBERS
-    assert [servers[rank].served().payload_bytes for rank in order] == [total] * (workers - 1) + [0]
+    assert [servers[rank].payload_bytes for rank in order] == [total] * (workers - 1) + [0]
     expected = weights["w"] if wire == "fp32" else weights["w"].to(torch.bfloat16).float()
     for rank, fetched in arrived.items():
         assert torch.equal(fetched.tensors["w"], expected)
@@ -130,7 +130,8 @@ def test_a_damaged_block_is_not_passed_on(make_servers) -> None:
         relays.start(1, middle, [bad.address])
         relays.start(2, last, [middle.address])
         arrived = relays.arrived()
-    assert (arrived[1].repairs, arrived[2].repairs) == (1, 0)
+    assert arrived[1].payload_by_source == {bad.address: N + BLOCK_BYTES}
+    assert arrived[2].payload_by_source == {middle.address: N}
     assert torch.equal(arrived[2].tensors["w"], vector()["w"])
 
 
@@ -149,9 +150,8 @@ def test_successor_of_a_lost_follower_switches_source(make_servers, lost: int) -
         arrived = relays.arrived()
     for rank in range(1, 5):
         assert torch.equal(arrived[rank].tensors["w"], vector()["w"])
-        assert (arrived[rank].resumes > 0) == (rank == lost + 1)
+        assert (arrived[rank].source == servers[0].address) == (rank == lost + 1)
     switched = arrived[lost + 1]
-    assert switched.source == servers[0].address and switched.resumes >= 1
     assert sum(switched.payload_by_source.values()) < N + BLOCK_BYTES
 
 

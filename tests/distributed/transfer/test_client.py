@@ -66,15 +66,15 @@ def test_round_trip_counts_every_byte(server: WeightServer) -> None:
     total = 4_000_000 + 8 + 3 + 24_000
     assert fetched.payload_bytes == total
     assert fetched.payload_by_source == {server.address: total}
-    assert (fetched.source, fetched.resumes, fetched.repairs) == (server.address, 0, 0)
+    assert fetched.source == server.address
     assert not fetched.shared
     assert total < fetched.socket.received_bytes < total + 5000, "headers and manifest"
     wait_until(lambda: not server._server.connections)
-    served = server.served()
-    assert served.payload_bytes == total
-    assert served.socket.sent_bytes - served.socket.resent_bytes == fetched.socket.received_bytes
+    served = server.socket_bytes()
+    assert server.payload_bytes == total
+    assert served.sent_bytes - served.resent_bytes == fetched.socket.received_bytes
     asked = fetched.socket.sent_bytes - fetched.socket.resent_bytes
-    assert served.socket.received_bytes == asked + 1, "the kernel counts FIN as a byte"
+    assert served.received_bytes == asked + 1, "the kernel counts FIN as a byte"
 
 
 def wait_until(condition) -> None:
@@ -126,14 +126,11 @@ def test_bfloat16_halves_the_bytes_and_rounds_to_nearest(server: WeightServer) -
 
 
 @pytest.mark.parametrize(
-    ("cut", "resumes"),
-    [
-        *((cut, 0) for cut in (0, 1, 100, 400)),  # before the manifest has arrived
-        *((cut, 1) for cut in (1500, BLOCK_BYTES, BLOCK_BYTES + 1, 2_345_678, 4_024_000)),
-    ],
+    "cut",  # The first four come before the manifest has arrived.
+    [0, 1, 100, 400, 1500, BLOCK_BYTES, BLOCK_BYTES + 1, 2_345_678, 4_024_000],
 )
 def test_a_broken_connection_is_resumed_at_the_first_byte_not_verified(
-    server: WeightServer, cut: int, resumes: int
+    server: WeightServer, cut: int
 ) -> None:
     weights = vector()
     server.publish("k", weights)
@@ -142,7 +139,7 @@ def test_a_broken_connection_is_resumed_at_the_first_byte_not_verified(
     assert same(fetched.tensors, weights)
     (got,) = fetched.payload_by_source.values()
     assert fetched.payload_bytes <= got < fetched.payload_bytes + BLOCK_BYTES
-    assert fetched.resumes == resumes
+    assert faulty.connections == 2
 
 
 def test_repeated_failures_switch_source(server: WeightServer) -> None:
@@ -157,13 +154,13 @@ def test_repeated_failures_switch_source(server: WeightServer) -> None:
     assert fetched.payload_by_source[server.address] == fetched.payload_bytes - BLOCK_BYTES
 
 
-def test_a_damaged_block_is_fetched_again_and_only_it(server: WeightServer) -> None:
+def test_a_damaged_block_is_fetched_again_and_only_it(server: WeightServer, caplog) -> None:
     weights = vector()
     server.publish("k", weights)
     with FaultyServer(server.address, [Fault(flip=BLOCK_BYTES + 20_000)]) as faulty:
         fetched = get(faulty)
     assert same(fetched.tensors, weights)
-    assert (fetched.repairs, fetched.resumes) == (1, 0)
+    assert (caplog.text.count("failed its checksum"), faulty.connections) == (1, 1)
     assert sum(fetched.payload_by_source.values()) == fetched.payload_bytes + BLOCK_BYTES
 
 
@@ -212,13 +209,13 @@ def test_a_wrong_token_gets_nothing(server: WeightServer) -> None:
         fetch([server.address], "k", "guess", idle_seconds=2.0)
     with pytest.raises(TransferError, match="token does not match"):
         latest(server.address, "guess", idle_seconds=2.0)
-    assert server.served().payload_bytes == 0
+    assert server.payload_bytes == 0
 
 
 def test_keys_are_superseded_withdrawn_and_waited_for(server: WeightServer) -> None:
     snapshots = [server.publish(f"r{i}", vector(1000, i), keep=2) for i in range(3)]
     assert [server.snapshots.serves(one.key) for one in snapshots] == [False, True, True]
-    assert latest(server.address, TOKEN, idle_seconds=2.0) == server.latest == "r2"
+    assert latest(server.address, TOKEN, idle_seconds=2.0) == server.snapshots.latest == "r2"
     with pytest.raises(TransferError, match="410"):
         get(server, "r0")
     assert same(get(server, "r1").tensors, vector(1000, 1))
@@ -290,7 +287,7 @@ def test_bad_input_is_named(server: WeightServer, arguments, error, match) -> No
     server.publish("taken", {})
     with pytest.raises(error, match=match):
         server.publish(**{"tensors": {}, **arguments})
-    assert server.latest == "taken"
+    assert server.snapshots.latest == "taken"
 
 
 def test_invalid_arguments_and_closed_server_raise(server: WeightServer) -> None:

@@ -114,8 +114,7 @@ def test_followers_and_then_the_leader_are_killed_in_the_transfer(start_workers)
         first.kill()
         answers = [second.answer(), third.answer()]
         # The second follower kept the verified blocks, and the third was unaffected.
-        assert [answer["resumes"] for answer in answers] == [1, 0]
-        assert answers[0]["source"] == leader.address
+        assert [answer["source"] for answer in answers] == [leader.address, second.address]
         assert sum(answers[0]["payload_by_source"].values()) < N + BLOCK_BYTES
         assert answers[0]["payload_by_source"][leader.address] <= N - 3 * BLOCK_BYTES
         assert answers[1]["payload_by_source"] == {second.address: N}

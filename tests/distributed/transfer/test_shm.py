@@ -53,7 +53,7 @@ def test_no_payload_crosses_the_network(server: WeightServer, wire: str) -> None
     fetched = fetch([server.address], "k", TOKEN, idle_seconds=2.0)
     assert fetched.shared and fetched.source == server.address
     assert fetched.payload_bytes == (2_800_024 if wire == "fp32" else 1_400_024)
-    assert server.served().payload_bytes == 0 and fetched.socket.received_bytes < 2000
+    assert server.payload_bytes == 0 and fetched.socket.received_bytes < 2000
     expected = vector()["w"] if wire == "fp32" else vector()["w"].bfloat16().float()
     assert torch.equal(fetched.tensors["w"], expected)
 
@@ -63,17 +63,19 @@ def test_shared_memory_is_opt_in(server: WeightServer) -> None:
     assert snapshot.prepare().location is None and not get(server).shared
 
 
-def test_a_damaged_file_is_repaired_from_the_network(server: WeightServer) -> None:
+def test_a_damaged_file_is_repaired_from_the_network(server: WeightServer, caplog) -> None:
     with file_of(server.publish("k", vector(), shared=True)).open("r+b") as file:
         file.seek(BLOCK_BYTES + 3)
         file.write(b"\x00\x01\x02")
     fetched = get(server)
-    assert (fetched.repairs, fetched.shared) == (1, False)
+    assert (caplog.text.count("failed its checksum"), fetched.shared) == (1, False)
     assert fetched.payload_by_source == {server.address: BLOCK_BYTES}
 
 
 @pytest.mark.parametrize("harm", ["gone", "short", "link"])
-def test_mismatched_file_is_ignored(server: WeightServer, harm: str, tmp_path: Path) -> None:
+def test_mismatched_file_is_ignored(
+    server: WeightServer, harm: str, tmp_path: Path, caplog
+) -> None:
     file = file_of(server.publish("k", vector(), shared=True))
     if harm == "short":
         with file.open("r+b") as opened:
@@ -85,7 +87,7 @@ def test_mismatched_file_is_ignored(server: WeightServer, harm: str, tmp_path: P
             (tmp_path / "elsewhere").write_bytes(raw)
             file.symlink_to(tmp_path / "elsewhere")
     fetched = get(server)
-    assert not fetched.shared and fetched.repairs == 0
+    assert not fetched.shared and "failed its checksum" not in caplog.text
     assert fetched.payload_by_source == {server.address: fetched.payload_bytes}
 
 

@@ -84,13 +84,13 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(make_servers) -> No
     for found in (held, *read):
         assert found is not None and torch.equal(found, vector())
     assert len(files()) == 1 and files()[0].stat().st_mode & 0o777 == 0o600
-    assert leader.served().payload_bytes == 0
+    assert leader.payload_bytes == 0
 
     # A remote worker can fetch from any of them and gets the same digest.
     far = [fetch([one.address], "k", TOKEN, idle_seconds=2.0) for one in (leader, followers[1])]
     assert all(torch.equal(one.tensors["x"], vector()) for one in far)
     assert far[0].digest == far[1].digest and not far[0].shared
-    assert followers[1].served().payload_bytes == 4 * NUMBERS
+    assert followers[1].payload_bytes == 4 * NUMBERS
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])
@@ -98,7 +98,7 @@ def test_every_dtype_can_be_shared(shared_pool: SharedTensorPool, dtype: torch.d
     weights = (vector() * 100).to(dtype).view(-1, 1)
     location, held = share(shared_pool, weights)
     assert torch.equal(held, weights)
-    assert torch.equal(map_shared_tensor(SharedTensorHandle.from_json(location.to_json())), weights)
+    assert torch.equal(map_shared_tensor(SharedTensorHandle.from_json(vars(location))), weights)
 
 
 def test_a_copy_that_is_read_is_never_written_over(shared_pool: SharedTensorPool) -> None:
@@ -200,7 +200,7 @@ def test_locks_and_files_of_killed_processes_are_gone() -> None:
         shared_pool = SharedTensorPool(TOKEN)
         try:
             location, held = share(shared_pool, vector())
-            reader.ask("borrow", handle=location.to_json())
+            reader.ask("borrow", handle=vars(location))
             del held
             other, _ = share(shared_pool, vector(1))
             assert other.name != location.name, "it is read"

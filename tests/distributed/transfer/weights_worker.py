@@ -38,7 +38,6 @@ def _describe(fetched: FetchedSnapshot) -> dict[str, object]:
         "digest": fetched.digest,
         "payload_by_source": fetched.payload_by_source,
         "source": fetched.source,
-        "resumes": fetched.resumes,
         "shared": fetched.shared,
     }
 
@@ -53,7 +52,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
         case {"do": "fetch", "sources": list(sources)}:
             return _describe(fetch(sources, "k", TOKEN, idle_seconds=10.0))
         case {"do": "served"}:
-            return {"payload_bytes": server.served().payload_bytes}
+            return {"payload_bytes": server.payload_bytes}
         case {"do": "borrow", "handle": handle}:
             _held.append(map_shared_tensor(SharedTensorHandle.from_json(handle)))
             return {}
@@ -64,7 +63,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
             found = _pool.share(vector(numbers)["w"])
             assert found is not None
             _held.append(found[1])
-            return {"lent": found[0].to_json()}
+            return {"lent": vars(found[0])}
         case {"do": "sweep"}:
             return {"removed": sweep(TOKEN)}
         case {"do": "fork"}:

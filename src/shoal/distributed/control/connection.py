@@ -48,6 +48,7 @@ class ResponseHead:
     headers: Mapping[str, str]
 
 
+@dataclass(eq=False, repr=False)
 class Connection:
     """A connection to a listener that has proven to have the token. See :mod:`.security`.
 
@@ -60,26 +61,20 @@ class Connection:
         compresses: Whether to offer :mod:`.compression` to another machine.
     """
 
-    def __init__(
-        self,
-        address: str,
-        token: str,
-        idle_seconds: float,
-        check: Callable[[], None] = lambda: None,
-        listener: str = "",
-        *,
-        compresses: bool = False,
-    ) -> None:
-        self.address = address
-        self.idle_seconds = idle_seconds
-        self._check = check
+    address: str
+    token: str
+    idle_seconds: float
+    check: Callable[[], None] = lambda: None
+    listener: str = ""
+    compresses: bool = False
+
+    def __post_init__(self) -> None:
         self._unread = bytearray()
-        self._headers = {"Host": address}
+        self._headers = {"Host": self.address}
         self._stream: compression.CompressedStream | None = None
         self.socket = self._connect()
         try:
-            listener = listener or join_address(*self.socket.getpeername()[:2])
-            self._authenticate(token, listener, compresses and compression.is_remote(self.socket))
+            self._authenticate()
         except BaseException:
             self.close()
             raise
@@ -109,7 +104,9 @@ class Connection:
             undo.pop_all()
             return candidate
 
-    def _authenticate(self, token: str, listener: str, compresses: bool) -> None:
+    def _authenticate(self) -> None:
+        listener = self.listener or join_address(*self.socket.getpeername()[:2])
+        compresses = self.compresses and compression.is_remote(self.socket)
         if context := security.find_tls_context(is_server=False):
             self.socket = context.wrap_socket(self.socket, do_handshake_on_connect=False)
             try:
@@ -130,7 +127,7 @@ class Connection:
         theirs = headers.get(security.CHALLENGE_HEADER.lower())
         if theirs is None:
             raise ConnectionError(f"{self.address} is not a shoal endpoint")
-        proof, expected = security.compute_proofs(token, listener, ours, theirs)
+        proof, expected = security.compute_proofs(self.token, listener, ours, theirs)
         if not security.is_equal(headers.get(security.PROOF_HEADER.lower(), ""), expected):
             hint = (
                 "" if listener == security.SUPERVISOR else " A worker's port must not be forwarded."
@@ -234,7 +231,7 @@ class Connection:
     def _wait(self, attempt: Callable[[], _T], error: type[TimeoutError] = TimeoutError) -> _T:
         last_attempt_at = monotonic() + self.idle_seconds - _POLL_SECONDS
         while True:
-            self._check()
+            self.check()
             # Decide first, because this thread may wait long for the GIL while the reply arrives.
             is_last = monotonic() >= last_attempt_at
             try:

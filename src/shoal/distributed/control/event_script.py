@@ -68,11 +68,6 @@ class ScriptedEvent:
         assert self.at_samples is not None
         return samples >= self.at_samples
 
-    @property
-    def workers_change(self) -> int:
-        """The permanent change in fleet size. Hung workers are replaced, so they count as 0."""
-        return {"join": self.count, "leave": -self.count, "kill": -self.count}.get(self.action, 0)
-
 
 def parse(text: str, source: str = "script") -> tuple[ScriptedEvent, ...]:
     """Parse a script, or raise a ``UsageError`` naming ``source`` and the line or event."""
@@ -106,7 +101,9 @@ def worker_counts(events: Iterable[ScriptedEvent], start: int, minimum: int = 0)
     """
     counts = [start]
     for event in events:
-        workers = counts[-1] + event.workers_change
+        # Hung workers are replaced, so they change nothing.
+        sign = {"join": 1, "leave": -1, "kill": -1}.get(event.action, 0)
+        workers = counts[-1] + sign * event.count
         counts.append(max(workers, minimum) if event.action == "kill" and workers >= 0 else workers)
     return counts
 

@@ -17,7 +17,7 @@ import contextlib
 import logging
 import os
 import weakref
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent import futures
 from datetime import timedelta
 from functools import partial
@@ -72,7 +72,8 @@ class ElasticProcessGroup:
 
     Args:
         sockets: Gloo's connections, as a map from descriptor to identity.
-        connect_nccl: Creates the communicator, given a function that detects a lost member.
+        connect_nccl: Creates the communicator, given a function that detects a lost member. If it
+            is given, :meth:`connect_gpus` must be called.
     """
 
     def __init__(
@@ -84,16 +85,11 @@ class ElasticProcessGroup:
     ):
         self._engine: dist.ProcessGroupGloo | None = engine
         self._nccl: nccl.NcclCommunicator | None = None
-        self._connect_nccl = connect_nccl
+        self.connect_nccl = connect_nccl
         self.shared: SharedMemorySums | None = None
-        self._sockets = dict(sockets)
+        self.sockets = dict(sockets)
         self.port = port
         self._unconfirmed: list[nccl.NcclReduction] = []
-
-    @property
-    def has_gpus(self) -> bool:
-        """Whether :meth:`connect_gpus` must be called."""
-        return self._connect_nccl is not None
 
     def connect_gpus(self) -> None:
         """Create the NCCL communicator, once all members have left their previous group.
@@ -104,9 +100,9 @@ class ElasticProcessGroup:
             RendezvousError: NCCL failed to connect.
             UsageError: A lower rank uses the same GPU.
         """
-        assert self._connect_nccl is not None, "has_gpus"
+        assert self.connect_nccl is not None
         try:
-            self._nccl = self._connect_nccl(self.broken)
+            self._nccl = self.connect_nccl(self.broken)
         except RuntimeError as error:
             raise RendezvousError(f"NCCL could not connect the members: {error}") from error
 
@@ -178,11 +174,11 @@ class ElasticProcessGroup:
         """Return whether either side has closed a connection."""
         if self._engine is None:
             return True
-        return any_closed(self._sockets)
+        return any_closed(self.sockets)
 
     def abort(self) -> None:
         """Fail every pending operation, here and on the peers. Thread-safe."""
-        _shut_down_all(self._sockets)
+        _shut_down_all(self.sockets)
         engine = self._nccl
         if engine is not None:
             # The training thread may be blocked inside NCCL.
@@ -192,7 +188,7 @@ class ElasticProcessGroup:
         """Disconnect and release the group. Idempotent."""
         engine, self._engine = self._engine, None
         if engine is not None:
-            _shut_down_all(self._sockets)
+            _shut_down_all(self.sockets)
             if self.shared is not None:
                 self.shared.close()
             gpus, self._nccl = self._nccl, None
@@ -206,11 +202,6 @@ class ElasticProcessGroup:
             # Python 3.12 cannot start threads during shutdown. Exiting frees the group anyway.
             with contextlib.suppress(RuntimeError):
                 threads.start(last.clear, "shoal-destroy-group")
-
-    @property
-    def identities(self) -> Collection[str]:
-        """The identities of the group's sockets."""
-        return self._sockets.values()
 
 
 def form_group(
@@ -301,7 +292,7 @@ def _close_inherited_sockets() -> None:
         ports = {resources.port for resources in live}
         ports |= {endpoint.port for resources in live for endpoint in resources.endpoints}
         ports |= {group.port for group in groups}
-        close_sockets(ports - {0}, {name for group in groups for name in group.identities})
+        close_sockets(ports - {0}, {name for group in groups for name in group.sockets.values()})
 
 
 if hasattr(os, "register_at_fork"):

@@ -41,6 +41,7 @@ class BackgroundReconfiguration:
     Attributes:
         needed: Number of members that must be ready.
         leavers: Members that leave at the switch. They prepare nothing (``takes_part=False``).
+        ready: The membership and its group, once that is connected. :attr:`has_failed` takes precedence.
         is_due: Whether all members are ready to switch.
     """
 
@@ -54,33 +55,23 @@ class BackgroundReconfiguration:
         self.is_due = False
         self._cancelled = False
         self._lock = threading.Lock()
-        self._ready: tuple[PendingMembership, ElasticProcessGroup | None] | None = None
+        self.ready: tuple[PendingMembership, ElasticProcessGroup | None] | None = None
         self._failed = False
         if self.takes_part:
             threads.start(self._prepare, "shoal-ahead")
 
     @property
-    def is_ready(self) -> bool:
-        """Whether the group was connected. :attr:`has_failed` takes precedence."""
-        return self._ready is not None
-
-    @property
     def has_failed(self) -> bool:
         """Whether preparation failed or a future member has since disconnected."""
-        group = self._ready[1] if self._ready is not None else None
+        group = self.ready[1] if self.ready is not None else None
         return self._failed or (group is not None and group.broken())
-
-    def take(self) -> tuple[PendingMembership, ElasticProcessGroup | None]:
-        """Hand the prepared membership and its group to the caller."""
-        assert self._ready is not None, "all members are ready"
-        return self._ready
 
     def drop(self) -> None:
         """Cancel and close the group. A thread that is still connecting closes its own."""
         with self._lock:
             self._cancelled = True
-        if self._ready is not None:
-            _close_unused(*self._ready)
+        if self.ready is not None:
+            _close_unused(*self.ready)
 
     def _prepare(self) -> None:
         try:
@@ -90,7 +81,7 @@ class BackgroundReconfiguration:
             group = self.connect(pending, lambda: self._cancelled)
             with self._lock:
                 if not self._cancelled:
-                    self._ready = pending, group
+                    self.ready = pending, group
                     return
             _close_unused(pending, group)
         except Exception as error:
@@ -143,9 +134,9 @@ class ReconfigurationProtocol:
         rendezvous, background = self._rendezvous, self._background
         if background is not None:
             has_failed = background.has_failed
-            slots[_READY] = float(background.is_ready and not has_failed)
+            slots[_READY] = float(background.ready is not None and not has_failed)
             slots[_FAILED] = float(has_failed)
-        elif rendezvous.coordinator_reachable and (
+        elif rendezvous.coordinator.reachable and (
             self._since_quorum >= rendezvous.timing.quorum_every or rendezvous.has_join_request
         ):
             slots[_WANT] = 1.0
@@ -221,7 +212,8 @@ class ReconfigurationProtocol:
         if background is None or not background.is_due or (shrink_only and not background.leavers):
             return None
         self._background, self.leavers = None, frozenset()
-        healing = self._rendezvous.enter(*background.take())
+        assert background.ready is not None, "all members are ready"
+        healing = self._rendezvous.enter(*background.ready)
         if not background.leavers:
             self.renewed()
         return healing

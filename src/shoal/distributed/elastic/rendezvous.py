@@ -6,7 +6,7 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Mapping, Set
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic, sleep
 
@@ -58,6 +58,7 @@ _REFUSED_PAUSE_SECONDS = 0.1
 _REACH_SECONDS = 2.0
 
 
+@dataclass(eq=False, repr=False)
 class Rendezvous:
     """Forms and tears down one worker's memberships.
 
@@ -67,34 +68,32 @@ class Rendezvous:
         peers: The other members, starting at the next rank.
         joins_seen: The count of join requests that the last quorum covered.
         notes: Each member's JSON metadata from the last quorum.
+        changes: The changes of membership that the world has yet to take.
         departed: Members that left gracefully since this membership formed.
     """
 
-    def __init__(
-        self,
-        link: SupervisorClient,
-        timing: ElasticTimeouts,
-        device: str,
-        min_workers: int,
-        wants_to_leave: Callable[[], bool],
-    ):
-        self._link = link
-        self._base_timing = timing
+    link: SupervisorClient
+    base_timing: ElasticTimeouts
+    device: str
+    min_workers: int
+    wants_to_leave: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        link = self.link
+        timing = self.base_timing
         self._backoff = Backoff()
         self._busy_peer = ""
         self._announce_at = 0.0
-        self._min_workers = min_workers
-        self._has_own_minimum = min_workers > getattr(link, "min_workers", 0)
+        self._has_own_minimum = self.min_workers > getattr(link, "min_workers", 0)
         self.is_below_minimum = False
-        self._coordinator = QuorumClient(link, timing)
+        self.coordinator = QuorumClient(link, timing)
         self.server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
-        self._resources = GroupResources(link.advertise, self.server.port, device)
+        self.resources = GroupResources(link.advertise, self.server.port, self.device)
         self._address = join_address(link.advertise, self.server.port)
         self._connectivity = ConnectivityCheck(link.name, self._address, link.token, timing)
         self._members: dict[str, PeerInfo] = {}
-        self._changes: list[Change] = []
+        self.changes: list[Change] = []
         self._entered = False
-        self._wants_to_leave = wants_to_leave
         self.holder: StateHolder | None = None
         self.membership: Membership | None = None
         self.group: ElasticProcessGroup | None = None
@@ -109,38 +108,30 @@ class Rendezvous:
 
     def reduce_on_host(self) -> None:
         """Create no NCCL communicators. Call this before the first quorum."""
-        self._resources.uses_nccl = False
+        self.resources.uses_nccl = False
         self._name_backend()
-
-    def reduce_over_sockets(self) -> None:
-        """Use no shared memory for sums. Call this before the first quorum."""
-        self._resources.shares_memory = False
 
     def _name_backend(self) -> None:
         # Workers on different backends issue different collectives, which makes Gloo abort.
-        backend = "NCCL" if self._resources.uses_nccl else "Gloo"
-        self._versions[DEVICE] = f"{self._resources.device.type} ({backend})"
+        backend = "NCCL" if self.resources.uses_nccl else "Gloo"
+        self._versions[DEVICE] = f"{self.resources.device.type} ({backend})"
 
     @property
     def timing(self) -> ElasticTimeouts:
         """The timeouts for the fleet's current size."""
-        return self._base_timing.for_fleet(self._link)
+        return self.base_timing.for_fleet(self.link)
 
     @property
     def required_workers(self) -> int:
         """The minimum, which the supervisor lowers for a worker that has left by ``break`` for good."""
         if self._has_own_minimum:
-            return self._min_workers
-        return min(self._min_workers, getattr(self._link, "min_workers", self._min_workers))
-
-    @property
-    def coordinator_reachable(self) -> bool:
-        return self._coordinator.reachable
+            return self.min_workers
+        return min(self.min_workers, getattr(self.link, "min_workers", self.min_workers))
 
     @property
     def has_join_request(self) -> bool:
         """Whether a worker has asked to join since the last quorum."""
-        return self._link.joins() != self.joins_seen
+        return self.link.joins() != self.joins_seen
 
     def renew(
         self, *, shrink_only: bool, intact: bool, note: str = "", is_called: bool = False
@@ -161,10 +152,10 @@ class Rendezvous:
             UsageError: This worker is new and does not match the fleet, or its NCCL does not work.
         """
         if not self._entered:
-            if self._resources.uses_nccl and self._link.trained():
-                nccl.check_alone(self._link.name, self._resources.device)
-            self._coordinator.start()
-            self._link.ready()
+            if self.resources.uses_nccl and self.link.trained():
+                nccl.check_alone(self.link.name, self.resources.device)
+            self.coordinator.start()
+            self.link.ready()
             self._entered = True
         timing = self.timing
         missing_since = math.inf
@@ -176,7 +167,7 @@ class Rendezvous:
         def should_extend() -> bool:
             if self._is_waited_for():
                 return True
-            if not self._coordinator.reachable:
+            if not self.coordinator.reachable:
                 return False
             if note:
                 return self._find_missing_peer(peers or {}, answer_seconds) != ""
@@ -186,20 +177,20 @@ class Rendezvous:
         deadline = WaitDeadline(timing.patience_seconds, should_extend)
         awaited = [name for name in self._members if name not in self.departed]
         while True:
-            joins_seen = self._link.joins()
+            joins_seen = self.link.joins()
             request = self._build_request(shrink_only=shrink_only, intact=intact, note=note)
             self.server.set_status({"nonce": request.nonce, "waiting": "yes"})
             # An earlier leave breaks the group, but the sync point still needs this worker's steps.
             stays = intact or bool(note and self.departed and (is_awaited or not failure))
             is_expected = bool(note) and intact and not is_called
-            peers = self._coordinator.request_quorum(
+            peers = self.coordinator.request_quorum(
                 request,
                 awaited,
                 deadline,
                 partial(self._while_waiting, stays=stays, is_expected=is_expected),
-                announce=request.last == "" or (is_called and self._wants_to_leave()),
+                announce=request.last == "" or (is_called and self.wants_to_leave()),
             )
-            if self._coordinator.has_lost_reply and self.group is not None:
+            if self.coordinator.has_lost_reply and self.group is not None:
                 # Peers that got the reply would wait in the exchange until its timeout.
                 self.disconnect()
                 intact = False
@@ -207,7 +198,7 @@ class Rendezvous:
                 # A member may have closed its fleet while its process lives on. A new supervisor would
                 # wait for it.
                 awaited = list_present(
-                    list(self._members.values()), self._link.token, answer_seconds
+                    list(self._members.values()), self.link.token, answer_seconds
                 )
             else:
                 # Workers that are present but not admitted do not count as missing.
@@ -233,13 +224,13 @@ class Rendezvous:
                     except (RendezvousError, TransferError) as error:
                         _log.warning("Rendezvous failed: %s. Retrying.", error)
                         failure = str(error)
-                        self._connectivity.failed()
+                        self._connectivity.needs_check = True
                         self.disconnect()
                         intact = False
                     else:
                         if note:
                             # Every joiner so far is now a member or will repeat its request.
-                            self.joins_seen = self._link.joins()
+                            self.joins_seen = self.link.joins()
                         self.notes = {name: peer.note for name, peer in peers.items()}
                         self.is_below_minimum = len(peers) < self.required_workers
                         self.restore_status()
@@ -261,7 +252,7 @@ class Rendezvous:
         assert self.holder is not None, "attach() comes before start_step()"
         last = self.membership.token if self.membership is not None else ""
         return QuorumRequest(
-            name=self._link.name,
+            name=self.link.name,
             position=self.holder.position(),
             nonce=secrets.token_hex(8),
             state=self._address,
@@ -269,49 +260,49 @@ class Rendezvous:
             last=last,
             # A new worker is a joiner even if its loop starts with an evaluation.
             shrink_only=shrink_only and last != "",
-            trained=self._link.trained(),
+            trained=self.link.trained(),
             versions=self._versions,
             note=note,
-            start_rank=getattr(self._link, "start_rank", None),
+            start_rank=getattr(self.link, "start_rank", None),
         )
 
     def _is_waited_for(self) -> bool:
         """Return whether this worker is uninitialized and a running fleet will eventually admit it."""
         assert self.holder is not None
-        return self.holder.position().commits < 0 and self._link.trained()
+        return self.holder.position().commits < 0 and self.link.trained()
 
     def _while_waiting(
         self, waited_seconds: float, *, stays: bool, is_expected: bool = False
     ) -> None:
         """Honor a leave unless peers need this worker (``stays``), and repeat the join request."""
         check_supervisor()
-        if self._wants_to_leave() and not stays:
+        if self.wants_to_leave() and not stays:
             raise ResumableStop("This worker was asked to leave while waiting for other workers.")
-        if waited_seconds > 0 and self._wants_to_leave() and self._is_peer_evaluating():
+        if waited_seconds > 0 and self.wants_to_leave() and self._is_peer_evaluating():
             raise ShoalError("This worker left the loop while the others evaluate. Disconnecting.")
         if waited_seconds > 0 and not is_expected and monotonic() >= self._announce_at:
             self._announce_at = monotonic() + self.timing.heartbeat_timeout_seconds
-            self._link.announce()
+            self.link.announce()
 
     def _is_peer_evaluating(self) -> bool:
         """Return whether the next rank waits for this worker in a call of the script, not in a quorum."""
         if self.group is None or self.membership is None:
             return False
         exchange = self.membership.token, self.server.exchanges_ended
-        theirs = fetch_first_reduction(self.peers[0].state, *exchange, self._link.token)
+        theirs = fetch_first_reduction(self.peers[0].state, *exchange, self.link.token)
         return (theirs or "").startswith("evaluate")
 
     def _find_missing_peer(self, peers: Mapping[str, QuorumRequest], answer_seconds: float) -> str:
         """Describe a live member that the quorum omits, as can happen after a late heartbeat."""
         missing = [m for m in self.peers if m.name not in peers and m.name not in self.departed]
-        alive = first_alive(missing, self._link.token, answer_seconds)
+        alive = first_alive(missing, self.link.token, answer_seconds)
         return f"{alive} is alive but not in the quorum" if alive else ""
 
     def _has_busy_peer(self) -> bool:
         """Return whether a member is alive outside the rendezvous. Asks the last such member first."""
         for peers in ([peer for peer in self.peers if peer.name == self._busy_peer], self.peers):
             seconds = self.timing.connect_seconds
-            self._busy_peer = first_alive(peers, self._link.token, seconds, busy=True)
+            self._busy_peer = first_alive(peers, self.link.token, seconds, busy=True)
             if self._busy_peer:
                 return True
         return False
@@ -319,7 +310,7 @@ class Rendezvous:
     def is_awaited(self) -> bool:
         """Return whether a peer is requesting a new quorum."""
         seconds = self.timing.answer_seconds
-        return any(has_new_request(peer, self._link.token, seconds) for peer in self.peers)
+        return any(has_new_request(peer, self.link.token, seconds) for peer in self.peers)
 
     def plan_without(self, leavers: Set[str]) -> PendingMembership:
         """Plan the membership that remains after a graceful leave."""
@@ -356,9 +347,9 @@ class Rendezvous:
             RendezvousError: No quorum formed, or it requires pausing training.
             ResumableStop: The supervisor is unreachable.
         """
-        joins_seen = self._link.joins()
+        joins_seen = self.link.joins()
         deadline = WaitDeadline(self.timing.quorum_request_seconds, lambda: False)
-        peers = self._coordinator.request_quorum(
+        peers = self.coordinator.request_quorum(
             request, list(self._members), deadline, lambda waited: None, announce=False
         )
         if peers is None:
@@ -384,12 +375,12 @@ class Rendezvous:
         limit_seconds = self._backoff.factor * self.timing.form_seconds
         try:
             group = form_group(
-                resources=self._resources,
+                resources=self.resources,
                 members=list(pending.members.values()),
-                me=self._link.name,
+                me=self.link.name,
                 owner=pending.members[pending.election.owner],
                 token=pending.token,
-                secret=self._link.token,
+                secret=self.link.token,
                 limit_seconds=limit_seconds,
                 cancelled=cancelled,
             )
@@ -411,13 +402,13 @@ class Rendezvous:
             self._begin(pending, group)
             assert self.holder is not None, "attach() comes before start_step()"
             interrupt = partial(self._while_waiting, 0.0, stays=False)
-            transfer_state(pending, self._link.name, self.holder, self.server, interrupt)
-            if group is not None and group.has_gpus:
+            transfer_state(pending, self.link.name, self.holder, self.server, interrupt)
+            if group is not None and group.connect_nccl is not None:
                 self._connect_gpus(group)
         self._connectivity.entered()
         self._nccl_failures.reset()
         self._members = dict(pending.members)
-        members, rank = tuple(self._members.values()), list(self._members).index(self._link.name)
+        members, rank = tuple(self._members.values()), list(self._members).index(self.link.name)
         self.peers = members[rank + 1 :] + members[:rank]
         self.joins_seen = pending.joins_seen
         return bool(pending.election.sources)
@@ -437,8 +428,8 @@ class Rendezvous:
 
     def restore_status(self) -> None:
         """Advertise the active membership again, so that waiting joiners retry."""
-        if self._link.name in self._members:
-            self.server.set_status({"nonce": self._members[self._link.name].nonce})
+        if self.link.name in self._members:
+            self.server.set_status({"nonce": self._members[self.link.name].nonce})
 
     def _begin(self, pending: PendingMembership, group: ElasticProcessGroup | None) -> None:
         self._close_retired()
@@ -447,10 +438,10 @@ class Rendezvous:
         old = self.membership.names if self.membership is not None else ()
         names = tuple(pending.members)
         self.membership = Membership(
-            names=names, ranks=(names.index(self._link.name),), token=pending.token
+            names=names, ranks=(names.index(self.link.name),), token=pending.token
         )
         self.server.enter(pending.token)
-        self._changes += changes_between(old, names, self.departed)
+        self.changes += changes_between(old, names, self.departed)
         self.departed = frozenset()
         _log.info("membership %s: %s", pending.token, ", ".join(names))
 
@@ -476,11 +467,7 @@ class Rendezvous:
     def mark_left(self) -> None:
         """Tell peers that this worker has left, so that no quorum waits for it."""
         self.server.set_status({"left": "yes"})
-        self._coordinator.close()
-
-    def take_changes(self) -> list[Change]:
-        taken, self._changes = self._changes, []
-        return taken
+        self.coordinator.close()
 
     def linger(self) -> None:
         """Wait briefly for the peers to finish the last exchange.
@@ -493,12 +480,12 @@ class Rendezvous:
         deadline = monotonic() + self.timing.linger_seconds
         for peer in self.peers:
             left = deadline - monotonic()
-            arguments = (self.membership.token, self.server.exchanges_ended, self._link.token)
+            arguments = (self.membership.token, self.server.exchanges_ended, self.link.token)
             if left <= 0 or not await_exchanges(peer.state, *arguments, left):
                 _log.info("%s did not end the last exchange in time", peer.name)
 
     def close(self) -> None:
-        self._coordinator.close()
+        self.coordinator.close()
         self.disconnect()
         self.server.close()
 
@@ -562,16 +549,12 @@ class ConnectivityCheck:
 
     def __init__(self, me: str, address: str, secret: str, timing: ElasticTimeouts):
         self._me, self._address, self._secret, self.timing = me, address, secret, timing
-        self._needs_check, self._is_new = True, True
+        self.needs_check, self._is_new = True, True
         self._blocked, self._since = "", 0.0
-
-    def failed(self) -> None:
-        """Record a failed rendezvous, which enables the next check."""
-        self._needs_check = True
 
     def entered(self) -> None:
         """Record a successful rendezvous."""
-        self._needs_check = self._is_new = False
+        self.needs_check = self._is_new = False
         self._blocked = ""
 
     def check(self, peers: Mapping[str, QuorumRequest]) -> None:
@@ -582,7 +565,7 @@ class ConnectivityCheck:
             UsageError: That happened twice, and this worker is new.
             ResumableStop: That lasted longer than ``silent_peer_seconds``.
         """
-        blocked = self._find_unreachable(peers) if self._needs_check else ""
+        blocked = self._find_unreachable(peers) if self.needs_check else ""
         if not blocked:
             return
         if blocked != self._blocked:

@@ -111,7 +111,7 @@ class ElasticWorld:
 
         A sync rule does so, because it reports the bytes that its rounds send.
         """
-        self._rendezvous.reduce_over_sockets()
+        self._rendezvous.resources.shares_memory = False
 
     @property
     def coordination(self) -> CoordinationClient:
@@ -131,7 +131,7 @@ class ElasticWorld:
     def connections(self) -> frozenset[str]:
         """The identities of the active group's sockets."""
         group = self._rendezvous.group
-        return frozenset() if group is None else frozenset(group.identities)
+        return frozenset() if group is None else frozenset(group.sockets.values())
 
     def start_step(self, *, shrink_only: bool = False) -> Membership:
         """Begin an exchange and return its membership.
@@ -188,7 +188,7 @@ class ElasticWorld:
     def is_sync_point_requested(self) -> bool:
         """Whether a join or this worker's leave is pending. Does not communicate."""
         rendezvous = self._rendezvous
-        has_join_request = rendezvous.coordinator_reachable and rendezvous.has_join_request
+        has_join_request = rendezvous.coordinator.reachable and rendezvous.has_join_request
         return has_join_request or self.wants_to_leave
 
     def request_sync_point(self) -> None:
@@ -376,7 +376,8 @@ class ElasticWorld:
         return self._membership.workers - max(1, len(self._protocol.leavers))
 
     def take_changes(self) -> list[Change]:
-        return self._rendezvous.take_changes()
+        taken, self._rendezvous.changes = self._rendezvous.changes, []
+        return taken
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
         self.link.report(progress)

@@ -14,7 +14,7 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -61,8 +61,6 @@ class FetchedSnapshot:
         socket: Traffic of all connections, including headers and manifests.
         source: The last source used.
         shared: Whether all data came through shared memory.
-        resumes: Number of reconnections.
-        repairs: Number of corrupt blocks that were fetched again.
     """
 
     key: str
@@ -73,8 +71,6 @@ class FetchedSnapshot:
     socket: SocketBytes = field(default_factory=SocketBytes)
     source: str = ""
     shared: bool = False
-    resumes: int = 0
-    repairs: int = 0
 
 
 def fetch(
@@ -201,8 +197,6 @@ class SnapshotDownload:
                 if self._manifest is None:
                     result.source = source
                     self._begin(connection)
-                else:
-                    result.resumes += 1
                 while self._missing:
                     result.source = source
                     result.shared = False
@@ -254,7 +248,7 @@ class SnapshotDownload:
     def _read_shared(self, manifest: SnapshotManifest) -> None:
         assert manifest.location is not None
         try:
-            with SharedReader(manifest.location, manifest.total_bytes) as reader:
+            with closing(SharedReader(manifest.location, manifest.total_bytes)) as reader:
                 for block in range(manifest.blocks):
                     self._check_stop()
                     reader.read_into(self._flat, *manifest.span(block))
@@ -297,7 +291,6 @@ class SnapshotDownload:
     def _verify(self, manifest: SnapshotManifest, block: int) -> None:
         if self._flat.checksum(*manifest.span(block)) != manifest.checksums[block]:
             self._damaged[block] += 1
-            self._result.repairs += 1
             _log.warning("Block %d of snapshot %s failed its checksum.", block, self.key)
             return
         self._missing.discard(block)
@@ -427,7 +420,10 @@ def relay(
     server.snapshots.expect(checked_key(key))
 
     def on_manifest(manifest: SnapshotManifest, flat: TensorBytes) -> None:
-        passing.append(server.publish_arriving(manifest, flat, keep=keep))
+        missing = set(range(manifest.blocks))
+        snapshot = Snapshot(key, lambda: (manifest, flat, None), missing=missing)
+        server.snapshots.put(snapshot, own=False, keep=keep)
+        passing.append(snapshot)
 
     def arrived(block: int) -> None:
         passing[0].arrived(block)

@@ -26,7 +26,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -89,19 +89,6 @@ _STATUS = {
 }
 
 
-@dataclass(frozen=True, kw_only=True)
-class ServerStats:
-    """Cumulative traffic of a server.
-
-    Attributes:
-        payload_bytes: Tensor bytes written to sockets.
-        socket: Kernel counters, which include headers and exclude send buffers. Zero outside Linux.
-    """
-
-    payload_bytes: int
-    socket: SocketBytes
-
-
 class WeightServer:
     """Serves immutable snapshots by key.
 
@@ -109,6 +96,7 @@ class WeightServer:
         address: The ``HOST:PORT`` that peers fetch from.
         idle_seconds: Idle timeout of a transfer, and the longest wait for an unknown key.
         shared_pool: Shared memory for peers on this host. Set it to None to use only the network.
+        payload_bytes: The tensor bytes written to sockets so far.
         variable: An optional variable that peers pull from and push to.
 
     Raises:
@@ -125,9 +113,9 @@ class WeightServer:
         self.snapshots = SnapshotStore()
         self.variable: ParameterServerBackend | None = None
         self._lock = threading.Condition()
-        self._sending = self._payload = 0
+        self._sending = self.payload_bytes = 0
         routes: dict[str, Route] = {
-            "GET /latest": lambda r: r.reply({"key": self.latest}, 200 if self.latest else 404),
+            "GET /latest": self._get_latest,
             "GET /weights/": self._get_snapshot,
             f"GET {PATH}": self._get_variable,
             f"POST {PATH}": self._update_variable,
@@ -199,28 +187,17 @@ class WeightServer:
         make = partial(_prepare_snapshot, key, "fp32", parts, [tensor], None)
         self.snapshots.put(Snapshot(checked_key(key), make, handle), own=own, keep=keep)
 
-    def publish_arriving(
-        self, manifest: SnapshotManifest, flat: TensorBytes, *, keep: int = 2
-    ) -> Snapshot:
-        """Serve a snapshot that is still downloading. Call its ``arrived`` for each block."""
-        snapshot = Snapshot.arriving(manifest, flat)
-        self.snapshots.put(snapshot, own=False, keep=keep)
-        return snapshot
-
     def withdraw(self, key: str) -> None:
         """Stop serving ``key``, if present. Transfers in progress finish."""
         self.snapshots.remove(key)
 
-    @property
-    def latest(self) -> str | None:
-        """The newest published key that is still served."""
-        return self.snapshots.latest
+    def socket_bytes(self) -> SocketBytes:
+        """Return the kernel's counters, which include headers and exclude send buffers. Zero outside Linux."""
+        return self._server.socket_bytes()
 
-    def served(self) -> ServerStats:
-        """Return the traffic so far."""
-        with self._lock:
-            total = self._server.socket_bytes()
-            return ServerStats(payload_bytes=self._payload, socket=total)
+    def _get_latest(self, request: HttpRequest) -> None:
+        key = self.snapshots.latest
+        request.reply({"key": key}, 200 if key else 404)
 
     def drain(self, seconds: float) -> bool:
         """Wait for uploads to finish. Return False on timeout."""
@@ -247,7 +224,7 @@ class WeightServer:
             if isinstance(snapshot, MissingSnapshot):
                 raise HttpError(_STATUS[snapshot], f"{key}: {snapshot.value}")
             if resource == "lent":
-                return json.dumps(snapshot.handle and snapshot.handle.to_json()).encode()
+                return json.dumps(snapshot.handle and vars(snapshot.handle)).encode()
             if resource == "about":
                 return snapshot.prepare().to_json()
         return self._stream(request, snapshot)
@@ -331,7 +308,7 @@ class WeightServer:
             while piece:
                 sent = request.connection.send(piece[:_SEND_BYTES])
                 with self._lock:
-                    self._payload += sent
+                    self.payload_bytes += sent
                 piece = piece[sent:]
 
 

@@ -22,7 +22,7 @@ import stat
 import threading
 import weakref
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from math import prod
 from pathlib import Path
 from typing import Any, Literal
@@ -87,10 +87,7 @@ class SharedReader:
                     raise OSError("The shared-memory file is truncated.")
                 piece, start = piece[got:], start + got
 
-    def __enter__(self) -> SharedReader:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         os.close(self._descriptor)
 
 
@@ -152,9 +149,6 @@ class SharedTensorHandle:
     @property
     def length_bytes(self) -> int:
         return prod(self.shape) * DTYPES[self.dtype].itemsize
-
-    def to_json(self) -> dict[str, Any]:
-        return asdict(self)
 
     @staticmethod
     def from_json(document: Any) -> SharedTensorHandle:

@@ -7,6 +7,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from enum import Enum
 
 from shoal.distributed.transfer.serialization import SnapshotManifest, TensorBytes
@@ -26,49 +27,34 @@ class MissingSnapshot(Enum):
     FAILED = "the relay failed"
 
 
+@dataclass(eq=False, repr=False)
 class Snapshot:
     """Immutable bytes under a key, possibly still downloading.
 
     Args:
         make: Builds the manifest, bytes and shared file on first use.
         handle: Set if the snapshot is a single tensor that local peers can map.
+        missing: The blocks that are still downloading. Call :meth:`arrived` for each.
     """
 
-    def __init__(
-        self,
-        key: str,
-        make: Callable[[], tuple[SnapshotManifest, TensorBytes, SharedFile | None]],
-        handle: SharedTensorHandle | None = None,
-    ):
-        self.key, self.handle = key, handle
-        self._make = make
+    key: str
+    make: Callable[[], tuple[SnapshotManifest, TensorBytes, SharedFile | None]]
+    handle: SharedTensorHandle | None = None
+    missing: set[int] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
         self._making = threading.Lock()
-        self._made: tuple[SnapshotManifest, TensorBytes] | None = None
+        self._manifest: SnapshotManifest | None = None
+        self.flat = TensorBytes([])
         self._file: SharedFile | None = None
         self._changed = threading.Condition()
-        self._missing: set[int] = set()
         self._failed = False
         self._served = True
-
-    @staticmethod
-    def arriving(manifest: SnapshotManifest, flat: TensorBytes) -> Snapshot:
-        """Create a snapshot whose blocks will be downloaded into ``flat``."""
-        snapshot = Snapshot(manifest.key, lambda: (manifest, flat, None))
-        snapshot._missing.update(range(manifest.blocks))
-        return snapshot
-
-    def prepare(self) -> SnapshotManifest:
-        """Build the snapshot if necessary, and return its manifest."""
-        return self._ready()[0]
-
-    @property
-    def flat(self) -> TensorBytes:
-        return self._ready()[1]
 
     def arrived(self, block: int) -> None:
         """Mark a block as verified."""
         with self._changed:
-            self._missing.discard(block)
+            self.missing.discard(block)
             self._changed.notify_all()
 
     def fail(self) -> None:
@@ -80,8 +66,8 @@ class Snapshot:
     def wait(self, block: int, seconds: float) -> bool:
         """Wait for a block. Return False on timeout or failure."""
         with self._changed:
-            self._changed.wait_for(lambda: self._failed or block not in self._missing, seconds)
-            return block not in self._missing
+            self._changed.wait_for(lambda: self._failed or block not in self.missing, seconds)
+            return block not in self.missing
 
     def drop(self) -> None:
         """Stop serving it. Transfers in progress finish."""
@@ -92,17 +78,17 @@ class Snapshot:
         if file is not None:
             file.remove()
 
-    def _ready(self) -> tuple[SnapshotManifest, TensorBytes]:
+    def prepare(self) -> SnapshotManifest:
+        """Build the snapshot if necessary, and return its manifest. ``flat`` then has its bytes."""
         with self._making:
-            if self._made is None:
-                manifest, flat, file = self._make()
-                self._made = manifest, flat
+            if self._manifest is None:
+                self._manifest, self.flat, file = self.make()
                 with self._changed:
                     if self._served:
                         self._file, file = file, None
                 if file is not None:
                     file.remove()
-            return self._made
+            return self._manifest
 
 
 class SnapshotStore:

@@ -152,12 +152,12 @@ class HttpTransport(BroadcastTransport):
     @property
     def sent_bytes(self) -> int:
         """Payload sent so far."""
-        return self.server.served().payload_bytes + self._sent_bytes
+        return self.server.payload_bytes + self._sent_bytes
 
     @property
     def socket_sent_bytes(self) -> int:
         """Bytes sent including headers, as counted by the kernel."""
-        return self.server.served().socket.sent_bytes + self._socket_bytes
+        return self.server.socket_bytes().sent_bytes + self._socket_bytes
 
     def begin_sync(self) -> None:
         """Withdraw the previous sync point's rows, which all current members have received."""

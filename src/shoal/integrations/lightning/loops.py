@@ -10,6 +10,7 @@ import math
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any, cast
 
 import torch
@@ -27,6 +28,7 @@ from shoal.integrations.lightning.package import (
     _TrainingEpochLoop,
     is_overridden,
 )
+from shoal.integrations.lightning.validation import BatchFetcher
 from shoal.integrations.packing import pack, unpack
 
 _MANUAL_ADVICE = (
@@ -297,7 +299,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
                 metrics.update(latest[0] | merge_logged(self._results, module, reports))
         if run.position.is_validation_pending:
             self._is_validation_due = True
-            self.on_advance_end(_OneBatchFetcher(None, done=True))  # pyright: ignore
+            self.on_advance_end(BatchFetcher(iter(()), done=True))  # pyright: ignore
             run.position.is_validation_pending = False
         elif is_validation_due:
             self.validate()
@@ -403,16 +405,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             # The last backward pass sends the gradients, so a worker with fewer batches validates early.
             while inside and (inside[0] <= done or done == count - 1):
                 self._validate_in_step(inside.pop(0))
-            self._start = _BatchStart(step.backward_calls)
             self.is_accumulating = step.backward_calls < len(step) - 1
             with self.trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):  # pyright: ignore
                 batch = next(batches)
             fetcher = self._make_fetcher(
                 batch, is_last=self._place.ends_epoch and not self.is_accumulating
             )
-            self._start.is_open = True
-            self._start.has_batch = batch is not None
-            self._start.started = self.batch_progress.total.started
+            started = self.batch_progress.total.started
+            self._start = _BatchStart(step.backward_calls, started, batch is not None, is_open=True)
             try:
                 self.advance(fetcher)
             finally:
@@ -473,14 +473,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             overriding(run.workers, is_isolated=True),
             overriding(self, is_accumulating=True, _is_validation_due=True),
         ):
-            self.on_advance_end(_OneBatchFetcher(None, done=False))  # pyright: ignore
+            self.on_advance_end(BatchFetcher(iter(()), done=False))  # pyright: ignore
         run.position.validated_batches = batches
         if self.is_stopping:
             raise _StoppedInStep
 
     def _make_fetcher(self, batch: Any, *, is_last: bool) -> Any:
         if not self._takes_iterator:
-            return _OneBatchFetcher(batch, done=is_last)
+            return BatchFetcher(repeat((batch, 0, 0)), done=is_last)
         fetcher = self.trainer.fit_loop.last_fetcher
         fetcher.iterator = _yield_once((batch, self.batch_idx + 1, 0))
         fetcher.done = False
@@ -621,12 +621,3 @@ def _yield_once(item: Any) -> Iterator[Any]:
         "shoal does not support a training_step() that takes several batches from dataloader_iter. "
         "Make the loader's batches that much larger, and split them in training_step()."
     )
-
-
-class _OneBatchFetcher:
-    def __init__(self, batch: Any, *, done: bool) -> None:
-        self._batch = batch
-        self.done = done
-
-    def __next__(self) -> tuple[Any, int, int]:
-        return self._batch, 0, 0

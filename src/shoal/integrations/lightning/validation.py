@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from shoal.distributed.control.metric_names import name_metric
@@ -70,7 +71,7 @@ class ElasticValidationLoop(_EvaluationLoop):
         is_plain = self._is_sequential and hasattr(fetcher, "prefetch_batches")
         if is_plain and self._trainer_run.workers.can_gather and self._should_split():
             fetcher.teardown()
-            self._data_fetcher = _Fetcher(self._fetch(fetcher.combined_loader.flattened))  # pyright: ignore
+            self._data_fetcher = BatchFetcher(self._fetch(fetcher.combined_loader.flattened))  # pyright: ignore
 
     def _should_split(self) -> bool:
         trainer: Any = self.trainer
@@ -141,16 +142,15 @@ class ElasticValidationLoop(_EvaluationLoop):
 ElasticValidationLoop.__name__ = _EvaluationLoop.__name__  # Profilers' rows have this name.
 
 
-class _Fetcher:
-    """The part of Lightning's data fetcher that its evaluation loop uses."""
+@dataclass(eq=False)
+class BatchFetcher:
+    """The part of Lightning's data fetcher that its training and evaluation loops use."""
 
-    done = False
-
-    def __init__(self, batches: Iterator[tuple[Any, int, int]]) -> None:
-        self._batches = batches
+    batches: Iterator[tuple[Any, int, int]]
+    done: bool = False
 
     def __next__(self) -> tuple[Any, int, int]:
-        return next(self._batches)
+        return next(self.batches)
 
     def teardown(self) -> None:
-        self._batches = iter(())
+        self.batches = iter(())

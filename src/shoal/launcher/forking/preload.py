@@ -14,6 +14,7 @@ import tempfile
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
@@ -63,6 +64,7 @@ class UnsafeImport(Exception):
         self.safe_statements = safe_statements
 
 
+@dataclass(eq=False, repr=False)
 class Preload:
     """The imports of a fork server.
 
@@ -72,19 +74,15 @@ class Preload:
     all that follow, themselves.
     """
 
-    def __init__(
-        self,
-        statements: Iterable[str],
-        ahead: Iterable[str],
-        assignments: Mapping[str, int],
-        limit: int = sys.maxsize,
-    ) -> None:
-        self._assignments = assignments
-        self._statements = statements
-        self._ahead = iter(ahead)
-        self._limit = limit
+    statements: Iterable[str]
+    ahead: Iterable[str]
+    assignments: Mapping[str, int]
+    limit: int = sys.maxsize
+
+    def __post_init__(self) -> None:
+        self._ahead = iter(self.ahead)
         self._count = 0
-        # The variables that were read ahead of the program's own order.
+        # The variables that were read self.ahead of the program's own order.
         self._read_ahead: set[str] = set()
         self._is_ahead = False
         self._rank_holders: set[str] = set()
@@ -99,16 +97,14 @@ class Preload:
         """Run the new statements up to the limit, or raise :class:`UnsafeImport`."""
         before = self._count
         with self._watch():
-            for statement in itertools.islice(
-                self._list_statements(), max(self._limit - before, 0)
-            ):
+            for statement in itertools.islice(self._list_statements(), max(self.limit - before, 0)):
                 self._run_checked(statement)
                 self._count += 1
         if self._count > before and not _can_fork_use_gpu():
             raise UnsafeImport("Workers are not forked, because a fork cannot use the GPU.", NEVER)
 
     def _list_statements(self) -> Iterator[str]:
-        yield from self._statements
+        yield from self.statements
         # Native code reads variables unseen, so torch itself is never imported ahead.
         for statement in self._ahead if "torch" in sys.modules else ():
             self._is_ahead = True
@@ -195,7 +191,7 @@ class Preload:
                 return value
             if self._is_ahead:
                 self._read_ahead.add(name)
-                if self._assignments.get(name):
+                if self.assignments.get(name):
                     self._hazard = f"reads {name}, which the script sets"
             if is_per_process(name) and caller.module in _RANK_HOLDERS:
                 self._rank_holders.add(caller.module)

@@ -23,6 +23,7 @@ class _Waiter:
     done: threading.Event = field(default_factory=threading.Event)
 
 
+@dataclass(eq=False, repr=False)
 class QuorumService:
     """Forms the quorums of one run. Thread-safe.
 
@@ -36,18 +37,14 @@ class QuorumService:
         admitted: The participants that have been in a quorum.
     """
 
-    def __init__(
-        self,
-        live_workers: Callable[[], Set[str] | None],
-        lock: threading.Condition,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
+    live_workers: Callable[[], Set[str] | None]
+    lock: threading.Condition
+    clock: Callable[[], float] = time.monotonic
+
+    def __post_init__(self) -> None:
         self.join_seconds = math.inf
         self.heard_at: dict[str, float] = {}
         self.admitted: set[str] = set()
-        self._live_workers = live_workers
-        self._lock = lock
-        self._clock = clock
         self._rules: dict[str, QuorumRule] = defaultdict(lambda: QuorumRule(self.join_seconds))
         self._waiters: dict[str, dict[str, _Waiter]] = defaultdict(dict)
         self._last_replies: dict[str, bytes] = {}
@@ -61,8 +58,8 @@ class QuorumService:
         request.idle_seconds = None
         # Keep-alive probes detect a lost machine.
         request.connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        with self._lock:
-            self.heard_at[worker_of(name)] = self._clock()
+        with self.lock:
+            self.heard_at[worker_of(name)] = self.clock()
             self._rules[quorum].attend(name)
             if self._connections.get((quorum, name)) is not request:
                 self._connections[quorum, name] = request
@@ -74,14 +71,14 @@ class QuorumService:
     ) -> bytes:
         """Wait up to ``seconds`` for a quorum, and return its ``entries`` if one forms."""
         waiter = _Waiter(entry)
-        with self._lock:
-            self.heard_at[worker_of(name)] = self._clock()
+        with self.lock:
+            self.heard_at[worker_of(name)] = self.clock()
             self._dismiss(quorum, name)
             self._waiters[quorum][name] = waiter
-            self._rules[quorum].ask(name, self._clock(), members)
+            self._rules[quorum].ask(name, self.clock(), members)
             self._form(quorum)
         if not waiter.done.wait(min(seconds, threading.TIMEOUT_MAX)):
-            with self._lock:
+            with self.lock:
                 if not waiter.done.is_set():
                     self._dismiss(quorum, name)
         return waiter.reply
@@ -92,13 +89,13 @@ class QuorumService:
 
     def update(self) -> None:
         """Form the quorums that no longer have to wait."""
-        with self._lock:
+        with self.lock:
             for quorum in self._waiters:
                 self._form(quorum)
 
     def restart(self) -> None:
         """Forget everything and end all requests, as a change of supervisor does."""
-        with self._lock:
+        with self.lock:
             for quorum, waiters in self._waiters.items():
                 for name in list(waiters):
                     self._dismiss(quorum, name)
@@ -106,7 +103,7 @@ class QuorumService:
             self._last_replies.clear()
 
     def _leave(self, request: HttpRequest, quorum: str, name: str) -> None:
-        with self._lock:
+        with self.lock:
             if self._connections.get((quorum, name)) is request:  # it may have reconnected
                 del self._connections[quorum, name]
                 self._rules[quorum].leave(name)
@@ -119,9 +116,9 @@ class QuorumService:
             waiter.done.set()
 
     def _form(self, quorum: str) -> None:
-        if not self._waiters[quorum] or (live := self._live_workers()) is None:
+        if not self._waiters[quorum] or (live := self.live_workers()) is None:
             return
-        names = self._rules[quorum].form(lambda name: worker_of(name) in live, self._clock())
+        names = self._rules[quorum].form(lambda name: worker_of(name) in live, self.clock())
         self.admitted |= names
         waiters = [self._waiters[quorum].pop(name) for name in names]
         reply = json.dumps({"entries": [waiter.entry for waiter in waiters]}).encode()

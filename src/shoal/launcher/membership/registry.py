@@ -1,7 +1,8 @@
 """The supervisor's table of workers, shared by its main loop and the control server.
 
 The registry is thread-safe and never starts or kills a process. The supervisor and the node agents
-act on the target size and the leave and kill requests that it records.
+act on the target size and the leave and kill requests that it records. Its methods ``on_NAME`` are
+routes of the control server, so their parameters are the fields of a request.
 """
 
 from __future__ import annotations
@@ -311,14 +312,15 @@ class WorkerRegistry:
         heard_at = self.quorums.heard_at
         return {m.name for m in running if max(m.heartbeat_at, heard_at.get(m.name, 0.0)) > since}
 
-    def record_heartbeat(self, running: Mapping[str, bool]) -> None:
-        """Record whether each worker of another machine is running."""
+    def on_heartbeat(self, running: dict[str, bool]) -> dict[str, float]:
+        """Record whether each worker of another machine is running, and say when to report again."""
         with self._changed:
             for name in running.keys() & self._members.keys():
                 self._members[name].is_running = bool(running[name])
                 self._members[name].heartbeat_at = self.clock()
             if not all(running.values()):
                 self.quorums.update()
+        return {"seconds": self.timing.timeouts.heartbeat_seconds}
 
     def follow_fleet_size(self, now: float) -> None:
         """Scale the timeouts. Call this before starting workers."""
@@ -344,9 +346,9 @@ class WorkerRegistry:
                 for member in self.alive()
                 if member.killed is None
             ]
-            counters = {"version": self._version, "next_index": self._next_index}
             return {
-                **counters,
+                "version": self._version,
+                "next_index": self._next_index,
                 "fleet": self.state.fleet,
                 "final_step": self.state.final_step,
                 "workers": workers,
@@ -556,12 +558,12 @@ class WorkerRegistry:
             return False
         return member.commits <= 0
 
-    def record_join_requests(self, name: str, join_requests: int) -> None:
+    def on_announce(self, name: str, knocks: int) -> None:
         """Record a worker's cumulative number of join requests."""
         with self._changed:
             member = self._members.get(name)
-            if member and join_requests > member.join_requests:
-                member.join_requests = join_requests
+            if member and knocks > member.join_requests:
+                member.join_requests = knocks
                 self.notify()
 
     def _defers_join(self, member: WorkerRecord) -> bool:
@@ -576,7 +578,7 @@ class WorkerRegistry:
             return False
         return member.commits <= 0 and not all(other.at_barrier for other in self.active())
 
-    def record_progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
+    def on_progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
         with self._changed:
             member = self._members.get(name)
             if member is None:
@@ -600,7 +602,7 @@ class WorkerRegistry:
             if self.timing.report_triggers != (None, None):
                 self.wake()
 
-    def record_disconnect(self, name: str) -> None:
+    def on_bye(self, name: str) -> None:
         """Record that a worker closed its client and will send no more heartbeats."""
         with self._changed:
             member = self._members.get(name)
@@ -609,16 +611,16 @@ class WorkerRegistry:
                 self.store.record_disconnect(name)
                 self.notify()
 
-    def add_events(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
+    def on_event(self, name: str, first: int, rows: list[dict[str, object]]) -> None:
         if self.get(name) is not None:
             self._receive(self.events, name, first, rows)
 
-    def add_metrics(self, name: str, first: int, rows: list[dict[str, object]]) -> int:
+    def on_metrics(self, name: str, first: int, rows: list[dict[str, object]]) -> dict[str, int]:
         """Queue a remote worker's metrics, and return the next row's number. Local ones write their own."""
         member = self.get(name)
         if member is None or not member.host:
             raise UsageError("Only remote workers can forward metrics.")
-        return self._receive(self.metrics, name, first, rows)
+        return {"next": self._receive(self.metrics, name, first, rows)}
 
     def _receive(self, inbox: RowInbox, name: str, first: int, rows: list[dict[str, Any]]) -> int:
         with self._changed:
@@ -820,7 +822,6 @@ class WorkerRegistry:
                 "trained_workers": sum(m.is_training for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
                 "stopping": self.state.stopping,
-                "turned_back": self.is_unneeded(name),
                 "mark_step": self.timing.report_triggers[0],
                 "mark_samples": self.timing.report_triggers[1],
                 "group": group or 0,

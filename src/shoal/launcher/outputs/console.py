@@ -60,27 +60,23 @@ class _Log:
         return self._size != before
 
     def read(self) -> str:
-        try:
-            if self.path.stat().st_size <= self._offset:
-                return ""
-            with self.path.open("rb") as file:
-                file.seek(self._offset)
-                new = file.read(_MAX_READ_BYTES)
-        except OSError:
-            return ""
+        new = self._read_from(self._offset, _MAX_READ_BYTES)
         self._offset += len(new)
         return self._decoder.decode(new)
 
     def read_warnings(self) -> list[str]:
         """Return shoal's warnings among the lines that were completed since the previous call."""
-        try:
-            with self.path.open("rb") as file:
-                file.seek(self._scanned)
-                complete = file.read().rpartition(b"\n")[0]
-        except OSError:
-            return []
+        complete = self._read_from(self._scanned).rpartition(b"\n")[0]
         self._scanned += len(complete)
         return _WARNING.findall(complete.decode(errors="replace"))
+
+    def _read_from(self, offset: int, limit: int = -1) -> bytes:
+        with contextlib.suppress(OSError):
+            if self.path.stat().st_size > offset:
+                with self.path.open("rb") as file:
+                    file.seek(offset)
+                    return file.read(limit)
+        return b""
 
     def ends_in_prompt(self) -> bool:
         """Return whether the log ends in a debugger's prompt."""

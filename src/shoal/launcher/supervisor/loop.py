@@ -9,7 +9,7 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -46,6 +46,7 @@ REJOIN_FRACTION = 0.5
 WorkerFactory = Callable[[Endpoint, RunOutputs], WorkerGroup[Any]]
 
 
+@dataclass(eq=False, repr=False)
 class Supervisor:
     """Takes the run's lease in place of ``previous``, and supervises the run. Use it once.
 
@@ -57,24 +58,19 @@ class Supervisor:
         LeaseLost: Another launcher was faster.
     """
 
-    def __init__(
-        self,
-        config: LaunchConfig,
-        machine: Machine,
-        storage: RunStorage,
-        previous: StoredLease,
-        *,
-        token: str,
-        supervisor_state: Mapping[str, Any] | None = None,
-    ) -> None:
+    config: LaunchConfig
+    machine: Machine
+    storage: RunStorage
+    previous: StoredLease
+    token: str
+    supervisor_state: Mapping[str, Any] | None = None
+
+    def __post_init__(self) -> None:
+        config = self.config
         event_script.check(config.events, config.start, config.minimum, config.maximum)
         require_open_files(
             max(event_script.worker_counts(config.events, config.start, config.minimum))
         )
-        self.config = config
-        self._machine = machine
-        self._storage = storage
-        self._previous = previous.record
         self.registry = WorkerRegistry(
             start=config.start,
             groups=config.groups,
@@ -86,34 +82,36 @@ class Supervisor:
             patience_seconds=config.patience_seconds,
             machine_groups={"": config.machine_group},
             timing=FleetTiming(config.worker_timeouts, config.hang_seconds),
-            wake=machine.signals.wake,
+            wake=self.machine.signals.wake,
         )
         self.registry.quorums.join_seconds = config.join_timeout_seconds
         self._handlers = ControlHandlers(
             self.registry, self._status, self._join_config, self._count_valid_seconds
         )
-        self._has_survivors = supervisor_state is not None
-        if supervisor_state is not None:
-            self.registry.adopt(supervisor_state["table"], machine.workers.processes)
-            self._handlers.setup.inherit(supervisor_state["setup"])
-            self.registry.state.awaits_checkpoints = storage.is_mirrored
+        self._has_survivors = self.supervisor_state is not None
+        if self.supervisor_state is not None:
+            self.registry.adopt(self.supervisor_state["table"], self.machine.workers.processes)
+            self._handlers.setup.inherit(self.supervisor_state["setup"])
+            self.registry.state.awaits_checkpoints = self.storage.is_mirrored
         self._started_at = time.monotonic()
         self._progress = RunStatusTracker(config.groups)
         self.summary: tuple[Path | None, dict[str, object] | None] = (None, None)
         reachable = config.reachable
-        self._server = ControlServer(config.bind, config.port, token, self._handlers)
+        self._server = ControlServer(config.bind, config.port, self.token, self._handlers)
         record = LeaseRecord(
             seconds=config.lease_seconds,
             address=join_address(reachable, self._server.port),
-            token=token,
+            token=self.token,
             is_takeover=config.takeover,
         )
         self._handlers.launch = record.launch
-        self.endpoint = Endpoint(record.address, token, storage.find_lease_path(record.launch))
+        self.endpoint = Endpoint(
+            record.address, self.token, self.storage.find_lease_path(record.launch)
+        )
         with contextlib.ExitStack() as undo:
             undo.callback(self._server.close)
             listen(reachable).close()
-            self._lease = HeldLease(storage.lease, record, previous)
+            self._lease = HeldLease(self.storage.lease, record, self.previous)
             undo.pop_all()
 
     def run(self, on_finish: Callable[[Path], None] | None, workers: WorkerFactory | None) -> int:
@@ -140,38 +138,38 @@ class Supervisor:
             code = error.exit_code
             raise
         finally:
-            self._machine.console.end_display()
-            self._machine.workers.discard()
+            self.machine.console.end_display()
+            self.machine.workers.discard()
             self.registry.state.is_serving = False
             self._server.close(disconnect=True)
             if hands_over is None:  # After an error, a plain release would end the others' run.
-                hands_over = self._has_successor() or not self._previous.has_ended
+                hands_over = self._has_successor() or not self.previous.record.has_ended
             self._lease.release(code, hands_over=hands_over)
 
     def find_deadline(self) -> float:
         """Return until when the local workers may run, on the monotonic clock."""
-        if not (self._storage.is_mirrored or self._handlers.standby_polled_at > 0):
+        if not (self.storage.is_mirrored or self._handlers.standby_polled_at > 0):
             return math.inf
         if self.registry.state.final_step is not None:
             return self._lease.valid_until
         return time.monotonic() + RUNNING_FRACTION * self.config.lease_seconds
 
     def _count_valid_seconds(self) -> float:
-        is_revoked = self._storage.lease.is_revoked(self._handlers.launch)
+        is_revoked = self.storage.lease.is_revoked(self._handlers.launch)
         return 0.0 if is_revoked else self._lease.valid_until - time.monotonic()
 
     def _prepare(self, create_workers: WorkerFactory | None) -> None:
         """Let the survivors continue at once, and then fetch what this machine lacks."""
         registry = self.registry
-        local = self._machine.workers
+        local = self.machine.workers
         local.discard(name for name in local.processes if not registry.is_alive(name))
         if self._has_survivors:
             self._transfer(lambda: local.set_endpoint(self.config, self.endpoint))
             self._server.start()
         self._transfer(
-            lambda: self._storage.prepare_supervisor(
+            lambda: self.storage.prepare_supervisor(
                 self._lease,
-                self._previous.launch,
+                self.previous.record.launch,
                 has_survivors=self._has_survivors,
                 # A launch that is refused before its first step leaves nothing behind.
                 is_wanted=lambda: registry.state.ever_committed or bool(self.summary[1]),
@@ -181,16 +179,14 @@ class Supervisor:
         registry.state.fleet = max(registry.state.fleet, rundir.find_current_fleet(run_dir))
         self._lease.update(fleet=registry.state.fleet)
         if registry.state.fleet or not self._has_survivors:
-            self._transfer(self._storage.fetch_checkpoints)
+            self._transfer(self.storage.fetch_checkpoints)
         config = replace(self.config, resume=rundir.contains_run(run_dir))
         self.config = config = config if config.takeover else config.with_stored_fields()
         registry.reserve_names(rundir.check_fresh(run_dir, config.resume))
-        for member in registry.members() if self._storage.is_mirrored else ():
+        for member in registry.members() if self.storage.is_mirrored else ():
             registry.metrics.expect(member.name, rundir.count_metrics(run_dir, member.name))
         self._transfer(lambda: local.set_endpoint(config, self.endpoint))
-        outputs = RunOutputs(
-            config, self._machine.console, self._storage.created, self._lease.check
-        )
+        outputs = RunOutputs(config, self.machine.console, self.storage.created, self._lease.check)
         workers = create_workers(self.endpoint, outputs) if create_workers else local
         self._keeper = FleetKeeper(
             config, registry, outputs, workers, local, self.endpoint.address, self._started_at
@@ -201,19 +197,19 @@ class Supervisor:
         since = time.monotonic()
         while True:
             try:
-                with self._machine.signals.interruptible():
+                with self.machine.signals.interruptible():
                     return action()
             except OSError as error:
                 self._wait(since, f"Cannot fetch the run's files: {error}.")
 
     def _wait(self, since: float, problem: str) -> None:
         self._lease.check()
-        self._machine.signals.wait(2 * TICK_SECONDS)
+        self.machine.signals.wait(2 * TICK_SECONDS)
         limit = self.config.patience_seconds + self.config.lease_seconds
         is_late = time.monotonic() - since > limit and not (
             self._has_survivors and self.registry.alive()
         )
-        if is_late or self._machine.signals.drain() or self._machine.notices.poll() == []:
+        if is_late or self.machine.signals.drain() or self.machine.notices.poll() == []:
             raise ResumableStop(f"{problem} Continue with --resume.")
 
     def _supervise(self) -> None:
@@ -243,11 +239,11 @@ class Supervisor:
         if not self._has_survivors:
             self._server.start()  # Only now, so local workers precede those of waiting machines.
         while not is_over:
-            self._machine.signals.wait(TICK_SECONDS * registry.timing.timeout_scale)
+            self.machine.signals.wait(TICK_SECONDS * registry.timing.timeout_scale)
             is_over = self._tick()
         registry.close()
         self._keeper.finish()
-        self._machine.console.end_display()
+        self.machine.console.end_display()
 
     def _tick(self) -> bool:
         """Run one supervision pass and return whether the run is over."""
@@ -286,10 +282,10 @@ class Supervisor:
         if registry.state.is_ending or registry.state.is_handing_over:
             return
         if registry.needs_checkpoints:
-            self._transfer(self._storage.fetch_checkpoints)
+            self._transfer(self.storage.fetch_checkpoints)
             registry.state.awaits_checkpoints = False
             registry.notify()
-        elif self._storage.is_mirrored:
+        elif self.storage.is_mirrored:
             registry.state.awaits_checkpoints |= any(
                 m.host and registry.is_trained(m) for m in registry.alive()
             )
@@ -315,18 +311,18 @@ class Supervisor:
             self.summary = outputs.summary_path, outputs.summary
         if message := shutdown.message:
             outputs.console.print_failure(message, advise_on(message))
-        with self._machine.signals.interruptible():
+        with self.machine.signals.interruptible():
             if self.summary[1] and not is_handing_over and on_finish is not None:
                 on_finish(self.config.run_dir)
-            code = code if self._storage.flush() else code or RESUMABLE
-        self._machine.signals.drain()  # A machine's shutdown often follows its notice.
+            code = code if self.storage.flush() else code or RESUMABLE
+        self.machine.signals.drain()  # A machine's shutdown often follows its notice.
         if (
             code == SUCCESS
             and self.registry.state.ever_committed
             and self._keeper.has_logged_finish
         ):
             problem = f"The final model did not reach {self.config.bucket_url}."
-            if not self._storage.has_new_model(partial(self._wait, time.monotonic(), problem)):
+            if not self.storage.has_new_model(partial(self._wait, time.monotonic(), problem)):
                 outputs.print(f"{problem} Use --resume to write it.")
                 code = RESUMABLE
         if not is_handing_over:
@@ -334,12 +330,12 @@ class Supervisor:
         return code
 
     def _handle_signals(self) -> None:
-        for signum in self._machine.signals.drain():
+        for signum in self.machine.signals.drain():
             if self.registry.state.is_handing_over and signum != signal.SIGINT:
                 continue
             if self._keeper.shutdown.exit_code is None and not self.registry.state.stopping:
                 is_notice = signum == signal.SIGTERM and (
-                    self.config.sigterm_is_notice or self._machine.notices.is_pending()
+                    self.config.sigterm_is_notice or self.machine.notices.is_pending()
                 )
                 if not (is_notice and self._hand_over()):
                     self._keeper.outputs.record("drain", signal=signal.Signals(signum).name)
@@ -348,7 +344,7 @@ class Supervisor:
                 self._keeper.shutdown.interrupt()
 
     def _handle_notice(self) -> None:
-        names = self._machine.notices.poll()
+        names = self.machine.notices.poll()
         if names is None or self.registry.state.stopping or self.registry.state.is_handing_over:
             return
         self._keeper.outputs.record("notice", names=names)
@@ -380,8 +376,6 @@ class Supervisor:
 
     def _status(self) -> dict[str, object]:
         latest = self._progress.latest
-        members = self.registry.members()
-        alive = [m for m in members if m.alive]
         return {
             "run_dir": str(self.config.run_dir),
             "pid": os.getpid(),
@@ -395,7 +389,7 @@ class Supervisor:
             },
             "workers": len(self.registry.active()),
             "stopping": self.registry.state.stopping,
-            "step": max((get_number(m.row, "step", 0) for m in alive), default=0),
+            "step": max((get_number(m.row, "step", 0) for m in self.registry.alive()), default=0),
             **({} if self.config.groups is None else {"group_sizes": self.registry.sizes()}),
             "members": [
                 {
@@ -407,7 +401,7 @@ class Supervisor:
                     "at_barrier": m.at_barrier,
                     **m.row,
                 }
-                for m in members
+                for m in self.registry.members()
             ],
         }
 
@@ -415,7 +409,6 @@ class Supervisor:
         config = self.config
         return {
             "resume": config.resume,
-            "checkpoint_seconds": config.checkpoint_seconds,
             "settings": config.fleet_settings,
             "shared": config.shared_fields,
         }

@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from shoal.data.coverage import Coverage
@@ -27,8 +28,11 @@ _RESULT_SECONDS = 10.0
 _NO_COPY: Reply = {}
 
 
+@dataclass(eq=False, repr=False)
 class ControlHandlers:
     """Each method ``on_NAME`` is a route. See :func:`shoal.distributed.control.http.json_routes`.
+
+    The registry and its quorums serve their own routes in the same way.
 
     The registry must not be called with the store's lock. It holds its own lock when it calls the
     store, so the opposite order would deadlock.
@@ -43,20 +47,14 @@ class ControlHandlers:
         standby_polled_at: When an agent that could take over has last polled.
     """
 
-    def __init__(
-        self,
-        registry: WorkerRegistry,
-        status: Callable[[], Reply],
-        join_config: Callable[[], Reply],
-        count_valid_seconds: Callable[[], float] = lambda: math.inf,
-    ) -> None:
-        self._registry = registry
-        self._store = registry.store
-        self.setup = SetupExchange(registry)
-        self.update_quorums = registry.quorums.update
-        self._status = status
-        self._join_config = join_config
-        self._count_valid_seconds = count_valid_seconds
+    registry: WorkerRegistry
+    status: Callable[[], Reply]
+    join_config: Callable[[], Reply]
+    count_valid_seconds: Callable[[], float] = lambda: math.inf
+
+    def __post_init__(self) -> None:
+        self._store = self.registry.store
+        self.setup = SetupExchange(self.registry)
         self.launch = ""
         self.standby_polled_at = -math.inf
         self._exit_code: int | None = None
@@ -73,19 +71,19 @@ class ControlHandlers:
             self._informed.wait_for(lambda: not self._uninformed, _RESULT_SECONDS)
 
     def routes(self) -> dict[str, Route]:
-        return json_routes(self) | json_routes(self._registry.quorums)
+        return json_routes(self) | json_routes(self.registry) | json_routes(self.registry.quorums)
 
     # For users.
 
     def on_status(self) -> Reply:
-        return self._status()
+        return self.status()
 
     def on_resize(self, workers: int) -> Reply:
-        before, after = self._registry.resize(workers)
+        before, after = self.registry.resize(workers)
         return {"workers_before": before, "workers_after": after}
 
     def on_leave(self, name: str) -> Reply:
-        if not self._registry.request_leave(name):
+        if not self.registry.request_leave(name):
             raise UsageError(f"No worker named {name!r} is in the fleet.")
         return {"name": name}
 
@@ -99,42 +97,30 @@ class ControlHandlers:
         return {"parts": self.setup.gather(key, rank, payload, names, WATCH_SECONDS)}
 
     def on_fleet(self, name: str, number: int) -> Reply:
-        current = self._registry.wait_for_fleet(self._live(name), number, WATCH_SECONDS)
-        return {"current": current, "stopping": self._registry.state.stopping}
+        current = self.registry.wait_for_fleet(self._live(name), number, WATCH_SECONDS)
+        return {"current": current, "stopping": self.registry.state.stopping}
 
     def on_hello(self, name: str, pid: int, host: str, versions: Reply) -> Reply:
         _check_versions(versions)
-        if not self._registry.record_connect(name, pid, host):
+        if not self.registry.record_connect(name, pid, host):
             raise HttpError(409, f"No worker named {name!r} was started in this run.")
-        return self._registry.state_for(name)
+        return self.registry.state_for(name)
 
     def on_ready(self, name: str) -> Reply:
-        is_open = self._registry.wait_ready(name, WATCH_SECONDS)
-        stopping = self._registry.state.stopping or self._registry.is_unneeded(name)
-        member = self._registry.get(name)
+        is_open = self.registry.wait_ready(name, WATCH_SECONDS)
+        stopping = self.registry.state.stopping or self.registry.is_unneeded(name)
+        member = self.registry.get(name)
         return {"open": is_open, "stopping": stopping, "start_rank": member and member.start_rank}
 
-    def on_announce(self, name: str, knocks: int) -> None:
-        self._registry.record_join_requests(name, knocks)
-
     def on_watch(self, name: str, seen: int) -> Reply:
-        return self._registry.wait_state(name, seen, WATCH_SECONDS)
-
-    def on_progress(self, name: str, row: Reply, age_seconds: float) -> None:
-        self._registry.record_progress(name, row, age_seconds)
-
-    def on_event(self, name: str, first: int, rows: list[Reply]) -> None:
-        self._registry.add_events(name, first, rows)
+        return self.registry.wait_state(name, seen, WATCH_SECONDS)
 
     def on_claim_results(self, name: str, step: int) -> None:
         self._live(name)
-        if self._registry.state.is_closed or self._count_valid_seconds() <= 0:
+        if self.registry.state.is_closed or self.count_valid_seconds() <= 0:
             raise HttpError(503, "This supervisor may have been replaced.")
-        self._registry.state.final_step = step
-        self._registry.notify()
-
-    def on_bye(self, name: str) -> None:
-        self._registry.record_disconnect(name)
+        self.registry.state.final_step = step
+        self.registry.notify()
 
     # For workers between sync points.
 
@@ -158,7 +144,7 @@ class ControlHandlers:
 
     def on_reserve(self, name: str, count: int, request: int, period: str = "") -> Reply:
         # Another supervisor's counter is lost. Without a number, the worker asks for a sync point.
-        period = period if self._registry.is_in_current_period(self._live(name)) else ""
+        period = period if self.registry.is_in_current_period(self._live(name)) else ""
         return {"first": self._store.reserve(name, period, count, request)}
 
     def on_drew(self, name: str, drawn: int, period: str = "", pending: Text = "") -> Reply:
@@ -172,48 +158,41 @@ class ControlHandlers:
 
     def on_join(self, workers: int, host: str, versions: Reply, group: int = -1) -> Reply:
         _check_versions(versions)
-        if workers > self._registry.maximum:  # unlike a full fleet, this does not pass
+        if workers > self.registry.maximum:  # unlike a full fleet, this does not pass
             raise HttpError(
                 409,
-                f"Cannot add {workers} workers: the fleet allows at most {self._registry.maximum}. "
+                f"Cannot add {workers} workers: the fleet allows at most {self.registry.maximum}. "
                 "Join with fewer, or restart the fleet with a larger --workers.",
             )
         host = host or "unnamed"
-        self._registry.machine_groups.setdefault(host, group)
-        members = self._registry.admit(workers, host)
+        self.registry.machine_groups.setdefault(host, group)
+        members = self.registry.admit(workers, host)
         return {
             "names": [member.name for member in members],
             "groups": [member.group for member in members],
-            **self._join_config(),
+            **self.join_config(),
         }
-
-    def on_heartbeat(self, running: dict[str, bool]) -> Reply:
-        self._registry.record_heartbeat(running)
-        return {"seconds": self._registry.timing.timeouts.heartbeat_seconds}
-
-    def on_metrics(self, name: str, first: int, rows: list[Reply]) -> Reply:
-        return {"next": self._registry.add_metrics(name, first, rows)}
 
     def on_exited(
         self, name: str, code: int, error: Text = "", host: str = "", agent: str = ""
     ) -> Reply:
-        member = self._registry.get(name)
+        member = self.registry.get(name)
         if member is None or not member.host or host not in ("", member.host):
             raise UsageError("Only exits of remote workers can be reported.")
         if error:
-            self._registry.events.put(name, {"kind": "repeated_error", "error": error})
+            self.registry.events.put(name, {"kind": "repeated_error", "error": error})
         # This exit may end the run, whose result must then wait for the agent.
         with self._informed:
-            self._registry.record_exit(name, code)
+            self.registry.record_exit(name, code)
             is_unasked = code == 0 and member.leave_requested_at is None
-            has_completed = self._registry.state.finished or is_unasked
+            has_completed = self.registry.state.finished or is_unasked
             if has_completed and agent:
                 self._uninformed.add(agent)
         rejoin = member.rebalancing or (
-            code == DIVERGED and self._registry.another_group_trains(member)
+            code == DIVERGED and self.registry.another_group_trains(member)
         )
         return {
-            "rejoin": rejoin and not self._registry.state.stopping,
+            "rejoin": rejoin and not self.registry.state.stopping,
             "has_completed": has_completed,
         }
 
@@ -226,7 +205,7 @@ class ControlHandlers:
         self, names: list[str], host: str = "", agent: str = "", copy: Reply = _NO_COPY
     ) -> Reply:
         """Tell an agent what to do. One that could take over says what it has a ``copy`` of."""
-        registry = self._registry
+        registry = self.registry
         kill, end = registry.remote_orders(names, host)
         reply: Reply = {"kill": kill, "end": end, "stopping": registry.state.stopping}
         reply |= {"launch": self.launch, "hand_over": registry.state.is_handing_over}
@@ -237,7 +216,7 @@ class ControlHandlers:
         )
         reply |= {"fleet": registry.state.fleet, "seconds": seconds}
         if registry.state.final_step is not None:
-            reply["valid_seconds"] = self._count_valid_seconds()
+            reply["valid_seconds"] = self.count_valid_seconds()
         if copy:
             self.standby_polled_at = time.monotonic()
             reply["table"] = registry.describe(copy["version"])
@@ -245,7 +224,7 @@ class ControlHandlers:
         return reply | {"exit_code": self._exit_code}
 
     def _live(self, name: str) -> str:
-        if not self._registry.is_alive(name):
+        if not self.registry.is_alive(name):
             raise HttpError(409, f"No worker named {name!r} is alive in this run.")
         return name
 
@@ -279,7 +258,7 @@ class ControlServer(HttpServer):
             denied_status=401,
         )
         # Notice silent machines also while the supervisor's loop transfers files.
-        self.service_actions = handlers.update_quorums
+        self.service_actions = handlers.registry.quorums.update
 
 
 def _check_versions(versions: Reply) -> None:
