@@ -90,7 +90,6 @@ class EvaluationRounds:
             self._scored = set(indices)
         self._place = names.index(self._workers.name)
         self._size = len(names)
-        kept = [
+        return [
             v for i, v in zip(indices, values, strict=True) if i is not None or not drop_repeats
         ]
-        return kept

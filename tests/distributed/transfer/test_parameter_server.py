@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -61,8 +62,10 @@ def server() -> Iterator[WeightServer]:
     server.close()
 
 
-def connect(server: WeightServer | FaultyServer) -> ParameterServerConnection:
-    return ParameterServerConnection(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
+def connect(server: WeightServer | FaultyServer) -> closing[ParameterServerConnection]:
+    return closing(
+        ParameterServerConnection(server.address, TOKEN, wire="fp32", idle_seconds=IDLE_SECONDS)
+    )
 
 
 @pytest.mark.slow

@@ -208,12 +208,6 @@ class ParameterServerConnection:
             self.socket += socket_bytes_or_zero(connection.socket)
             connection.close()
 
-    def __enter__(self) -> ParameterServerConnection:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
     def _retry(self, request: Callable[[Connection], T]) -> T:
         """Retry after a broken connection, but not after an idle timeout."""
         for failures in range(1, _TRIES + 1):
