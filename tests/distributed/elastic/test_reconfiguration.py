@@ -262,9 +262,9 @@ def request(name: str, lineage: str, active: str) -> QuorumRequest:
 def rendezvous(*answered: QuorumRequest) -> Rendezvous:
     """Fake w0's rendezvous, with w1 as its peer and a fixed quorum."""
     fake = SimpleNamespace(
-        _link=SimpleNamespace(joins=lambda: 1),
+        link=SimpleNamespace(joins=lambda: 1),
         timing=ElasticTimeouts(),
-        _coordinator=SimpleNamespace(request_quorum=lambda *_, **__: {b.name: b for b in answered}),
+        coordinator=SimpleNamespace(request_quorum=lambda *_, **__: {b.name: b for b in answered}),
         required_workers=1,
         _members={"w0": None, "w1": None},
         membership=Membership(names=("w0", "w1"), ranks=(0,), token="duo"),
