@@ -357,9 +357,7 @@ def test_validation_noise_and_noise_scale_get_their_tables(
     noise = CurveNoise(curve="sgd", common=0.123, between=0.04, samples=386, searches=10)
     more = replace(study, curve_noise=(noise,))
     assert tabulate_validation_noise(more).rows == [["sgd", "386", "0.12", "0.04", "10"]]
-    scale = NoiseScale(
-        value=30.0, interval=ConfidenceInterval(20.0, 44.0), bins=(), measurements=40
-    )
+    scale = NoiseScale(value=30.0, interval=ConfidenceInterval(20.0, 44.0), measurements=40)
     text = write_study_report(more, tmp_path, noise_scales={"sgd": scale}).read_text()
     assert 'id="validation"' in text and 'id="noise-scale"' in text
     assert "within a factor of 10" in text

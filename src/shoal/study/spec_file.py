@@ -110,7 +110,7 @@ def format_toml(values: Mapping[str, object]) -> str:
 
 def format_toml_value(value: object) -> str:
     if isinstance(value, Mapping):
-        pairs = (f"{json.dumps(str(k))} = {format_toml_value(v)}" for k, v in value.items())
+        pairs = (f"{format_toml_value(str(k))} = {format_toml_value(v)}" for k, v in value.items())
         return "{" + ", ".join(pairs) + "}"
     if isinstance(value, list | tuple):
         return "[" + ", ".join(map(format_toml_value, value)) + "]"

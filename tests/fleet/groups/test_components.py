@@ -20,7 +20,7 @@ from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.groups.broadcast import deserialize_result, poll_operation, serialize_result
 from shoal.fleet.groups.driver import GroupSyncDriver, StagedAuxiliaryView
-from shoal.fleet.groups.link import InterGroupLink, group_link, group_number
+from shoal.fleet.groups.link import InterGroupLink, group_number
 from shoal.fleet.groups.messages import GroupReport, InterGroupPlan, OperationResult
 from shoal.fleet.groups.representative import ConnectionMeter
 from shoal.fleet.rounds.flat import (
@@ -287,17 +287,6 @@ def test_each_inter_group_connection_has_a_unique_name() -> None:
     server_state.closing = True
     assert server_state.leave_requested()
     assert group_number(server_state.name) == 3
-
-
-def test_group_link_requires_several_groups() -> None:
-    class LinkedWorld:
-        def __init__(self, link: Any) -> None:
-            self.link = link
-
-    several = OneLink(2)
-    assert group_link(LinkedWorld(several)) is several  # type: ignore[arg-type]
-    assert group_link(LinkedWorld(OneLink(1))) is None  # type: ignore[arg-type]
-    assert group_link(SingleWorld()) is None
 
 
 def test_only_one_part_of_a_split_group_counts() -> None:

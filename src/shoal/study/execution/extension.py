@@ -82,4 +82,4 @@ class FinishedSearches:
     @cached_property
     def _tables(self) -> StudyTables:
         """Read the tables once. Rows written later are missed and simply measured again."""
-        return read_study(self._directory.path, with_samples=False)
+        return read_study(self._directory.path)

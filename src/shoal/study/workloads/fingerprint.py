@@ -212,7 +212,8 @@ def _is_library_code(code: object) -> bool:
 
 def _defines_workloads(package: str) -> bool:
     """Detect the user's own project, installed with pip, by its use of shoal's workload API."""
-    api = ("shoal", "shoal.study", "shoal.study.workloads.workload")
+    api = ["shoal", "shoal.study", "shoal.study.workloads.workload"]
+    api.append("shoal.workloads.study_workload")  # its released path
     return package not in ("shoal", "torch") and any(
         vars(value).get("__name__" if type(value) is ModuleType else "__module__") in api
         for name, module in list(sys.modules.items())
