@@ -133,7 +133,7 @@ def test_killed_worker_is_replaced_and_its_children_die(run, tmp_path):
     child = int((tmp_path / "child-w1").read_text())
     stop(one.pids()["w1"])
     one.until_at_work("w0", "w2")  # a new name
-    assert not is_running(child)
+    until(lambda: not is_running(child), "the child's end")  # It must be scheduled to die.
     assert [row["worker"] for row in one.events("respawn")] == ["w1"]
     assert one.events("through")[-1]["trained"]  # w0 is alive: w2 has to wait for its state
     # After all are killed, the replacements start together without a peer to heal from.
