@@ -490,7 +490,7 @@ def run_sampler(
 
     It first repeats the ``missed`` epochs before this one.
     """
-    sampler = settings.epoch_sampler()
+    sampler: Any = settings.epoch_sampler()
     if isinstance(sampler, RandomSampler) and len(sampler) >= _ENDLESS_DRAWS:
         raise UsageError(
             f"The sampler draws {len(sampler):,} indices in an epoch, and shoal holds them all in memory. "

@@ -1,5 +1,7 @@
 """Learning-rate scaling rules (functions of the global batch) and schedules (of progress)."""
 
+# pyright: reportUnusedImport=false
+
 from typing import TYPE_CHECKING
 
 from shoal._support.lazy import export_lazily

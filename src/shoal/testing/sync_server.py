@@ -70,8 +70,9 @@ class _ParameterServerWorker(FleetWorker):
             transport=self._transport,
             wire="full",
         )
+        store: Any = _EmptyStore()
         client = ParameterServerClient(
-            rounds, self._transport, _EmptyStore(), name, self._world.secret, idle_seconds=10.0
+            rounds, self._transport, store, name, self._world.secret, idle_seconds=10.0
         )
         exchange = self._begin_sync(rounds, client)
         rounds.admit(exchange, exchange.joiners, is_new=True)

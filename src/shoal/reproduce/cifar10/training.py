@@ -212,4 +212,4 @@ def train_search(experiment: Settings, settings: Settings, work: Path) -> dict[s
     run_study(spec, work / "study", confirm_seeds=experiment["confirm_seeds"])
     analysis = analyze(spec, work / "study").analysis
     (row,) = analysis.main.rows
-    return asdict(row) | {"is_at_edge": bool(analysis.exit_status)}
+    return asdict(row) | {"is_at_edge": bool(analysis.main.at_boundary)}

@@ -269,7 +269,7 @@ class ImportReport:
     values: int
     problems: Sequence[ImportProblem]
 
-    def to_dict(self) -> dict[str, object]:
+    def to_dict(self) -> dict[str, Any]:
         return vars(self) | {"problems": [problem._asdict() for problem in self.problems]}
 
 
