@@ -490,8 +490,8 @@ def run_sampler(
 
     It first repeats the ``missed`` epochs before this one.
     """
-    sampler: Any = settings.epoch_sampler()
-    if isinstance(sampler, RandomSampler) and len(sampler) >= _ENDLESS_DRAWS:
+    sampler = settings.epoch_sampler()
+    if issubclass(type(sampler), RandomSampler) and len(sampler) >= _ENDLESS_DRAWS:
         raise UsageError(
             f"The sampler draws {len(sampler):,} indices in an epoch, and shoal holds them all in memory. "
             "Give it num_samples=len(dataset), and loop over fleet.steps, which starts new epochs."
