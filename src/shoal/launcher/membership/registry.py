@@ -822,6 +822,7 @@ class WorkerRegistry:
                 "trained_workers": sum(m.is_training for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
                 "stopping": self.state.stopping,
+                "turned_back": self.is_unneeded(name),  # for worker_main.py
                 "mark_step": self.timing.report_triggers[0],
                 "mark_samples": self.timing.report_triggers[1],
                 "group": group or 0,
