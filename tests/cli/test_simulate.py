@@ -9,6 +9,7 @@ import typer
 
 from shoal.cli import simulate
 from shoal.errors import UsageError
+from shoal.study.simulation import checkpoint
 from shoal.study.simulation.config import parse_recipe, read_recipe
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -221,3 +222,24 @@ def test_loose_values_of_released_recipes_are_accepted():
     (setup,) = parse_recipe(values).setups.values()
     assert (setup.slowdowns, setup.pace.jitter, setup.events[0].at_samples) == ({0: 2.5}, 0, 20.5)
     assert setup.resolved_network.name(0, 1) == "intra"
+
+
+@pytest.mark.slow
+def test_the_same_command_resumes_and_then_removes_its_checkpoints(recipe, tmp_path, monkeypatch):
+    def run(out):
+        return json.loads(invoke([str(recipe), "--out", str(tmp_path / out), "--json"])[1])["runs"]
+
+    def save_and_stop(self, scheduler):
+        save(self, scheduler)
+        used.append((scheduler.rule.name, scheduler.cluster.leases.used))
+        if [name for name, _ in used].count("local_sgd") == 3:
+            raise OSError("interrupted")
+
+    expected, used, save = run("whole"), [], checkpoint.SimulationCheckpoint.save_if_due
+    monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
+    monkeypatch.setattr(checkpoint.SimulationCheckpoint, "save_if_due", save_and_stop)
+    assert invoke([str(recipe), "--out", str(tmp_path / "out")])[0] == 1
+    assert len(list(tmp_path.glob("out/*.pt"))) == 2
+    assert run("out") == expected
+    assert len(used) == len(set(used))
+    assert not list(tmp_path.glob("out/*.pt"))

@@ -36,6 +36,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     from shoal.launcher.rundir import check_writable
     from shoal.report.html import require_packages
     from shoal.study.pages.simulation import summarize_simulation, write_simulation
+    from shoal.study.simulation.checkpoint import SimulationCheckpoint
     from shoal.study.simulation.config import read_recipe
     from shoal.study.simulation.simulate import simulate as simulated
 
@@ -49,11 +50,13 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     try:
         for name, setup in recipe.setups.items():
             echo(f"simulating {name} ...", err=True)
-            found[name] = simulated(setup)
+            found[name] = simulated(setup, directory)
             found[name].settings = dict(recipe.settings[name])
     finally:
         torch.set_num_threads(threads)
     report = write_simulation(recipe.name, found, directory)
+    for setup in recipe.setups.values():
+        SimulationCheckpoint(directory, setup).path.unlink(missing_ok=True)
     runs = {name: record.to_dict() for name, record in found.items()}
     document = {"name": recipe.name, "simulated": True, "report": str(report), "runs": runs}
     lines = [f"{name}: {summary}" for name, summary in summarize_simulation(found).items()]

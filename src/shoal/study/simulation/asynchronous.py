@@ -24,7 +24,6 @@ from shoal.study.simulation.cluster import (
 )
 from shoal.study.simulation.config import ClusterEvent
 from shoal.study.simulation.network import cost_messages, schedule_transfers
-from shoal.study.simulation.record import SimulatedRun
 from shoal.study.simulation.training import WorkerSteps
 from shoal.sync.asynchronous import AsyncExchange, sync_with_server
 from shoal.sync.base import Outcome, Signals
@@ -81,13 +80,10 @@ class AsyncScheduler(Scheduler):
     def _sync(self, row: int) -> None:
         """Run the rule for a worker that has reached its sync point."""
 
-    def run(self) -> SimulatedRun:
-        """Run until the sample budget is used, no workers remain, or all have diverged."""
-        for member in self.cluster.members:
-            self._schedule_next(member)
-        return super().run()
-
     def _advance(self) -> None:
+        if not self.scheduled:  # Nothing has started yet.
+            for member in self.cluster.members:
+                self._schedule_next(member)
         self.time, (number, scheduled) = self._queue.take()
         row = self.cluster.rank(number)
         if row is not None and self.scheduled[number] is scheduled:
@@ -379,6 +375,7 @@ class AsyncLeaderScheduler(AsyncScheduler):
             self._send(source, member.number, size)
             cost = cost_messages(cluster.links.network, [(source, member.number, size)])
             arrival = cluster.links.carry(cost, arrival) + cost.seconds
+        signals = replace(signals, judge=None)  # It depends on the row, which may change.
         self._fetches[member.number] = SimulatedFetch(view, sources, arrival, signals)
 
     @property

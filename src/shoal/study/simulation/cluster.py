@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -81,12 +81,9 @@ class SimulatedCluster:
     """Workers, their models, the network and the sampler. Member i owns row i of the stack."""
 
     def __init__(self, setup: SimulationConfig) -> None:
-        self.setup = setup
         workload = setup.workload
-        model = workload.build(setup.seed)
-        self.stack = ReplicaStack(model, setup.optimizer, setup.capacity)
-        self.training = self._training()
-        self.judge = ReplicaEvaluator(setup, self.stack)
+        self.stack = ReplicaStack(workload.build(setup.seed), setup.optimizer, setup.capacity)
+        self.attach(setup)
         self.links = NetworkState(setup.resolved_network)
         samples = workload.samples("train")
         if setup.shards == "fixed":
@@ -101,12 +98,22 @@ class SimulatedCluster:
         self.record = SimulatedRun(settings={}, engine=self.training.name, target=setup.target)
         self.members: list[SimulatedWorker] = []
         self._events = list(setup.events)
-        self.factor = None if setup.schedule is None else setup.schedule.resolve(setup.samples)
         groups = even_groups(setup.workers, setup.group_count)
         for rank in range(setup.workers):
             seed = setup.seed + rank if setup.different_starts else setup.seed
             self.stack.load_model(rank, workload.build(seed))
             self._add_worker(groups[rank], 0.0)
+
+    def attach(self, setup: SimulationConfig) -> None:
+        """Create the parts that hold the user's code. They have no state, and are not pickled."""
+        self.setup = setup
+        self.training = self._training()
+        self.judge = ReplicaEvaluator(setup, self.stack)
+        self.factor = None if setup.schedule is None else setup.schedule.resolve(setup.samples)
+
+    def __getstate__(self) -> dict[str, Any]:
+        attached = ("setup", "training", "judge", "factor")
+        return {name: value for name, value in vars(self).items() if name not in attached}
 
     def _training(self) -> EagerTrainer | VectorizedTrainer:
         setup = self.setup
@@ -342,13 +349,16 @@ class Scheduler(ABC):
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster = cluster
-        self.rule = cluster.setup.rule
         initial = cluster.exchange()
         self.state: Any = self.rule.init(cluster.x, initial, cluster.stack.shapes)
         # All workers know the initial state, so its traffic is not counted.
         self.exchange = cluster.exchange()
         self.exchange.adopt(initial)
         self._next_evaluation = cluster.setup.evaluation_samples
+
+    @property
+    def rule(self) -> SyncRule[Any]:
+        return self.cluster.setup.rule
 
     @abstractmethod
     def _advance(self) -> None:
@@ -362,13 +372,14 @@ class Scheduler(ABC):
         """Return the rule's center variable ``[1, d]``, if the workers share one."""
         return None
 
-    def run(self) -> SimulatedRun:
+    def run(self, after_sync: Callable[[Scheduler], None] = lambda _: None) -> SimulatedRun:
         """Run until the sample budget is used, no workers remain, or all have diverged."""
         cluster = self.cluster
         record = cluster.record
         try:
             while not cluster.is_over:
                 self._advance()
+                after_sync(self)
         except DivergedError as error:
             record.ended = "diverged"
             record.notes.append(str(error))

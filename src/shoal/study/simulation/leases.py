@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Literal
 
 import numpy as np
@@ -44,7 +44,7 @@ class SharedSampler:
         self._samples = samples
         self._block = block
         self._discards = lost == "discard"
-        self._order = lru_cache(4)(lambda epoch: Order(n=samples, seed=seed, epoch=epoch))
+        self._order = partial(_shuffle_epoch, samples, seed)
         self._never_leased = 0  # the lowest such position
         self._leases: defaultdict[int, list[Span]] = defaultdict(list)
         self._draws: defaultdict[int, list[list[Span]]] = defaultdict(list)  # since the last round
@@ -146,6 +146,11 @@ class ShardedSampler(SharedSampler):
             return shard_order(size=size, seed=self._seed, worker=worker, epoch=epoch)
 
         return shard + self._workers * _look_up(positions, size, order), positions // size
+
+
+@lru_cache(4)
+def _shuffle_epoch(samples: int, seed: int, epoch: int) -> Order:
+    return Order(n=samples, seed=seed, epoch=epoch)
 
 
 def _look_up(positions: Indices, size: int, order: Callable[[int], Order]) -> Indices:

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import torch
+
+from shoal.study.engines.eager import seed_step
 from shoal.study.simulation.asynchronous import AsyncLeaderScheduler, ParameterServerScheduler
+from shoal.study.simulation.checkpoint import SimulationCheckpoint
 from shoal.study.simulation.cluster import Scheduler, SimulatedCluster
 from shoal.study.simulation.config import SimulationConfig
 from shoal.study.simulation.record import SimulatedRun
@@ -11,13 +17,23 @@ from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.conflicts import check_features, list_features
 
 
-def simulate(setup: SimulationConfig) -> SimulatedRun:
+def simulate(setup: SimulationConfig, checkpoints: Path | str | None = None) -> SimulatedRun:
     """Run a simulation. On one machine, the same configuration gives bit-identical results.
+
+    Args:
+        checkpoints: A directory in which the simulation saves itself every minute, and from which
+            it resumes. The file stays until you delete it. It is a pickle, so it must be trusted.
+            A generator that the model or dataset holds itself is not saved.
 
     Raises:
         UsageError: The rule does not support the trigger, or the model cannot be stacked.
     """
-    return run_cluster(SimulatedCluster(setup))
+    with seed_step(setup.seed, 0, torch.device("cpu")):  # for dropout on tensor data
+        if checkpoints is None:
+            return run_cluster(SimulatedCluster(setup))
+        checkpoint = SimulationCheckpoint(Path(checkpoints), setup)
+        scheduler = checkpoint.load() or create_scheduler(SimulatedCluster(setup))
+        return scheduler.run(checkpoint.save_if_due)
 
 
 def run_cluster(cluster: SimulatedCluster) -> SimulatedRun:

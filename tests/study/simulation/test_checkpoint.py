@@ -1,0 +1,117 @@
+"""An interrupted simulation continues from its checkpoint, bit for bit."""
+
+import itertools
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+
+from shoal.errors import UsageError
+from shoal.scaling import schedules
+from shoal.study.simulation import checkpoint
+from shoal.study.simulation.config import ClusterEvent
+from shoal.study.simulation.faults import WorkerFault
+from shoal.study.simulation.simulate import simulate
+from shoal.study.simulation.training import OptimizerConfig
+from shoal.sync import Leader, LeaderGated, LocalSGD, SparseLoCo
+from tests.study.simulation.test_simulate import RUNS
+from tests.study.simulation.tiny_simulation import setup, tiny
+
+EVENTS = (
+    ClusterEvent(kind="kill", at_samples=150),
+    ClusterEvent(kind="join", at_samples=300, workers=2),
+)
+CASES = RUNS | {
+    "sparse": (SparseLoCo(sync_every=4, overlap=True), {}),
+    "gated": (LeaderGated(sync_every=4), {"faults": {1: (WorkerFault(kind="noise"),)}}),
+    "shards": (LocalSGD(sync_every=4), {"shards": "fixed", "wire": "bf16"}),
+    "adamw": (Leader(sync_every=4), {"optimizer": OptimizerConfig(kind="adamw", lr=0.01)}),
+    "rmsprop": (Leader(sync_every=4), {"optimizer": OptimizerConfig(kind="rmsprop", lr=0.01)}),
+    "schedule": (Leader(sync_every=4), {"schedule": schedules.cosine()}),
+}
+
+
+@pytest.fixture
+def interrupted(tmp_path, monkeypatch):
+    """Return a function that simulates with about five interruptions, and the sync points it ran."""
+    monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
+    save = checkpoint.SimulationCheckpoint.save_if_due
+
+    def run(create):
+        points = []
+        stops = list(range(1, create().samples, create().samples // 5))
+
+        def save_and_stop(self, scheduler):
+            points.append(scheduler.cluster.leases.used)
+            if stops and points[-1] >= stops[0]:
+                stops.pop(0)
+                save(self, scheduler)
+                raise KeyboardInterrupt
+
+        monkeypatch.setattr(checkpoint.SimulationCheckpoint, "save_if_due", save_and_stop)
+        for attempt in itertools.count():
+            torch.manual_seed(attempt)
+            try:
+                return simulate(create(), tmp_path), points, attempt
+            except KeyboardInterrupt:
+                pass
+
+    return run
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_every_rule_resumes_through_kills_and_joins(interrupted, name):
+    rule, changes = CASES[name]
+
+    def create():
+        return setup(rule, samples=800, events=EVENTS, **changes)
+
+    record, points, interruptions = interrupted(create)
+    assert record.to_dict() == simulate(create()).to_dict()
+    assert interruptions >= 1 and points == sorted(points)
+
+
+@pytest.mark.parametrize("micro_batch", [None, 4])
+def test_dropout_and_batch_norm_resume(interrupted, micro_batch):
+    def model():
+        return nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3))
+
+    def create():
+        workload = replace(tiny(), model=model, micro_batch=micro_batch)
+        return replace(setup(Leader(sync_every=4), samples=400), workload=workload)
+
+    record, points, interruptions = interrupted(create)
+    assert record.to_dict() == simulate(create()).to_dict()
+    assert interruptions == 5 and points == sorted(points)
+
+
+def test_other_settings_neither_use_nor_replace_a_checkpoint(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
+    first = setup(Leader(sync_every=4), samples=128)
+    x, y = first.workload.train
+    others = [
+        replace(first, seed=1),
+        replace(first, rule=Leader(sync_every=4, pull=0.5)),
+        replace(first, optimizer=OptimizerConfig(lr=0.01, options={"dampening": 0.0})),
+        replace(first, workload=replace(first.workload, train=(2 * x, y))),
+    ]
+    for one in (first, *others):
+        assert simulate(one, tmp_path).to_dict() == simulate(one).to_dict()
+    assert len(list(tmp_path.iterdir())) == 5
+
+
+def test_a_damaged_checkpoint_is_refused_and_kept(tmp_path):
+    config = setup(Leader(sync_every=4))
+    path = checkpoint.SimulationCheckpoint(tmp_path, config).path
+    path.write_bytes(b"damaged")
+    with pytest.raises(UsageError, match="Delete it"):
+        simulate(config, tmp_path)
+    assert path.exists()
+
+
+def test_a_simulation_that_cannot_save_warns_once_and_finishes(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
+    (tmp_path / "file").touch()
+    assert simulate(setup(Leader(sync_every=4)), tmp_path / "file").ended == "finished"
+    assert caplog.text.count("Cannot write") == 1
