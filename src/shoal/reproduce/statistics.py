@@ -34,6 +34,27 @@ def estimate(values: Sequence[float] | Array) -> Estimate:
     return Estimate(float(np.mean(values)), float(error))
 
 
+def estimate_interval(*samples: Sequence[float] | Array) -> list[float]:
+    """Return the 95% interval for the sum of independent samples' means, by Welch's t distribution.
+
+    A sample of one value, or a missing value, gives NaN.
+
+    Example:
+        >>> [round(end, 2) for end in estimate_interval([1.0, 2.0, 3.0])]
+        [-0.48, 4.48]
+    """
+    from scipy.stats import t as student
+
+    means, errors = np.array([estimate(values) for values in samples]).T
+    counts = np.array([len(values) for values in samples])
+    if counts.min() < 2:
+        return [np.nan, np.nan]
+    variance = np.sum(errors**2)
+    freedom = variance**2 / np.sum(errors**4 / (counts - 1)) if variance else 1
+    half = student.ppf(0.975, freedom) * np.sqrt(variance)
+    return [float(means.sum() - half), float(means.sum() + half)]
+
+
 def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str | None:
     """Format values as "mean (standard error)", or return None if none is a number.
 

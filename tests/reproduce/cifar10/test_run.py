@@ -4,17 +4,22 @@ import json
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
+from scipy.stats import ttest_ind
 
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.cifar10 import criteria, training
+from shoal.reproduce.cifar10.run import _TRAINERS
 from shoal.reproduce.paper import load_paper, merge
+from shoal.reproduce.result import describe_environment
 from shoal.study.recipes.smoke_data import write_smoke_data
-from tests.reproduce.support import run, select
+from tests.reproduce.support import run, select, shown
 
 PAPER = load_paper("cifar10")
 TABLES = {experiment.name: experiment.settings for experiment in PAPER.experiments}
+STORED = Path(__file__).parents[3] / "results" / "cifar10"
 SPEEDUPS = ("leader-16-center", "leader-16-mean")
 NARROW = {"settings": {"workload_parameters": {"verify": False, "width": 2, "holdout": 16}}}
 SIMULATED = {
@@ -35,25 +40,31 @@ REDUCED = {
         "events": [{"at_samples": 64, "join": 1}, {"at_samples": 128, "kill": 1, "name": "w0"}],
         "settings": {"epochs": 2, "local_batch": 4},
     },
-    "statistics": merge(SIMULATED, {"seeds": [1], "settings": SHORT_RULE}),
     "dynamic-resnet8": {
         "workers": [2, 8],
         "grow_at_samples": 304,
         "seeds": [1],
-        "tuning": {"epochs": 1},
         "settings": {"epochs": 2, "local_batch": 16},
     },
     "batch-size": {
-        "confirm_seeds": 1,
+        "searches": {"2048": {"confirm_seeds": 2, "budget": {"trials": 2, "max_steps": 8}}},
         "settings": {
             "workload_parameters": {"val_samples": 16},
-            "global_batches": [2, 4, 8],
+            "confirm_seeds": 2,
             "goals": [{"metric": "val/cross_entropy_error", "value": 2.32}],
-            "budget": {"trials": 2, "max_steps": 8},
+            "budget": {"max_steps": 8},
         },
     },
     "leader-4": LEADER,
-    "leader-16": merge(LEADER, {"methods": {"leader": {"rule": {"global_sync_every": 4}}}}),
+    "leader-16": merge(
+        LEADER,
+        {
+            "methods": {
+                "leader": {"rule": {"global_sync_every": 4}},
+                "single": {"samples": 64, "timing": {"samples": 64}, "tuning": {"samples": 64}},
+            }
+        },
+    ),
 }
 
 
@@ -65,8 +76,11 @@ def reproduce(tmp_path, monkeypatch):
 
     def reproduce(name, data=tmp_path / "data", **changes):
         paper = select("cifar10", {name: merge(NARROW, REDUCED[name], changes)})
+        if searches := paper.experiments[0].settings.get("searches"):
+            paper.experiments[0].settings["searches"] = {"2": searches["8"], "4": searches["2048"]}
         return run(paper, tmp_path / "out", data=data)
 
+    reproduce.out = tmp_path / "out"
     return reproduce
 
 
@@ -74,7 +88,6 @@ def reproduce(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "name",
     [
-        "statistics",
         "dynamic-resnet8",
         "leader-4",
         pytest.param("leader-16", marks=pytest.mark.nightly),
@@ -102,17 +115,32 @@ def test_verdicts_follow_from_the_stored_runs_alone(reproduce, name, tmp_path):
 def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monkeypatch, tmp_path):
     simulate, calls = training.simulate, []
 
-    def interrupt_second(setup):
-        calls.append(setup.rule.statistics_policy)
+    def interrupt_second(setup, checkpoints):
+        calls.append((setup.rule.name, checkpoints.name))
         if len(calls) == 2:
             raise KeyboardInterrupt
-        return simulate(setup)
+        return simulate(setup, checkpoints)
 
     monkeypatch.setattr(training, "simulate", interrupt_second)
-    with pytest.raises(ResumableStop, match="1 of at least 2 runs"):
-        reproduce("statistics")
-    reproduce("statistics")
-    assert calls == ["own", "recompute", "recompute"]
+    with pytest.raises(ResumableStop, match="1 of at least 12 runs"):
+        reproduce("leader-4", seeds=[1])
+    reproduce("leader-4", seeds=[1])
+    assert len(calls) == 13 and len(set(calls)) == 12 and calls[1] == calls[2]
+
+
+@pytest.mark.slow
+def test_a_rate_at_the_edge_of_its_grid_withholds_the_claims(reproduce, monkeypatch):
+    def train(table, settings, work):
+        error = {"linear": 30.0, "dynamic": 20.0}[settings["scaling"]["name"]]
+        return {"curves": {"val": [(1, error)]}, "test_error": error, "spike": error}
+
+    monkeypatch.setitem(_TRAINERS, "dynamic", train)
+    inside = reproduce("dynamic-resnet8", seeds=[1, 2])
+    assert {claim.verdict for claim in inside.claims if "resnet8" in claim.id} == {"shown"}
+    shutil.rmtree(reproduce.out)
+    at_edge = reproduce("dynamic-resnet8", seeds=[1, 2], tuned={"static": 0.4})
+    assert {claim.verdict for claim in at_edge.claims if "resnet8" in claim.id} == {"not shown"}
+    assert any("static is at the edge" in caveat for caveat in at_edge.caveats)
 
 
 @pytest.mark.slow
@@ -144,13 +172,22 @@ def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, m
 
 @pytest.mark.slow
 def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
-    stored = Path(__file__).parents[3] / "results" / "cifar10"
-    out = shutil.copytree(stored, tmp_path / "out", ignore=shutil.ignore_patterns("work"))
+    out = shutil.copytree(STORED, tmp_path / "out", ignore=shutil.ignore_patterns("work"))
     result = run(PAPER, out)
     assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
     others = {claim.id: claim.verdict for claim in result.claims if claim.verdict != "shown"}
     documented = ("leader-16-center", "leader-4-tie", "dynamic-fcn-linear", "dynamic-ssd-linear")
     assert others == dict.fromkeys(documented, "not shown")
+
+
+def test_every_stored_run_comes_from_the_command():
+    """A run that other code made says so in its environment, as those with `kernels` did."""
+    paths = sorted(STORED.glob("*/*.json"))
+    assert paths
+    for path in paths:
+        stored = json.loads(path.read_text())
+        assert stored["settings"] == TABLES[path.parent.name], path
+        assert stored["values"]["environment"].keys() == describe_environment().keys(), path
 
 
 def test_a_resumed_run_still_kills_its_first_worker():
@@ -179,10 +216,11 @@ def test_a_rate_whose_double_collapses_is_rejected(errors, rate):
     [
         ((160, 161, 162), [True, True]),
         ((120, 121, 122), [False, True]),
-        ((99, 400, 400), [False, False]),
+        ((140, 160, 180), [False, True]),
+        ((105, 400, 400), [False, False]),
     ],
 )
-def test_a_speedup_must_hold_in_every_seed(easgd_steps, verdicts):
+def test_a_speedup_is_judged_by_its_interval(easgd_steps, verdicts):
     def run(steps):
         curve = [(steps, 40.0), (500, 38.0)]
         return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
@@ -201,3 +239,43 @@ def test_a_speedup_over_a_baseline_that_misses_the_level_is_a_lower_bound():
     for id in SPEEDUPS:
         claim = PAPER.claims[id].judge({"leader": [run(40.0)] * 3, "easgd": [run(41.0)] * 3})
         assert claim.value["speedup_at_least"] == pytest.approx(2)
+
+
+@pytest.mark.parametrize("curve", [[], [(100, 30.0)]])
+def test_a_diverged_run_does_not_count_with_its_last_good_value(curve):
+    def run(curve, **more):
+        curves = {"mean": curve, "center": curve}
+        return {"curves": curves, "step_seconds": {"1 Gbit/s": 0.02}, **more}
+
+    fast, slow, diverged = run([(100, 30.0)]), run([(900, 30.0)]), run(curve, ended="diverged")
+    for id in ("leader-4-tie", *SPEEDUPS):
+        assert shown(PAPER, id, {"leader": [fast] * 3, "easgd": [slow] * 3})
+        assert not shown(PAPER, id, {"leader": [fast, fast, diverged], "easgd": [slow] * 3})
+        assert not shown(PAPER, id, {"leader": [fast] * 3, "easgd": [slow, slow, diverged]})
+
+
+@pytest.mark.parametrize(
+    ("losses", "is_shown"),
+    [([0.7, 0.72, 0.74], True), ([0.44, 0.72, 1.0], False), ([0.0], False)],
+)
+def test_a_difference_is_judged_by_its_interval(losses, is_shown):
+    runs = {"dynamic": [{"test_error": 20 + loss} for loss in losses]}
+    runs["static"] = [{"test_error": 20}] * len(losses)
+    assert shown(PAPER, "dynamic-resnet8-static", runs) == is_shown
+
+
+def test_batch_sizes_are_judged_on_the_fresh_seeds():
+    def judge(small, large):
+        searches = [
+            {"global_batch": 128, "steps": 374, "steps_of_seeds": small},
+            {"global_batch": 512, "steps": 260, "steps_of_seeds": large},
+        ]
+        return PAPER.claims["batch-size-curve"].judge({"nesterov": searches})
+
+    small, large = [447, 537, 537, 644], [181, 217, 260]
+    claim = judge(small, large)
+    welch = ttest_ind(np.log(large), np.log(small), equal_var=False).confidence_interval()
+    assert claim.value["interval"] == pytest.approx(np.array(welch) / np.log(4))
+    assert claim.verdict == "not shown"
+    assert judge(small, small).verdict == "shown"
+    assert judge(small, [*small, None]).verdict == judge(small, []).verdict == "not shown"

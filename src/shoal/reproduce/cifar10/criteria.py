@@ -1,6 +1,7 @@
 """What the claims of ``shoal reproduce cifar10`` measure, fixed before the runs.
 
-Errors are in percent. A curve is a list of (steps per worker, error) points.
+Errors are in percent. A curve is a list of (steps per worker, error) points. An interval covers 95%,
+so one seed has none and shows nothing.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ import numpy as np
 
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Measurement
-from shoal.reproduce.runs import Runs, describe_difference, measure_slopes
-from shoal.reproduce.statistics import Array, estimate
+from shoal.reproduce.runs import Runs, collect
+from shoal.reproduce.statistics import Array, estimate_interval
 
 LEVELS = (45.0, 40.0, 35.0)
 JUDGED_LINK = "1 Gbit/s"
@@ -41,16 +42,23 @@ def steps_to_error(curve: Sequence[Sequence[float]], level: float) -> float | No
     return None
 
 
+def is_at_edge(rate: float, tried: Sequence[float]) -> bool:
+    """Return whether a rate is less than a factor of 2 from the ends of those that were tried."""
+    return not 2 * min(tried) <= rate <= max(tried) / 2
+
+
+def has_finished(run: JobResult) -> bool:
+    return run.get("ended", "finished") == "finished"
+
+
 def final_errors(runs: Sequence[JobResult], model: str) -> Array:
-    """Return each run's last error of an output model."""
-    return np.array([run["curves"][model][-1][1] for run in runs], dtype=float)
+    """Return each run's last error of an output model. One that diverged is always wrong."""
+    return np.array([run["curves"][model][-1][1] if has_finished(run) else 100.0 for run in runs])
 
 
-def list_steps(runs: Runs) -> Array:
-    """Return a study's (global batch, steps) rows, with NaN where the goal was missed."""
-    return np.array(
-        [(run["global_batch"], run["steps"] or None) for run in runs["nesterov"]], float
-    )
+def list_fresh_steps(search: JobResult) -> Array:
+    """Return the steps of a search's fresh seeds, with NaN where the goal was missed."""
+    return np.array([steps or None for steps in search["steps_of_seeds"]] or [None], float)
 
 
 def measure_elastic(runs: Runs) -> Measurement:
@@ -60,22 +68,31 @@ def measure_elastic(runs: Runs) -> Measurement:
     return {"error": error, "kills": kills, "joins": joins, "repeated": run["samples_repeated"]}
 
 
-def measure_statistics(runs: Runs) -> Measurement:
-    errors = {method: float(final_errors(own, "mean")[0]) for method, own in runs.items()}
-    return errors | {"_difference": errors["pooled"] - errors["recomputed"]}
+def measure_difference(runs: Runs, metric: str, method: str, baseline: str) -> Measurement:
+    return _describe_difference(collect(runs[method], metric) - collect(runs[baseline], metric))
 
 
-def measure_study(runs: Runs) -> Measurement:
-    batches, steps = list_steps(runs).T
-    return measure_slopes(batches, np.log(steps))
+def _describe_difference(paired: Array) -> Measurement:
+    return {"difference": float(paired.mean()), "interval": estimate_interval(paired)}
+
+
+def measure_slope(runs: Runs, pair: Sequence[int]) -> Measurement:
+    """Measure the slope of log steps against log B between the searches at two indices."""
+    small, large = (runs["nesterov"][index] for index in pair)
+    width = math.log(large["global_batch"] / small["global_batch"])
+    start, end = (np.log(list_fresh_steps(search)) / width for search in (small, large))
+    return {"slope": float(end.mean() - start.mean()), "interval": estimate_interval(end, -start)}
 
 
 def measure_speedup(runs: Runs, baseline: str, model: str) -> Measurement:
-    """A baseline that misses the level counts with its last step, which can only lower the speed-up."""
+    """A baseline that misses the level counts with its last step, which can only lower the speed-up.
+
+    There is no speed-up if a run diverged.
+    """
     leaders = [run["curves"]["mean"] for run in runs["leader"]]
     levels = [e for e in LEVELS if all(steps_to_error(curve, e) for curve in leaders)]
-    if not levels:
-        return {"speedup": math.nan, "_by_seed": math.nan, "_estimate": estimate([math.nan])}
+    if not levels or not all(map(has_finished, [*runs["leader"], *runs[baseline]])):
+        return None
 
     def time_to_level(run: JobResult, model: str) -> float:
         curve = run["curves"][model]
@@ -83,14 +100,15 @@ def measure_speedup(runs: Runs, baseline: str, model: str) -> Measurement:
         return steps * run["step_seconds"][JUDGED_LINK]
 
     ours = np.log([time_to_level(run, "mean") for run in runs["leader"]])
-    log_ratios = ours - np.log([time_to_level(run, model) for run in runs[baseline]])
-    found = estimate(log_ratios)
+    log_ratios = np.log([time_to_level(run, model) for run in runs[baseline]]) - ours
     is_exact = all(steps_to_error(run["curves"][model], levels[-1]) for run in runs[baseline])
-    key = "speedup" if is_exact else "speedup_at_least"
-    value = {"level": levels[-1], key: math.exp(-found.mean), "log_error": found.error}
-    return value | {"_by_seed": list(log_ratios), "_estimate": found}
+    return {
+        "level": levels[-1],
+        "speedup" if is_exact else "speedup_at_least": math.exp(log_ratios.mean()),
+        "interval": np.exp(estimate_interval(log_ratios)).tolist(),
+    }
 
 
 def measure_tie(runs: Runs) -> Measurement:
     easgd = min((final_errors(runs["easgd"], m) for m in ("mean", "center")), key=np.mean)
-    return describe_difference(final_errors(runs["leader"], "mean") - easgd)
+    return _describe_difference(final_errors(runs["leader"], "mean") - easgd)

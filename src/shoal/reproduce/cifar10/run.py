@@ -16,7 +16,9 @@ from shoal.reproduce.cifar10.criteria import (
     LEVELS,
     choose_rate,
     final_errors,
-    list_steps,
+    has_finished,
+    is_at_edge,
+    list_fresh_steps,
     steps_to_error,
 )
 from shoal.reproduce.context import ExperimentContext
@@ -29,21 +31,25 @@ from shoal.study.rate_search import Score
 _TRAINERS: Mapping[str, training.Trainer] = {
     "elastic": training.train_elastic,
     "dynamic": training.train_growing,
-    "statistics": training.train_simulated,
     "leader": training.train_simulated,
     "study": training.train_search,
 }
 
 
 class _Scheduler:
-    """Decides which runs an experiment needs, and takes them from the pool."""
+    """Decides which runs an experiment needs, and takes them from the pool.
+
+    Attributes:
+        at_edge: The methods or searches whose learning rate is at the edge of those that were tried.
+    """
 
     def __init__(self, table: Settings, pool: JobPool, data: Path | None, work: Path) -> None:
         self._table = table
         self._pool = pool
         self._work = work
         self._settings = table["settings"]
-        if data and not table["settings"].get("workload", "").startswith("shoal.reproduce."):
+        self.at_edge: list[str] = []
+        if data and "model" not in self._settings.get("workload_parameters", {}):  # not scenes
             parameters = {"data": str(data.resolve())}
             self._settings = merge(self._settings, {"workload_parameters": parameters})
 
@@ -53,17 +59,26 @@ class _Scheduler:
         if table["kind"] == "elastic":
             return {"elastic": [self._run_once("elastic")]}
         if table["kind"] == "study":
-            batches = self._settings["global_batches"]
-            return {"nesterov": [self._run_once(f"batch {b}", global_batches=[b]) for b in batches]}
+            return {"nesterov": [self._search(batch) for batch in table["searches"]]}
         seconds = {method: self._time(method) for method in table["methods"]}
         tuned = {method: self._tune(method) for method in table.get("rates", {})}
         default = tuned.get("static") or self._settings["optimizer"].get("lr")
         rates = {method: tuned.get(method, default) for method in table["methods"]}
-        runs = self._open_table(RunTable.name, {}).compare(rates, table["seeds"])
+        runs = self._open_table(RunTable.name).compare(rates, table["seeds"])
         return {
             method: [{**run, "step_seconds": seconds[method], "lr": rates[method]} for run in own]
             for method, own in runs.items()
         }
+
+    def _search(self, batch: str) -> JobResult:
+        own = self._table["searches"][batch]
+        found = self._run_once(f"batch {batch}", global_batches=[int(batch)], **own)
+        curve = own["curves"]["nesterov"]
+        lr = curve["space"]["lr"]
+        tried = self._table["tuned_between"] if "fixed" in curve else [lr["min"], lr["max"]]
+        if found["steps"] and is_at_edge(found["lr"], tried):
+            self.at_edge.append(f"batch {batch}")
+        return found
 
     def _train(self, name: str, overrides: Settings) -> JobResult:
         trainer = _TRAINERS[self._table["kind"]]
@@ -74,14 +89,18 @@ class _Scheduler:
         job = TrainingJob(name=name, run=partial(self._train, name, overrides))
         return self._pool.run([job])[0]
 
-    def _open_table(self, name: str, overrides: Settings) -> RunTable:
-        """Open the runs of the methods, with ``overrides`` merged in last."""
+    def _configure(self, method: str, stage: str) -> Settings:
+        """Return a method's settings. For a stage, add the experiment's table and the method's own."""
+        own = self._table["methods"][method]
+        common = {key: value for key, value in own.items() if key not in ("timing", "tuning")}
+        return merge(common, self._table.get(stage, {}), own.get(stage, {}))
 
+    def _open_table(self, name: str, stage: str = "") -> RunTable:
         def train(method: str, lr: float, seed: int) -> JobResult:
-            own = merge(self._table["methods"][method], {"optimizer": {"lr": lr}, "seed": seed})
+            own = merge(self._configure(method, stage), {"optimizer": {"lr": lr}, "seed": seed})
             if self._table["kind"] == "dynamic":
                 own["grows"] = method != "static"
-            return self._train(name.format(method=method, lr=lr, seed=seed), merge(own, overrides))
+            return self._train(name.format(method=method, lr=lr, seed=seed), own)
 
         return RunTable(self._pool, train, name)
 
@@ -90,13 +109,23 @@ class _Scheduler:
         seconds: dict[str, float] = {}
         for link, speed in self._table.get("links", {}).items():
             network = {"inter": {"latency_seconds": 1e-4, "bytes_per_second": speed}}
-            own = merge(self._table["methods"][method], self._table["timing"], {"network": network})
+            own = merge(self._configure(method, "timing"), {"network": network})
             run = self._run_once(f"timing {method} {link.removesuffix('/s')}", **own)
             seconds[link] = run["seconds_per_step"]
         return seconds
 
     def _tune(self, method: str) -> float:
-        """Try each rate and its double, and extend the grid while the choice is at its edge."""
+        """Return the rate in ``tuned``, or else search for one."""
+        tried = self._table["rates"][method]
+        rate = self._table.get("tuned", {}).get(method)
+        if rate is None:
+            rate, tried = self._search_rate(method)
+        if is_at_edge(rate, tried):
+            self.at_edge.append(method)
+        return rate
+
+    def _search_rate(self, method: str) -> tuple[float, list[float]]:
+        """Return the best rate and all that were tried. The grid grows while the best is at its edge."""
 
         def choose_sound(scores: Mapping[float, Score]) -> float | None:
             return choose_rate({lr: error for lr, (error, _) in scores.items()})
@@ -106,19 +135,19 @@ class _Scheduler:
             is_inside = rate > min(scores) and scores[2 * rate] < scores[rate]
             return 2 * rate if is_inside else rate
 
-        tuning = self._table["tuning"]
-        rates = [*self._table["rates"][method], 2 * self._table["rates"][method][-1]]
-        found = self._open_table("tuning {method} lr {lr:g}", tuning).tune(
+        found = self._open_table("tuning {method} lr {lr:g}", "tuning").tune(
             [method],
-            rates,
-            [tuning["seed"]],
+            self._table["rates"][method],
+            [self._table["tuning"]["seed"]],
             lambda run: (run["error"], 0),
             extensions=3,
             choose=choose,
         )
         if (best := choose_sound(found.scores[method])) is None:
             raise UsageError(f"Every learning rate of {method} collapsed. Check the data set.")
-        return best
+        # The largest rate is never chosen, so if it is the best, the edge was not found.
+        is_open = choose(found.scores[method]) == max(found.scores[method])
+        return best, [lr for lr in found.scores[method] if lr <= best or not is_open]
 
 
 def run_experiment(context: ExperimentContext) -> None:
@@ -129,16 +158,19 @@ def run_experiment(context: ExperimentContext) -> None:
     data = context.options.data
     if data is None:
         context.remaining = 0
-    runs = None
+    runs, at_edge = None, []
     with context.resumable_jobs(name, table, _count_runs(table)) as pool:
-        runs = _Scheduler(table, pool, data, directory / "work" / name).collect()
+        scheduler = _Scheduler(table, pool, data, directory / "work" / name)
+        runs, at_edge = scheduler.collect(), scheduler.at_edge
     hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
     context.raw[name] = {"cpu_hours": hours}
     if table["kind"] == "study" and pool.finished:
         _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
     status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
     if runs is not None:
-        context.judge(runs)
+        context.judge(runs, is_valid=not at_edge)
+        for method in at_edge:
+            context.caveat("untuned", name=name, method=method)
         tabulate(context, runs, hours)
         plot(context, runs)
     elif data is None:
@@ -148,19 +180,18 @@ def run_experiment(context: ExperimentContext) -> None:
 
 
 def _count_runs(table: Settings) -> int:
-    tuning = sum(len(rates) + 1 for rates in table.get("rates", {}).values())
+    tuning = sum(len(r) for m, r in table.get("rates", {}).items() if m not in table["tuned"])
     each = len(table.get("seeds", ())) + len(table.get("links", ()))
-    searches = len(table["settings"].get("global_batches", ()))
-    return tuning + each * len(table.get("methods", ())) + searches or 1
+    return tuning + each * len(table.get("methods", ())) + len(table.get("searches", ())) or 1
 
 
 def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
-    """Write the table that ``shoal study import`` reads."""
+    """Write the table that ``shoal study import`` reads, with the fresh seeds' median steps."""
     columns: list[str] = ["curve", "global_batch", "steps", "lr", "momentum"]
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, columns, extrasaction="ignore")
         writer.writeheader()
-        writer.writerows(search for search in searches if search["steps"])
+        writer.writerows(s | {"steps": round(n)} for s in searches if (n := s["steps_confirmed"]))
 
 
 def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:
@@ -169,12 +200,20 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:
     links = list(context.settings.get("links", ()))
     if kind == "leader":
         rows = list(_list_crossings(runs, links))
+    elif kind == "study":
+        rows = [
+            (
+                s["global_batch"],
+                s["lr"],
+                s["momentum"],
+                len(s["steps_of_seeds"]),
+                list_fresh_steps(s),
+            )
+            for s in runs["nesterov"]
+        ]
     else:
         keys = [title.replace(" ", "_") for title in context.paper.tables[kind]["columns"][1:]]
-        groups = list(runs.items())
-        if kind == "study":  # Each search has its own row.
-            groups = [(method, [run]) for method, own in groups for run in own]
-        rows = [(method, *(_summarize(own, key) for key in keys)) for method, own in groups]
+        rows = [(method, *(_summarize(own, key) for key in keys)) for method, own in runs.items()]
     count = len(context.settings.get("seeds", ()))
     over = f" Mean (standard error) of {count} seeds." if count > 1 else ""
     context.table(kind, rows, [f"s at {link}" for link in links], hours=hours, over=over)
@@ -191,7 +230,8 @@ def _list_crossings(runs: Runs, links: Sequence[str]) -> Iterator[tuple[Any, ...
             head = (f"{method} ({model})", own[0]["lr"], final_errors(own, model))
             for level in LEVELS:
                 steps = np.array([steps_to_error(r["curves"][model], level) for r in own], float)
-                steps += 0 * steps.sum()  # One seed that misses the level empties the row.
+                if np.isnan(steps).any() or not all(map(has_finished, own)):
+                    steps[:] = np.nan
                 times = (format_mean_error(steps * seconds[link], 1) for link in links)
                 yield (*head, level, format_mean_error(steps, 0), *times)
 
@@ -201,7 +241,9 @@ def plot(context: ExperimentContext, runs: Runs) -> None:
     kind = context.settings["kind"]
     (panel,) = context.figure(kind, name=context.experiment.name)
     if kind == "study":
-        points = list_steps(runs)
+        points = np.array(
+            [(s["global_batch"], list_fresh_steps(s).mean()) for s in runs["nesterov"]]
+        )
         panel.plot(points, marker="o", label="measured")
         ideal = [(batch, points[0].prod() / batch) for batch, _ in points]
         return panel.plot(ideal, ls=":", label="perfect scaling")

@@ -1,7 +1,7 @@
 """Pass an experiment's settings to ``shoal run``, ``simulate`` or ``study``, and keep a summary.
 
 Each function takes the experiment's table, the settings of one run and a directory for its
-checkpoints. A simulation has no checkpoints, so an interrupted one starts again.
+checkpoints.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ import subprocess
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
+import torch
 
 from shoal._support.fs import write_json
 from shoal._support.journal import read
@@ -31,12 +32,15 @@ from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.result import describe_environment
+from shoal.study import recipes
 from shoal.study.recipes.config import Recipe
 from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
 from shoal.study.simulation.config import parse_recipe
 from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import format_toml, spec_from
+from shoal.study.trials.records import CONFIRM, SearchKey
+from shoal.study.workloads.workload import Workload
 
 Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
 
@@ -50,6 +54,16 @@ _PATIENT_OPTIONS = (
     *(f"--timeout={name}=60" for name in ("heartbeat", "connect", "transfer-idle")),
     *(f"--timeout={name}=1800" for name in ("silent-peer", "exchange", "heal")),
 )
+
+
+def build_bf16_workload(**parameters: Any) -> Workload:
+    """Build a recipe's workload whose forward pass is in bf16, in training and in evaluation."""
+    return replace(recipes.workload(**parameters), forward=_forward_in_bf16)
+
+
+def _forward_in_bf16(model: Callable[..., torch.Tensor], batch: Any) -> tuple[torch.Tensor, Any]:
+    with torch.autocast("cpu", torch.bfloat16):
+        return model(batch[0]).float(), batch[1]
 
 
 def measure_cpu(
@@ -188,7 +202,7 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
 def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Simulate a cluster. ``error`` is the last one of the first output model."""
     (setup,) = parse_recipe(settings).setups.values()
-    record = simulate(setup)
+    record = simulate(setup, work)
     curves = {
         model: [
             (row.steps / setup.workers, _to_percent(row.scores[model][_ERROR]))
@@ -207,9 +221,11 @@ def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dic
 
 
 def train_search(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
-    """Run a study of one search, and return its row of the curve table."""
-    spec = spec_from(settings)
-    run_study(spec, work / "study", confirm_seeds=experiment["confirm_seeds"])
-    analysis = analyze(spec, work / "study").analysis
-    (row,) = analysis.main.rows
-    return asdict(row) | {"is_at_edge": bool(analysis.main.at_boundary)}
+    """Run a study of one search. Return its row of the curve table, and its fresh seeds' steps."""
+    spec = spec_from({key: value for key, value in settings.items() if key != "confirm_seeds"})
+    directory = run_study(spec, work / "study", confirm_seeds=settings["confirm_seeds"])
+    (row,) = analyze(spec, work / "study").analysis.main.rows
+    key = SearchKey(curve=row.curve, global_batch=row.global_batch, repeat=CONFIRM)
+    end: Any = directory.end_of(key)
+    steps = end["goals"][0]["steps_of_seeds"] if row.steps else []
+    return asdict(row) | {"steps_of_seeds": steps}
