@@ -56,7 +56,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
         torch.set_num_threads(threads)
     report = write_simulation(recipe.name, found, directory)
     for setup in recipe.setups.values():
-        SimulationCheckpoint(directory, setup).path.unlink(missing_ok=True)
+        SimulationCheckpoint(directory, setup).remove()
     runs = {name: record.to_dict() for name, record in found.items()}
     document = {"name": recipe.name, "simulated": True, "report": str(report), "runs": runs}
     lines = [f"{name}: {summary}" for name, summary in summarize_simulation(found).items()]

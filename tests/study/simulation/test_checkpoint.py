@@ -115,3 +115,89 @@ def test_a_simulation_that_cannot_save_warns_once_and_finishes(tmp_path, monkeyp
     (tmp_path / "file").touch()
     assert simulate(setup(Leader(sync_every=4)), tmp_path / "file").ended == "finished"
     assert caplog.text.count("Cannot write") == 1
+
+
+class Noisy:
+    def __init__(self, x, y):
+        self.x, self.y, self.generator = x, y, torch.Generator().manual_seed(0)
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        return self.x[index] + torch.randn(8, generator=self.generator), self.y[index]
+
+
+def test_a_dataset_with_its_own_generator_resumes(interrupted):
+    def create():
+        config = setup(Leader(sync_every=4), samples=400)
+        train = Noisy(*config.workload.train)
+        return replace(config, workload=replace(config.workload, train=train))
+
+    record, points, interruptions = interrupted(create)
+    assert record.to_dict() == simulate(create()).to_dict()
+    assert interruptions == 5 and points == sorted(points)
+
+
+class Counting(nn.Linear):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += self.training
+        return super().forward(x) * min(1, (1 + self.calls) / 20)
+
+
+class Centering(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.register_buffer("mean", torch.zeros(()))
+
+    def forward(self, x):
+        if self.training:
+            self.mean = 0.9 * self.mean + 0.1 * x.mean()
+        return super().forward(x - self.mean)
+
+
+@pytest.mark.parametrize("layer", [Counting, Centering])
+def test_a_model_with_state_of_its_own_gets_no_checkpoint(layer, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
+    config = setup(Leader(sync_every=4), samples=128, mode="loop")
+    workload = replace(config.workload, model=lambda: nn.Sequential(layer(8, 3)))
+    simulate(replace(config, workload=workload), tmp_path)
+    assert "changes its attributes" in caplog.text
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_workload_that_cannot_be_hashed_still_runs(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
+    edges = torch.eye(3).to_sparse()
+
+    class Graph(nn.Linear):
+        def forward(self, x):
+            return (edges @ super().forward(x).T).T
+
+    config = setup(Leader(sync_every=4), samples=128, mode="loop")
+    config = replace(config, workload=replace(config.workload, model=lambda: Graph(8, 3)))
+    assert simulate(config, tmp_path).to_dict() == simulate(config).to_dict()
+    assert "Cannot write" in caplog.text
+
+
+def test_other_pretrained_weights_or_optimizer_code_have_another_checkpoint(tmp_path):
+    def load_model():
+        model = nn.Linear(8, 3)
+        nn.init.constant_(model.bias, float((tmp_path / "bias").read_text()))
+        return model
+
+    def find_path(bias, step):
+        (tmp_path / "bias").write_text(bias)
+        (tmp_path / "own.py").write_text(
+            f"import torch\nclass Own(torch.optim.SGD):\n    def step(self):\n        {step}\n"
+        )
+        optimizer = OptimizerConfig(kind="own.py:Own", base=tmp_path)
+        config = setup(Leader(), optimizer=optimizer)
+        config = replace(config, workload=replace(config.workload, model=load_model))
+        return checkpoint.SimulationCheckpoint(tmp_path, config).path
+
+    first = find_path("0", "pass")
+    assert first == find_path("0", "pass") != find_path("1", "pass")
+    assert first != find_path("0", "super().step()")

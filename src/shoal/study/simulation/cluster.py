@@ -105,7 +105,7 @@ class SimulatedCluster:
             self._add_worker(groups[rank], 0.0)
 
     def attach(self, setup: SimulationConfig) -> None:
-        """Create the parts that hold the user's code. They have no state, and are not pickled."""
+        """Create the parts that hold the user's code, and are therefore not pickled."""
         self.setup = setup
         self.training = self._training()
         self.judge = ReplicaEvaluator(setup, self.stack)

@@ -23,7 +23,8 @@ def simulate(setup: SimulationConfig, checkpoints: Path | str | None = None) -> 
     Args:
         checkpoints: A directory in which the simulation saves itself every minute, and from which
             it resumes. The file stays until you delete it. It is a pickle, so it must be trusted.
-            A generator that the model or dataset holds itself is not saved.
+            A model with state besides its parameters and buffers gets a warning instead. Other
+            state of your code is not saved, except for the datasets' random generators.
 
     Raises:
         UsageError: The rule does not support the trigger, or the model cannot be stacked.

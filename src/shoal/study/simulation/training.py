@@ -45,6 +45,7 @@ from shoal.study.engines.task import BatchTask
 from shoal.study.simulation.faults import FaultInjector
 from shoal.study.trials.curve_spec import OptimizerName
 from shoal.study.trials.optimizer_spec import OptimizerSpec, ParameterGroup
+from shoal.study.workloads.fingerprint import describe_code
 from shoal.study.workloads.workload import Workload
 from shoal.sync.policies import AuxiliaryState
 
@@ -305,7 +306,7 @@ def _put(rows: Tensor, value: Tensor) -> None:
 class EagerTrainer:
     """Reference trainer. Each worker has a module and a torch optimizer that alias its row.
 
-    ``VectorizedTrainer`` has the same methods. ``name`` is ``loop``, ``layers`` or ``vmap``.
+    ``VectorizedTrainer`` has the same methods for training. ``name`` is ``loop``, ``layers`` or ``vmap``.
     """
 
     name = "loop"
@@ -405,6 +406,12 @@ class EagerTrainer:
                 work.faults.corrupt(gradients, work.first + step)
             self._step(work.row, optimizer, rate)
         return torch.stack(losses).double().numpy() if losses else np.zeros(0)
+
+    def check_stateless(self) -> None:
+        """Raise ``UsageError`` if a module differs from a new one on its row, such as by a counter."""
+        for row, (model, _) in list(self._at.items())[:1]:
+            if describe_code(model) != describe_code(self._build_replica(row)[0]):
+                raise UsageError("The model changes its attributes, or replaces a buffer.")
 
     def _get_replica(self, row: int) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the module and optimizer of a row."""

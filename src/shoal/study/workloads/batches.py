@@ -124,15 +124,21 @@ class GeneratorStates:
         # The states belong to this process's generators, so a copy starts afresh.
         return GeneratorStates, ((),)
 
+    def get_current(self) -> list[Any]:
+        return [_get_state(generator) for generator, _ in self._states]
+
+    def set_current(self, states: Iterable[Any]) -> None:
+        _set_states(zip((generator for generator, _ in self._states), states, strict=True))
+
     @contextlib.contextmanager
     def replay(self) -> Iterator[None]:
         """Rewind the generators for the duration of the block."""
-        current = [(generator, _get_state(generator)) for generator, _ in self._states]
+        current = self.get_current()
         _set_states(self._states)
         try:
             yield
         finally:
-            _set_states(current)
+            self.set_current(current)
 
 
 def _find_generators(value: Any, depth: int) -> Iterator[Any]:
