@@ -222,7 +222,7 @@ def test_a_rate_whose_double_collapses_is_rejected(errors, rate):
 )
 def test_a_speedup_is_judged_by_its_interval(easgd_steps, verdicts):
     def run(steps):
-        curve = [(steps, 40.0), (500, 38.0)]
+        curve = [(steps, 40.0), (500, 34.0 if steps == 100 else 38.0)]
         return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
 
     runs = {"leader": [run(100)] * 3, "easgd": [run(steps) for steps in easgd_steps]}
@@ -237,17 +237,20 @@ def test_a_speedup_over_a_baseline_that_misses_the_level_is_a_lower_bound():
         return {"curves": {"mean": curve, "center": curve}, "step_seconds": {"1 Gbit/s": 0.02}}
 
     for id in SPEEDUPS:
-        claim = PAPER.claims[id].judge({"leader": [run(40.0)] * 3, "easgd": [run(41.0)] * 3})
+        claim = PAPER.claims[id].judge({"leader": [run(45.0)] * 3, "easgd": [run(46.0)] * 3})
         assert claim.value["speedup_at_least"] == pytest.approx(2)
 
 
-@pytest.mark.parametrize("curve", [[], [(100, 30.0)]])
-def test_a_diverged_run_does_not_count_with_its_last_good_value(curve):
+@pytest.mark.parametrize(
+    ("curve", "ended"),
+    [([], "diverged"), ([(100, 30.0)], "diverged"), ([(100, 30.0), (900, 100.0)], "finished")],
+)
+def test_a_diverged_run_does_not_count_with_its_last_good_value(curve, ended):
     def run(curve, **more):
         curves = {"mean": curve, "center": curve}
         return {"curves": curves, "step_seconds": {"1 Gbit/s": 0.02}, **more}
 
-    fast, slow, diverged = run([(100, 30.0)]), run([(900, 30.0)]), run(curve, ended="diverged")
+    fast, slow, diverged = run([(100, 30.0)]), run([(900, 30.0)]), run(curve, ended=ended)
     for id in ("leader-4-tie", *SPEEDUPS):
         assert shown(PAPER, id, {"leader": [fast] * 3, "easgd": [slow] * 3})
         assert not shown(PAPER, id, {"leader": [fast, fast, diverged], "easgd": [slow] * 3})

@@ -20,7 +20,7 @@ from shoal.reproduce.statistics import Array, estimate_interval
 LEVELS = (45.0, 40.0, 35.0)
 JUDGED_LINK = "1 Gbit/s"
 COLLAPSED_ERROR = 80.0
-"""A tuning run has collapsed if it diverged or its error exceeds this. Guessing gives 90."""
+"""A run has collapsed if it diverged or its error exceeds this. Guessing gives 90."""
 
 
 def choose_rate(errors: Mapping[float, float | None]) -> float | None:
@@ -48,7 +48,10 @@ def is_at_edge(rate: float, tried: Sequence[float]) -> bool:
 
 
 def has_finished(run: JobResult) -> bool:
-    return run.get("ended", "finished") == "finished"
+    """Rules without a leader do not stop when they diverge, so the last errors count too."""
+    if run.get("ended", "finished") != "finished":
+        return False
+    return all(curve[-1][1] <= COLLAPSED_ERROR for curve in run["curves"].values())
 
 
 def final_errors(runs: Sequence[JobResult], model: str) -> Array:
@@ -68,7 +71,7 @@ def measure_elastic(runs: Runs) -> Measurement:
     return {"error": error, "kills": kills, "joins": joins, "repeated": run["samples_repeated"]}
 
 
-def measure_difference(runs: Runs, metric: str, method: str, baseline: str) -> Measurement:
+def measure_gap(runs: Runs, metric: str, method: str, baseline: str) -> Measurement:
     return _describe_difference(collect(runs[method], metric) - collect(runs[baseline], metric))
 
 
@@ -85,26 +88,31 @@ def measure_slope(runs: Runs, pair: Sequence[int]) -> Measurement:
 
 
 def measure_speedup(runs: Runs, baseline: str, model: str) -> Measurement:
-    """A baseline that misses the level counts with its last step, which can only lower the speed-up.
+    """Compare the times to the lowest level that all runs reach, unless one diverged.
 
-    There is no speed-up if a run diverged.
+    If the baseline reaches none, it counts with its last step, which can only lower the speed-up.
     """
-    leaders = [run["curves"]["mean"] for run in runs["leader"]]
-    levels = [e for e in LEVELS if all(steps_to_error(curve, e) for curve in leaders)]
-    if not levels or not all(map(has_finished, [*runs["leader"], *runs[baseline]])):
+
+    def list_levels(method: str, model: str) -> set[float]:
+        curves = [run["curves"][model] for run in runs[method]]
+        return {e for e in LEVELS if all(steps_to_error(curve, e) for curve in curves)}
+
+    reached = list_levels("leader", "mean")
+    if not reached or not all(map(has_finished, [*runs["leader"], *runs[baseline]])):
         return None
+    common = reached & list_levels(baseline, model)
+    level = min(common, default=max(reached))
 
     def time_to_level(run: JobResult, model: str) -> float:
         curve = run["curves"][model]
-        steps = steps_to_error(curve, levels[-1]) or curve[-1][0]
+        steps = steps_to_error(curve, level) or curve[-1][0]
         return steps * run["step_seconds"][JUDGED_LINK]
 
     ours = np.log([time_to_level(run, "mean") for run in runs["leader"]])
     log_ratios = np.log([time_to_level(run, model) for run in runs[baseline]]) - ours
-    is_exact = all(steps_to_error(run["curves"][model], levels[-1]) for run in runs[baseline])
     return {
-        "level": levels[-1],
-        "speedup" if is_exact else "speedup_at_least": math.exp(log_ratios.mean()),
+        "level": level,
+        "speedup" if common else "speedup_at_least": math.exp(log_ratios.mean()),
         "interval": np.exp(estimate_interval(log_ratios)).tolist(),
     }
 

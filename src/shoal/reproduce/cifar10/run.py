@@ -49,7 +49,7 @@ class _Scheduler:
         self._work = work
         self._settings = table["settings"]
         self.at_edge: list[str] = []
-        if data and "model" not in self._settings.get("workload_parameters", {}):  # not scenes
+        if data and not self._settings.get("workload", "").startswith("shoal.reproduce.models."):
             parameters = {"data": str(data.resolve())}
             self._settings = merge(self._settings, {"workload_parameters": parameters})
 
@@ -180,7 +180,8 @@ def run_experiment(context: ExperimentContext) -> None:
 
 
 def _count_runs(table: Settings) -> int:
-    tuning = sum(len(r) for m, r in table.get("rates", {}).items() if m not in table["tuned"])
+    tuned = table.get("tuned", {})
+    tuning = sum(len(r) for m, r in table.get("rates", {}).items() if m not in tuned)
     each = len(table.get("seeds", ())) + len(table.get("links", ()))
     return tuning + each * len(table.get("methods", ())) + len(table.get("searches", ())) or 1
 

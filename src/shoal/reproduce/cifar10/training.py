@@ -36,6 +36,7 @@ from shoal.study import recipes
 from shoal.study.recipes.config import Recipe
 from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
+from shoal.study.simulation.checkpoint import SimulationCheckpoint
 from shoal.study.simulation.config import parse_recipe
 from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import format_toml, spec_from
@@ -203,6 +204,7 @@ def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dic
     """Simulate a cluster. ``error`` is the last one of the first output model."""
     (setup,) = parse_recipe(settings).setups.values()
     record = simulate(setup, work)
+    SimulationCheckpoint(work, setup).remove()
     curves = {
         model: [
             (row.steps / setup.workers, _to_percent(row.scores[model][_ERROR]))
