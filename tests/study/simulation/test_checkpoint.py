@@ -73,9 +73,11 @@ def test_every_rule_resumes_through_kills_and_joins(interrupted, name):
 
 
 @pytest.mark.parametrize("micro_batch", [None, 4])
-def test_dropout_and_batch_norm_resume(interrupted, micro_batch):
+def test_dropout_batch_norm_and_hooks_resume(interrupted, micro_batch):
     def model():
-        return nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3))
+        net = nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Dropout(), nn.Linear(6, 3))
+        net.register_forward_pre_hook(lambda _, inputs: 2 * inputs[0])
+        return net
 
     def create():
         workload = replace(tiny(), model=model, micro_batch=micro_batch)

@@ -192,7 +192,7 @@ def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, columns, extrasaction="ignore")
         writer.writeheader()
-        writer.writerows(s | {"steps": round(n)} for s in searches if (n := s["steps_confirmed"]))
+        writer.writerows({**s, "steps": round(n)} for s in searches if (n := s["steps_confirmed"]))
 
 
 def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:

@@ -10,6 +10,7 @@ that is faster, and trains the remainder one row at a time.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -410,7 +411,8 @@ class EagerTrainer:
     def check_stateless(self) -> None:
         """Raise ``UsageError`` if a module differs from a new one on its row, such as by a counter."""
         for row, (model, _) in list(self._at.items())[:1]:
-            if describe_code(model) != describe_code(self._build_replica(row)[0]):
+            texts = map(describe_code, (model, self._build_replica(row)[0]))
+            if len({re.sub(r"(?m)^\d+ ", "", text) for text in texts}) > 1:  # without hooks' ids
                 raise UsageError("The model changes its attributes, or replaces a buffer.")
 
     def _get_replica(self, row: int) -> tuple[nn.Module, torch.optim.Optimizer]:
