@@ -197,7 +197,7 @@ def test_relayed_and_published_snapshots_are_evicted_separately(make_servers) ->
         True,
         True,
     ]
-    assert follower.snapshots.latest == "own"
+    assert follower.snapshots.find_latest() == "own"
     with pytest.raises(UsageError, match="being served"):
         relay(follower, "r2", [leader.address], TOKEN, idle_seconds=2.0)
     assert fetch([follower.address], "r2", TOKEN, idle_seconds=2.0).tensors["x"] == 2

@@ -215,7 +215,9 @@ def test_a_wrong_token_gets_nothing(server: WeightServer) -> None:
 def test_keys_are_superseded_withdrawn_and_waited_for(server: WeightServer) -> None:
     snapshots = [server.publish(f"r{i}", vector(1000, i), keep=2) for i in range(3)]
     assert [server.snapshots.serves(one.key) for one in snapshots] == [False, True, True]
-    assert latest(server.address, TOKEN, idle_seconds=2.0) == server.snapshots.latest == "r2"
+    assert latest(server.address, TOKEN, idle_seconds=2.0) == server.snapshots.find_latest() == "r2"
+    assert latest(server.address, TOKEN, idle_seconds=2.0, prefix="r1") == "r1"
+    assert latest(server.address, TOKEN, idle_seconds=2.0, prefix="r0") is None
     with pytest.raises(TransferError, match="410"):
         get(server, "r0")
     assert same(get(server, "r1").tensors, vector(1000, 1))
@@ -287,7 +289,7 @@ def test_bad_input_is_named(server: WeightServer, arguments, error, match) -> No
     server.publish("taken", {})
     with pytest.raises(error, match=match):
         server.publish(**{"tensors": {}, **arguments})
-    assert server.snapshots.latest == "taken"
+    assert server.snapshots.find_latest() == "taken"
 
 
 def test_invalid_arguments_and_closed_server_raise(server: WeightServer) -> None:

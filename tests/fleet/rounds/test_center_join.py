@@ -18,16 +18,22 @@ from shoal.fleet.rounds.replica import RoundReplica
 
 here, name = Path(__file__).parent, os.environ["SHOAL_WORKER"]
 seen = {"downloads": [], "centers": {}}
-fetch_outer, restore = CenterJoin._fetch_outer, RoundReplica.restore
+fetch_outer, publish, restore = CenterJoin._fetch_outer, CenterJoin.publish, RoundReplica.restore
 
 def fetch_slowly(join, address, number):
-    seen["downloads"].append("waiting" if "snapshot_bytes" in seen else "background")
-    outer = fetch_outer(join, address, number)
-    if "snapshot_bytes" not in seen:
+    is_background = "snapshot_bytes" not in seen
+    # If a round ends just before this request, it fails without a download, and is repeated.
+    outer = None if is_background and FAILS else fetch_outer(join, address, number)
+    seen["downloads"].append("background" if is_background else "waiting")
+    if is_background:
         join._fetch_messages([address], number + 5)
-        if FAILS:
-            raise TransferError("The source has died.")
+    if outer is None:
+        raise TransferError("The source has died.")
     return outer
+
+def publish_more(join, state, *others):  # The center is not always a member's newest snapshot.
+    publish(join, state, *others)
+    join._server.publish(f"other-{state.rounds}", {"x": torch.ones(1)}, keep=512)
 
 def measure(replica, tree):
     seen["snapshot_bytes"] = sum(t.nbytes for t in state_to_tensors(tree).values())
@@ -35,7 +41,8 @@ def measure(replica, tree):
     center = replica.rounds._state and replica.rounds.local_center
     seen["starts_at_center"] = center is not None and torch.equal(center, replica.rounds.flat.x)
 
-CenterJoin._fetch_outer, RoundReplica.restore = fetch_slowly, measure
+CenterJoin._fetch_outer, CenterJoin.publish = fetch_slowly, publish_more
+RoundReplica.restore = measure
 torch.manual_seed(int(name[1:]))
 model = torch.nn.Sequential(*(torch.nn.Linear(200, 200) for _ in range(3)))
 model[2].weight = model[0].weight

@@ -106,11 +106,11 @@ def _wait_header(idle_seconds: float) -> dict[str, str]:
     return {"Shoal-Wait": f"{idle_seconds * _WAIT_SHARE:.3f}"}
 
 
-def latest(source: str, token: str, *, idle_seconds: float) -> str | None:
-    """Return a server's newest key, or None if it has none. Failures raise ``TransferError``."""
+def latest(source: str, token: str, *, idle_seconds: float, prefix: str = "") -> str | None:
+    """Return a server's newest key with ``prefix``, if any. Failures raise ``TransferError``."""
     try:
         with Connection(source, token, idle_seconds) as connection:
-            head = connection.request("GET", "/latest")
+            head = connection.request("GET", "/latest", {"Shoal-Prefix": prefix})
             text = connection.body(head, 4096)
     except OSError as error:
         raise TransferError(f"Could not get the latest key from {source}: {error}") from error

@@ -5,7 +5,7 @@ Every route needs the run's token::
     GET /weights/KEY        the bytes; supports "Range: bytes=A-" and "bytes=A-B"
     GET /weights/KEY/about  the manifest
     GET /weights/KEY/lent   a SharedTensorHandle, or null
-    GET /latest             {"key": KEY} of the newest published snapshot
+    GET /latest             {"key": KEY} of the newest published snapshot that begins with ``Shoal-Prefix``
 
 A request for an unknown key waits up to ``Shoal-Wait`` seconds and then gets 404. A superseded key
 gets 410 and a failed relay 502. Relayed blocks are sent as they arrive, and the connection closes
@@ -196,7 +196,7 @@ class WeightServer:
         return self._server.socket_bytes()
 
     def _get_latest(self, request: HttpRequest) -> None:
-        key = self.snapshots.latest
+        key = self.snapshots.find_latest(request.headers.get("Shoal-Prefix", ""))
         request.reply({"key": key}, 200 if key else 404)
 
     def drain(self, seconds: float) -> bool:

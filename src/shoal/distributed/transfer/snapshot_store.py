@@ -103,11 +103,10 @@ class SnapshotStore:
         self._making: set[str] = set()
         self._closed = False
 
-    @property
-    def latest(self) -> str | None:
-        """The newest published key that is still served."""
+    def find_latest(self, prefix: str = "") -> str | None:
+        """Return the newest published key that begins with ``prefix`` and is still served."""
         with self._changed:
-            return self._own[-1] if self._own else None
+            return next((key for key in reversed(self._own) if key.startswith(prefix)), None)
 
     def put(self, snapshot: Snapshot, *, own: bool, keep: int) -> None:
         """Add a snapshot, and evict all but the last ``keep`` of its kind."""

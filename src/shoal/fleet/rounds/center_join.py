@@ -51,6 +51,7 @@ _MAX_KEPT_ROUNDS = 256
 _ATTEMPTS = 4
 _RETRY_SECONDS = 1.0
 _OUTER = "outer-"
+_ROUND = "round-"
 
 
 @dataclass(frozen=True, eq=False)
@@ -94,9 +95,9 @@ class CenterJoin:
         kept = min(max(outer.center.nbytes // messages.nbytes, _MIN_KEPT_ROUNDS), _MAX_KEPT_ROUNDS)
         self._served_rounds.append(outer.rounds)
         while len(self._served_rounds) > kept:
-            self._server.withdraw(f"round-{self._served_rounds.popleft()}")
+            self._server.withdraw(f"{_ROUND}{self._served_rounds.popleft()}")
         publish, limit = self._server.publish, 2 * _MAX_KEPT_ROUNDS
-        publish(f"round-{outer.rounds}", {"messages": messages}, keep=limit)
+        publish(f"{_ROUND}{outer.rounds}", {"messages": messages}, keep=limit)
         tensors = {"center": outer.center, "buffer": outer.buffer}
         publish(f"{_OUTER}{outer.rounds}", tensors, keep=limit)
         if previous is not None and previous.rounds != outer.rounds:
@@ -107,7 +108,7 @@ class CenterJoin:
         if self._outer is not None:
             self._server.withdraw(f"{_OUTER}{self._outer.rounds}")
         while self._served_rounds:
-            self._server.withdraw(f"round-{self._served_rounds.pop()}")
+            self._server.withdraw(f"{_ROUND}{self._served_rounds.pop()}")
         self._served_center = None
 
     def serves_center(self, center: Tensor) -> bool:
@@ -183,12 +184,11 @@ class CenterJoin:
         download = threads.submit(lambda: self._fetch_outer(source, first), "shoal-center")
         waiting: list[Tensor] = []
         while not download.done():
+            number = first + len(waiting) + 1
             try:
-                number = first + len(waiting) + 1
                 waiting.append(self._fetch_messages(addresses, number, download.done))
-            except (
-                TransferError
-            ):  # The next round is late, or the download's end has cancelled the wait.
+            except TransferError:
+                # The next round is late, or the download's end has cancelled the wait.
                 futures.wait([download], _RETRY_SECONDS)
         self._outer = download.result()
         for messages in waiting:
@@ -219,10 +219,12 @@ class CenterJoin:
         self._outer = OuterState(outer.rounds + 1, center, buffer)
 
     def _fetch_latest_round(self, address: str) -> int:
-        key = latest(address, self._world.secret, idle_seconds=self._server.idle_seconds) or ""
-        if not key.startswith(_OUTER):
+        """The round's outer state is published right after its messages, and a request waits for it."""
+        seconds = self._server.idle_seconds
+        key = latest(address, self._world.secret, idle_seconds=seconds, prefix=_ROUND)
+        if key is None:
             raise TransferError(f"{address} serves no center yet.")
-        return int(key.removeprefix(_OUTER))
+        return int(key.removeprefix(_ROUND))
 
     def _fetch_outer(self, address: str, number: int) -> OuterState:
         return OuterState(number, **self._fetch([address], f"{_OUTER}{number}").tensors)
@@ -233,7 +235,7 @@ class CenterJoin:
         """Ask the members in turn, and remove from ``addresses`` those that another had to replace."""
         turn = number % len(addresses)
         sources = addresses[turn:] + addresses[:turn]
-        fetched = self._fetch(sources, f"round-{number}", stop)
+        fetched = self._fetch(sources, f"{_ROUND}{number}", stop)
         for failed in sources[: sources.index(fetched.source)]:
             addresses.remove(failed)
         return fetched.tensors["messages"]
