@@ -176,9 +176,12 @@ def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
     result = run(PAPER, out)
     assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
     others = {claim.id: claim.verdict for claim in result.claims if claim.verdict != "shown"}
-    documented = "dynamic-fcn-linear dynamic-fcn-spike dynamic-ssd-linear dynamic-resnet8-static"
-    missing = [claim.id for claim in result.claims if claim.id.startswith(("leader", "batch"))]
-    expected = dict.fromkeys(documented.split(), "not shown") | dict.fromkeys(missing, "not run")
+    documented = (
+        *("dynamic-fcn-linear", "dynamic-fcn-spike", "dynamic-ssd-linear"),
+        *("dynamic-resnet8-static", "leader-4-tie", "leader-4-downpour", "leader-16-center"),
+    )
+    missing = dict.fromkeys(("batch-size-start", "batch-size-curve"), "not run")
+    expected = dict.fromkeys(documented, "not shown") | missing
     assert others == expected
 
 
