@@ -58,6 +58,8 @@ def estimate_interval(*samples: Sequence[float] | Array) -> list[float]:
 def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str | None:
     """Format values as "mean (standard error)", or return None if none is a number.
 
+    One value has no standard error.
+
     Example:
         >>> format_mean_error([1.0, 2.0, 3.0])
         '2.00 (0.58)'
@@ -65,4 +67,4 @@ def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str |
     if np.isnan(values).all():
         return None
     mean, error = estimate(values)
-    return f"{mean:.{digits}f} ({error:.{digits}f})"
+    return f"{mean:.{digits}f}" + (f" ({error:.{digits}f})" if len(values) > 1 else "")

@@ -348,4 +348,5 @@ def test_mean_and_standard_error() -> None:
     assert estimate([5.0]).error == 0.0
     assert estimate([1.0, 3.0]).error == pytest.approx(1.0)
     assert format_mean_error([]) is None
+    assert format_mean_error([1.0], digits=1) == "1.0"
     assert format_mean_error([1.0, 3.0], digits=1) == "2.0 (1.0)"
