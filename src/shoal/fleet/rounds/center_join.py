@@ -219,7 +219,7 @@ class CenterJoin:
         self._outer = OuterState(outer.rounds + 1, center, buffer)
 
     def _fetch_latest_round(self, address: str) -> int:
-        """The round's outer state is published right after its messages, and a request waits for it."""
+        """Return a member's last round. A request for its outer state waits until that is served."""
         seconds = self._server.idle_seconds
         key = latest(address, self._world.secret, idle_seconds=seconds, prefix=_ROUND)
         if key is None:
