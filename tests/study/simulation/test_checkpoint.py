@@ -3,6 +3,7 @@
 import itertools
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -14,7 +15,7 @@ from shoal.study.simulation.config import ClusterEvent
 from shoal.study.simulation.faults import WorkerFault
 from shoal.study.simulation.simulate import simulate
 from shoal.study.simulation.training import OptimizerConfig
-from shoal.sync import Leader, LeaderGated, LocalSGD, SparseLoCo
+from shoal.sync import AllReduce, Leader, LeaderGated, LocalSGD, SparseLoCo
 from tests.study.simulation.test_simulate import RUNS
 from tests.study.simulation.tiny_simulation import setup, tiny
 
@@ -160,14 +161,65 @@ class Centering(nn.Linear):
         return super().forward(x - self.mean)
 
 
-@pytest.mark.parametrize("layer", [Counting, Centering])
-def test_a_model_with_state_of_its_own_gets_no_checkpoint(layer, tmp_path, monkeypatch, caplog):
+class CenteringInPlace(Centering):
+    def forward(self, x):
+        if self.training:
+            self.mean.copy_(0.9 * self.mean + 0.1 * x.mean())
+        return nn.Linear.forward(self, x - self.mean)
+
+
+class CountingPrivately(nn.Linear):
+    _calls = 0
+
+    def forward(self, x):
+        self._calls += 1
+        return super().forward(x)
+
+
+class CountingInAnArray(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.calls = np.zeros(1)
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x)
+
+
+class Drawing(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.generator = np.random.default_rng(0)
+
+    def forward(self, x):
+        return super().forward(x + self.generator.normal())
+
+
+def nest(layer, rule, mode):
+    config = setup(rule, samples=128, mode=mode)
+    workload = replace(config.workload, model=lambda: nn.Sequential(nn.Sequential(layer(8, 3))))
+    return replace(config, workload=workload)
+
+
+@pytest.mark.parametrize("mode", ["loop", "auto"])
+@pytest.mark.parametrize("layer", [Counting, CountingPrivately, CountingInAnArray, Drawing])
+def test_a_model_with_state_of_its_own_gets_no_checkpoint(
+    layer, mode, tmp_path, monkeypatch, caplog
+):
     monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
-    config = setup(Leader(sync_every=4), samples=128, mode="loop")
-    workload = replace(config.workload, model=lambda: nn.Sequential(layer(8, 3)))
-    simulate(replace(config, workload=workload), tmp_path)
+    assert simulate(nest(layer, Leader(sync_every=4), mode), tmp_path).engine == "loop"
     assert "changes its attributes" in caplog.text
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("rule", [Leader(sync_every=4), AllReduce()])
+@pytest.mark.parametrize("mode", ["loop", "auto"])
+def test_a_replaced_buffer_counts_like_one_updated_in_place(interrupted, rule, mode):
+    record, _, interruptions = interrupted(lambda: nest(Centering, rule, mode))
+    expected = simulate(nest(CenteringInPlace, rule, "loop"))
+    assert record.evaluations == expected.evaluations
+    assert interruptions >= 1
+    assert simulate(nest(CenteringInPlace, rule, "auto")).engine == "vmap"
 
 
 def test_a_workload_that_cannot_be_hashed_still_runs(tmp_path, monkeypatch, caplog):

@@ -22,6 +22,7 @@ from shoal.study.simulation.clock import Floats, WorkerClock
 from shoal.study.simulation.config import ClusterEvent, SimulationConfig
 from shoal.study.simulation.faults import FaultInjector
 from shoal.study.simulation.leases import ShardedSampler, SharedSampler
+from shoal.study.simulation.model_state import changes_in_forward
 from shoal.study.simulation.network import LINKS, NetworkState, TransferTiming
 from shoal.study.simulation.record import SimulatedEvaluation, SimulatedRun, SimulatedWorkerRecord
 from shoal.study.simulation.training import (
@@ -134,7 +135,11 @@ class SimulatedCluster:
             raise UsageError(
                 f"Cannot vectorize {setup.workload.name}: {error}. Use mode = 'loop'."
             ) from error
-        return result if setup.mode == "vectorised" or result.is_faster else plain
+        if not (setup.mode == "vectorised" or result.is_faster):
+            return plain
+        # Under vmap, all workers share one module's attributes, and a replaced buffer is lost.
+        is_shared = result.name == "vmap" and changes_in_forward(setup.workload, setup.local_batch)
+        return plain if is_shared else result
 
     @property
     def count(self) -> int:

@@ -10,7 +10,6 @@ that is faster, and trains the remainder one row at a time.
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -44,9 +43,9 @@ from shoal.study.engines.parameter_stack import (
 from shoal.study.engines.stacked import StackedProgram, StackedStep, VmapProgram
 from shoal.study.engines.task import BatchTask
 from shoal.study.simulation.faults import FaultInjector
+from shoal.study.simulation.model_state import have_same_state
 from shoal.study.trials.curve_spec import OptimizerName
 from shoal.study.trials.optimizer_spec import OptimizerSpec, ParameterGroup
-from shoal.study.workloads.fingerprint import describe_code
 from shoal.study.workloads.workload import Workload
 from shoal.sync.policies import AuxiliaryState
 
@@ -304,6 +303,11 @@ def _put(rows: Tensor, value: Tensor) -> None:
         rows.copy_(value)
 
 
+def _set_buffer(model: nn.Module, name: str, value: Tensor) -> None:
+    owner, _, leaf = name.rpartition(".")
+    own_buffers(model.get_submodule(owner))[leaf] = value
+
+
 class EagerTrainer:
     """Reference trainer. Each worker has a module and a torch optimizer that alias its row.
 
@@ -336,6 +340,7 @@ class EagerTrainer:
         for one in work:
             model, optimizer = self._get_replica(one.row)
             loss, weight = self._backward(model, optimizer, one, 0)
+            self._store_buffers(model, one.row)
             weights.append(weight)
             losses[one.row] = np.array([loss.item()])
             views = list(layout.views(result[one.row]).values())
@@ -406,14 +411,23 @@ class EagerTrainer:
                 gradients = [p.grad for p in model.parameters() if p.grad is not None]
                 work.faults.corrupt(gradients, work.first + step)
             self._step(work.row, optimizer, rate)
+        self._store_buffers(model, work.row)
         return torch.stack(losses).double().numpy() if losses else np.zeros(0)
 
     def check_stateless(self) -> None:
         """Raise ``UsageError`` if a module differs from a new one on its row, such as by a counter."""
         for row, (model, _) in list(self._at.items())[:1]:
-            texts = map(describe_code, (model, self._build_replica(row)[0]))
-            if len({re.sub(r"(?m)^\d+ ", "", text) for text in texts}) > 1:  # without hooks' ids
-                raise UsageError("The model changes its attributes, or replaces a buffer.")
+            if not have_same_state(model, self._build_replica(row)[0]):
+                raise UsageError("The model changes its attributes.")
+
+    @torch.no_grad()
+    def _store_buffers(self, model: nn.Module, row: int) -> None:
+        """Copy into the row the buffers that the model replaced instead of updating in place."""
+        for name, value in model.named_buffers():
+            rows = self._stack.buffers.get(name)
+            if rows is not None and (value.shape, value.dtype) == (rows.shape[1:], rows.dtype):
+                _put(rows[row], value)
+                _set_buffer(model, name, rows[row])
 
     def _get_replica(self, row: int) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the module and optimizer of a row."""
@@ -432,8 +446,7 @@ class EagerTrainer:
         for name, parameter in model.named_parameters():
             parameter.data = views[name]
         for name, rows in stack.buffers.items():
-            owner, _, leaf = name.rpartition(".")
-            own_buffers(model.get_submodule(owner))[leaf] = rows[row]
+            _set_buffer(model, name, rows[row])
         if (kind := self._optimizer.stacked_kind) is None:
             return model, self._optimizer.spec.build(eager.get_trained(model).items())
         settings = to_hyperparameters(self._optimizer, np.zeros(1))
