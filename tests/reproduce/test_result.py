@@ -88,6 +88,7 @@ def test_report_escapes_text_and_embeds_figures(tmp_path: Path) -> None:
         (0.123456, "0.1235"),
         ({"static_1x": 97.333333, "n": 2}, "static 1x 97.33, n 2"),
         (["a", 1.5], "a, 1.5"),
+        ({"interval": [float("nan")] * 2}, "interval unknown"),
     ],
 )
 def test_format_value(value: object, text: str) -> None:

@@ -145,6 +145,8 @@ def format_value(value: object) -> str:
     if isinstance(value, Mapping):
         value = [f"{str(k).replace('_', ' ')} {format_value(item)}" for k, item in value.items()]
     if isinstance(value, list | tuple):
+        if value and all(isinstance(item, float) and math.isnan(item) for item in value):
+            return "unknown"  # such as the interval of one seed
         return ", ".join(format_value(item) for item in value)
     return "" if value is None else str(value)
 

@@ -177,7 +177,7 @@ def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
     assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
     others = {claim.id: claim.verdict for claim in result.claims if claim.verdict != "shown"}
     documented = (
-        *("dynamic-fcn-linear", "dynamic-fcn-spike", "dynamic-ssd-linear"),
+        *("dynamic-fcn-static", "dynamic-fcn-linear", "dynamic-ssd-linear"),
         *("dynamic-resnet8-static", "leader-4-tie", "leader-4-downpour", "leader-16-center"),
     )
     missing = dict.fromkeys(("batch-size-start", "batch-size-curve"), "not run")
@@ -272,6 +272,15 @@ def test_a_difference_is_judged_by_its_interval(losses, is_shown):
     assert shown(PAPER, "dynamic-resnet8-static", runs) == is_shown
 
 
+def test_runs_that_all_collapse_do_not_match():
+    runs = [{"curves": {"mean": [(1, 90.0)], "center": [(1, 90.0)]}, "test_error": 90.0}] * 3
+    for id in ("leader-4-tie", "dynamic-resnet8-static"):
+        claim = PAPER.claims[id].judge(
+            dict.fromkeys(("leader", "easgd", "dynamic", "static"), runs)
+        )
+        assert (claim.verdict, claim.value) == ("not shown", "a run collapsed")
+
+
 def test_batch_sizes_are_judged_on_the_fresh_seeds():
     def judge(small, large):
         searches = [
@@ -286,4 +295,5 @@ def test_batch_sizes_are_judged_on_the_fresh_seeds():
     assert claim.value["interval"] == pytest.approx(np.array(welch) / np.log(4))
     assert claim.verdict == "not shown"
     assert judge(small, small).verdict == "shown"
+    assert "1 of 9 fresh seeds missed" in judge(small, [*small, None]).value
     assert judge(small, [*small, None]).verdict == judge(small, []).verdict == "not shown"

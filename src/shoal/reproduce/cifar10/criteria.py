@@ -1,4 +1,4 @@
-"""What the claims of ``shoal reproduce cifar10`` measure, fixed before the runs.
+"""What the claims of ``shoal reproduce cifar10`` measure.
 
 Errors are in percent. A curve is a list of (steps per worker, error) points. An interval covers 95%,
 so one seed has none and shows nothing.
@@ -21,6 +21,7 @@ LEVELS = (45.0, 40.0, 35.0)
 JUDGED_LINK = "1 Gbit/s"
 COLLAPSED_ERROR = 80.0
 """A run has collapsed if it diverged or its error exceeds this. Guessing gives 90."""
+_COLLAPSED = "a run collapsed"
 
 
 def choose_rate(errors: Mapping[float, float | None]) -> float | None:
@@ -72,6 +73,9 @@ def measure_elastic(runs: Runs) -> Measurement:
 
 
 def measure_gap(runs: Runs, metric: str, method: str, baseline: str) -> Measurement:
+    """Only immediate scaling may collapse, since that is the failure that the ramp should prevent."""
+    if any(run["test_error"] > COLLAPSED_ERROR for run in [*runs[method], *runs["static"]]):
+        return _COLLAPSED
     return _describe_difference(collect(runs[method], metric) - collect(runs[baseline], metric))
 
 
@@ -84,6 +88,8 @@ def measure_slope(runs: Runs, pair: Sequence[int]) -> Measurement:
     small, large = (runs["nesterov"][index] for index in pair)
     width = math.log(large["global_batch"] / small["global_batch"])
     start, end = (np.log(list_fresh_steps(search)) / width for search in (small, large))
+    if missed := np.isnan([*start, *end]).sum():
+        return f"no interval: {missed} of {len(start) + len(end)} fresh seeds missed the goal"
     return {"slope": float(end.mean() - start.mean()), "interval": estimate_interval(end, -start)}
 
 
@@ -98,8 +104,10 @@ def measure_speedup(runs: Runs, baseline: str, model: str) -> Measurement:
         return {e for e in LEVELS if all(steps_to_error(curve, e) for curve in curves)}
 
     reached = list_levels("leader", "mean")
-    if not reached or not all(map(has_finished, [*runs["leader"], *runs[baseline]])):
-        return None
+    if not all(map(has_finished, [*runs["leader"], *runs[baseline]])):
+        return _COLLAPSED
+    if not reached:
+        return f"Leader SGD did not reach an error of {max(LEVELS):g}"
     common = reached & list_levels(baseline, model)
     level = min(common, default=max(reached))
 
@@ -118,5 +126,7 @@ def measure_speedup(runs: Runs, baseline: str, model: str) -> Measurement:
 
 
 def measure_tie(runs: Runs) -> Measurement:
+    if not all(map(has_finished, [*runs["leader"], *runs["easgd"]])):
+        return _COLLAPSED
     easgd = min((final_errors(runs["easgd"], m) for m in ("mean", "center")), key=np.mean)
     return _describe_difference(final_errors(runs["leader"], "mean") - easgd)

@@ -207,8 +207,8 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:
                 s["global_batch"],
                 s["lr"],
                 s["momentum"],
-                len(s["steps_of_seeds"]),
-                list_fresh_steps(s),
+                f"{np.isfinite(list_fresh_steps(s)).sum()} of {len(s['steps_of_seeds'])}",
+                s["steps_confirmed"],
             )
             for s in runs["nesterov"]
         ]
@@ -243,7 +243,7 @@ def plot(context: ExperimentContext, runs: Runs) -> None:
     (panel,) = context.figure(kind, name=context.experiment.name)
     if kind == "study":
         points = np.array(
-            [(s["global_batch"], list_fresh_steps(s).mean()) for s in runs["nesterov"]]
+            [(s["global_batch"], s["steps_confirmed"]) for s in runs["nesterov"]], float
         )
         panel.plot(points, marker="o", label="measured")
         ideal = [(batch, points[0].prod() / batch) for batch, _ in points]
