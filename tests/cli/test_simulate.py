@@ -1,6 +1,7 @@
 """The ``shoal simulate`` command and its recipes."""
 
 import json
+import signal
 import tomllib
 from pathlib import Path
 
@@ -233,13 +234,21 @@ def test_the_same_command_resumes_and_then_removes_its_checkpoints(recipe, tmp_p
         save(self, scheduler)
         used.append((scheduler.rule.name, scheduler.cluster.leases.used))
         if [name for name, _ in used].count("local_sgd") == 3:
-            raise OSError("interrupted")
+            signal.raise_signal(signal.SIGTERM)
 
     expected, used, save = run("whole"), [], checkpoint.SimulationCheckpoint.save_if_due
     monkeypatch.setattr(checkpoint, "SAVE_SECONDS", 0.0)
     monkeypatch.setattr(checkpoint.SimulationCheckpoint, "save_if_due", save_and_stop)
-    assert invoke([str(recipe), "--out", str(tmp_path / "out")])[0] == 1
+    assert invoke([str(recipe), "--out", str(tmp_path / "out")])[0] == 75
     assert len(list(tmp_path.glob("out/*.pt"))) == 2
     assert run("out") == expected
     assert len(used) == len(set(used))
     assert not list(tmp_path.glob("out/*.pt"))
+
+
+def test_a_checkpoint_of_other_settings_is_named_and_kept(recipe, tmp_path):
+    other = tmp_path / "simulation-0123.pt"
+    other.touch()
+    status, _, log = invoke([str(recipe), "--out", str(tmp_path)])
+    assert status == 0 and other.exists()
+    assert f"Not resuming from {other}" in log

@@ -33,8 +33,10 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     """Run a recipe, write its report, and return the JSON result and summary lines."""
     import torch
 
+    from shoal.errors import ResumableStop
     from shoal.launcher.rundir import check_writable
     from shoal.report.html import require_packages
+    from shoal.reproduce.jobs import stop_on_sigterm
     from shoal.study.pages.simulation import summarize_simulation, write_simulation
     from shoal.study.simulation.checkpoint import SimulationCheckpoint
     from shoal.study.simulation.config import read_recipe
@@ -44,19 +46,25 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     directory = out if out is not None else Path("simulations") / safe_filename(recipe.name)
     check_writable(directory, "--out")
     require_packages()  # fail before the simulation, which can take minutes
+    checkpoints = {SimulationCheckpoint(directory, setup).path for setup in recipe.setups.values()}
+    for other in sorted(set(directory.glob("simulation-*.pt")) - checkpoints):
+        echo(f"Not resuming from {other}, because its settings or code differ.", err=True)
     found: dict[str, SimulatedRun] = {}
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # the matrices are too small to benefit from threads
     try:
         for name, setup in recipe.setups.items():
             echo(f"simulating {name} ...", err=True)
-            found[name] = simulated(setup, directory)
+            with stop_on_sigterm():
+                found[name] = simulated(setup, directory)
             found[name].settings = dict(recipe.settings[name])
+    except KeyboardInterrupt:
+        raise ResumableStop("Stopped. The same command resumes from the last checkpoint.") from None
     finally:
         torch.set_num_threads(threads)
     report = write_simulation(recipe.name, found, directory)
-    for setup in recipe.setups.values():
-        SimulationCheckpoint(directory, setup).remove()
+    for checkpoint in checkpoints:
+        checkpoint.unlink(missing_ok=True)
     runs = {name: record.to_dict() for name, record in found.items()}
     document = {"name": recipe.name, "simulated": True, "report": str(report), "runs": runs}
     lines = [f"{name}: {summary}" for name, summary in summarize_simulation(found).items()]

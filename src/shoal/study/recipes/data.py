@@ -80,7 +80,7 @@ def _suggest_remedy(root: Path, patterns: tuple[str, ...]) -> str:
             "This recipe does not read parquet files. Download the data set's original files, or "
             "write a workload that calls datasets.load_dataset."
         )
-    return "Check the data directory. The recipes' documentation lists the layouts."
+    return "Check the data directory. docs/formats.md#data-sets lists the layouts."
 
 
 def _suggest_extraction(paths: list[Path]) -> str | None:
