@@ -1,4 +1,4 @@
-"""Set up a child process: tie it to its parent and release inherited descriptors.
+"""Set up a process: tie it to its parent, handle signals and release inherited descriptors.
 
 A worker may also get a pseudo-terminal before its log, so that the script draws as it does in a terminal.
 """
@@ -13,7 +13,7 @@ import signal
 import socket
 import stat
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import IO
 
 _PR_SET_PDEATHSIG = 1
@@ -31,6 +31,27 @@ def die_with_parent(parent: int | None = None) -> None:
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
     if parent is not None and os.getppid() != parent:
         os._exit(1)
+
+
+def is_running(pid: int) -> bool:
+    """Return whether a process with this positive pid exists."""
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)  # It belongs to another user.
+    return True
+
+
+@contextlib.contextmanager
+def interrupt_on(*signals: signal.Signals) -> Iterator[None]:
+    """In the main thread, turn those of ``signals`` that have no handler into KeyboardInterrupt."""
+    is_main = threading.current_thread() is threading.main_thread()
+    with contextlib.ExitStack() as stack:
+        for number in signals:
+            if is_main and signal.getsignal(number) == signal.SIG_DFL:
+                signal.signal(number, signal.default_int_handler)
+                stack.callback(signal.signal, number, signal.SIG_DFL)
+        yield
 
 
 def adopt_orphans(adopts: bool) -> None:

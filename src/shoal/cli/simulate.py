@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -33,10 +34,10 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     """Run a recipe, write its report, and return the JSON result and summary lines."""
     import torch
 
+    from shoal._support.processes import interrupt_on
     from shoal.errors import ResumableStop
     from shoal.launcher.rundir import check_writable
     from shoal.report.html import require_packages
-    from shoal.reproduce.jobs import stop_on_sigterm
     from shoal.study.pages.simulation import summarize_simulation, write_simulation
     from shoal.study.simulation.checkpoint import SimulationCheckpoint
     from shoal.study.simulation.config import read_recipe
@@ -55,7 +56,7 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     try:
         for name, setup in recipe.setups.items():
             echo(f"simulating {name} ...", err=True)
-            with stop_on_sigterm():
+            with interrupt_on(signal.SIGTERM):
                 found[name] = simulated(setup, directory)
             found[name].settings = dict(recipe.settings[name])
     except KeyboardInterrupt:

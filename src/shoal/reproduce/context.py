@@ -7,22 +7,17 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from signal import SIGTERM
 from typing import Any, TextIO
 
 import numpy as np
 
 from shoal._support.console import LiveDisplay
 from shoal._support.format import format_duration
+from shoal._support.processes import interrupt_on
 from shoal.report.panels import Axis, Chart, Panel
 from shoal.report.tables import Table
-from shoal.reproduce.jobs import (
-    JobLimitError,
-    JobPool,
-    ResultCache,
-    TrainingJob,
-    resolve_processes,
-    stop_on_sigterm,
-)
+from shoal.reproduce.jobs import JobLimitError, JobPool, ResultCache, TrainingJob, resolve_processes
 from shoal.reproduce.paper import Paper, Settings
 from shoal.reproduce.result import ReproductionResult, format_value
 from shoal.reproduce.statistics import format_mean_error
@@ -152,7 +147,7 @@ class ExperimentContext:
         self.progress.total = total
         cache = ResultCache(directory=self.options.directory / folder, settings=key)
         pool = JobPool(self.processes, cache, limit=self.remaining, on_result=report)
-        with pool, contextlib.suppress(JobLimitError, KeyboardInterrupt), stop_on_sigterm():
+        with pool, contextlib.suppress(JobLimitError, KeyboardInterrupt), interrupt_on(SIGTERM):
             yield pool
         self.remaining = pool.remaining
 

@@ -19,6 +19,7 @@ from pathlib import Path
 
 from shoal._support.format import format_bytes
 from shoal._support.limits import available_cpus
+from shoal._support.processes import is_running
 from shoal.check.doctor.findings import Check, ok, problem
 from shoal.check.doctor.run_config import Config, get_section
 from shoal.distributed.control.http import join_address
@@ -139,15 +140,7 @@ def _newest_mtime(run: Path) -> float | None:
 
 
 def _is_alive(pid: object) -> bool | None:
-    if not isinstance(pid, int) or pid <= 0:
-        return None
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return False
-    except PermissionError:
-        pass  # It belongs to another user.
-    return True
+    return is_running(pid) if isinstance(pid, int) and pid > 0 else None
 
 
 def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> Iterator[Check]:

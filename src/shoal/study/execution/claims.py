@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from shoal._support.processes import is_running
 from shoal.errors import ShoalError
 
 # Longer than the renewal interval plus NFS's default attribute cache of up to 60 s.
@@ -177,17 +178,5 @@ def _read_start_time(pid: int) -> str | None:
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
-        return _probe_without_procfs(pid)
+        return "alive" if not Path("/proc/self").exists() and is_running(pid) else None
     return None if fields[0] in ("Z", "X") else fields[19]
-
-
-def _probe_without_procfs(pid: int) -> str | None:
-    if Path("/proc/self").exists():
-        return None
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return None
-    except PermissionError:
-        pass
-    return "alive"

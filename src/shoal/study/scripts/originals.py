@@ -14,10 +14,10 @@ import logging
 import os
 import signal
 import tempfile
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+from shoal._support.processes import interrupt_on
 from shoal.check.file_changes import undo_changes
 
 ORIGINALS_VARIABLE = "SHOAL_TRIAL_ORIGINALS"
@@ -36,11 +36,7 @@ def undoing_writes(directory: Path) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         originals, lock = _open_originals(f"{_PREFIX}{key}-")
         stack.callback(os.close, lock)
-        is_main = threading.current_thread() is threading.main_thread()
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            if is_main and signal.getsignal(number) == signal.SIG_DFL:
-                signal.signal(number, signal.default_int_handler)
-                stack.callback(signal.signal, number, signal.SIG_DFL)
+        stack.enter_context(interrupt_on(signal.SIGTERM, signal.SIGHUP))
         os.environ[ORIGINALS_VARIABLE] = str(originals)
         try:
             yield

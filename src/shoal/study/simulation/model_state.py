@@ -9,7 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.study.workloads.batches import GeneratorStates, map_tensors
+from shoal._support.trees import map_tensors
+from shoal.study.workloads.batches import GeneratorStates
 from shoal.study.workloads.fingerprint import describe_code
 from shoal.study.workloads.workload import Workload
 

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import copy
-import dataclasses
 import hashlib
 import inspect
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -17,6 +15,7 @@ from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate
 
 from shoal._support.tensors import byte_view
+from shoal._support.trees import map_tensors
 from shoal._support.user_code import wrap_user_errors
 from shoal.data.randomness import SampleRandomness
 
@@ -71,24 +70,6 @@ def read_batch(
                 )
         with wrap_user_errors(f"Collating {name} (see workload.collate)"):
             return collate(read)
-
-
-def map_tensors(function: Callable[[Tensor], Any], batch: Any) -> Any:
-    """Apply ``function`` to the tensors in nested mappings, sequences and dataclasses."""
-    if isinstance(batch, Tensor):
-        return function(batch)
-    if isinstance(batch, Mapping):
-        mapped = copy.copy(batch) if isinstance(batch, MutableMapping) else {}
-        for key, value in batch.items():
-            mapped[key] = map_tensors(function, value)
-        return mapped
-    if isinstance(batch, list | tuple):
-        return getattr(batch, "_make", type(batch))([map_tensors(function, v) for v in batch])
-    if dataclasses.is_dataclass(batch):
-        batch = copy.copy(batch)
-        for entry in dataclasses.fields(batch):
-            object.__setattr__(batch, entry.name, map_tensors(function, getattr(batch, entry.name)))
-    return batch
 
 
 def move_batch(batch: Any, device: torch.device) -> Any:
