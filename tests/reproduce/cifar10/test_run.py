@@ -179,10 +179,9 @@ def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
     documented = (
         *("dynamic-fcn-static", "dynamic-fcn-linear", "dynamic-ssd-linear"),
         *("dynamic-resnet8-static", "leader-4-tie", "leader-4-downpour", "leader-16-center"),
+        *("batch-size-start", "batch-size-curve"),
     )
-    missing = dict.fromkeys(("batch-size-start", "batch-size-curve"), "not run")
-    expected = dict.fromkeys(documented, "not shown") | missing
-    assert others == expected
+    assert others == dict.fromkeys(documented, "not shown")
 
 
 def test_every_stored_run_comes_from_the_command():
