@@ -31,7 +31,7 @@ run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --re
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
   --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
   --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule
-simulate: RECIPE --out --json
+simulate: FILE --out --json
 status: RUN --watch --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json

@@ -96,6 +96,7 @@ def test_p_workers_move_p_minus_1_times_the_payload(make_servers, workers: int, 
     servers[order[0]].publish("k", weights, wire=wire)
     arrived = relays.arrived()
     total = N if wire == "fp32" else N - 2 * NUMBERS
+    assert all(server.drain(5.0) for server in servers)  # A sender counts after it has sent.
     assert [servers[rank].payload_bytes for rank in order] == [total] * (workers - 1) + [0]
     expected = weights["w"] if wire == "fp32" else weights["w"].to(torch.bfloat16).float()
     for rank, fetched in arrived.items():

@@ -90,7 +90,7 @@ def test_followers_read_the_leaders_copy_and_receive_nothing(make_servers) -> No
     far = [fetch([one.address], "k", TOKEN, idle_seconds=2.0) for one in (leader, followers[1])]
     assert all(torch.equal(one.tensors["x"], vector()) for one in far)
     assert far[0].digest == far[1].digest and not far[0].shared
-    assert followers[1].payload_bytes == 4 * NUMBERS
+    assert followers[1].drain(5.0) and followers[1].payload_bytes == 4 * NUMBERS
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float64, torch.int64])

@@ -52,6 +52,7 @@ def _obey(server: WeightServer, command: dict[str, object]) -> dict[str, object]
         case {"do": "fetch", "sources": list(sources)}:
             return _describe(fetch(sources, "k", TOKEN, idle_seconds=10.0))
         case {"do": "served"}:
+            assert server.drain(10.0)
             return {"payload_bytes": server.payload_bytes}
         case {"do": "borrow", "handle": handle}:
             _held.append(map_shared_tensor(SharedTensorHandle.from_json(handle)))
