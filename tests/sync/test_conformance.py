@@ -76,6 +76,7 @@ def test_every_shipped_rule_has_a_row_and_a_formula() -> None:
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 8])
 @pytest.mark.parametrize("case", CASES, ids=label)
+@pytest.mark.slow
 def test_whole_suite(case: tuple[str, dict[str, Any]], workers: int) -> None:
     # A product of one row and that of several round differently.
     tolerance = 1e-5 if case[0] == "powersgd" else 0.0

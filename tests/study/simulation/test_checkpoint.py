@@ -62,6 +62,7 @@ def interrupted(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
 def test_every_rule_resumes_through_kills_and_joins(interrupted, name):
     rule, changes = CASES[name]
 
