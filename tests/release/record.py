@@ -1,6 +1,6 @@
-"""Record the fixtures. Run this with release 0.3.0 (commit 88def14) installed, never a later one:
+"""Record the fixtures. Run this with release 0.4.0 (commit 5d3e2178) installed, never a later one:
 
-    python -m tests.release.record [interface] [checkpoints] [frameworks] ...
+    python -m tests.release.record [interface] [checkpoints] [script_state] ...
 
 NAME.tar.gz holds files that the release wrote, and NAME.json the result it got from them.
 The fixtures of an earlier release come from this file as it was in the release after it.
@@ -17,20 +17,22 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import shoal
-from shoal._support.bucket import Bucket
-from tests.launcher.bucket.server import BUCKET, serve_s3
+from shoal.cli import main
+from shoal.study.simulation import checkpoint
 from tests.release import scenarios
 from tests.release.interface import describe_commands, describe_signature
-from tests.release.programs import frameworks
+from tests.release.programs import script_state
 from tests.release.scenarios import PROGRAMS
 
-FIXTURES = scenarios.FIXTURES / "0.3.0"
+FIXTURES = scenarios.FIXTURES / "0.4.0"
 PUBLIC_MODULES = """
     shoal shoal.data shoal.scaling shoal.scaling.schedules shoal.scaling.stateless shoal.sync
     shoal.study shoal.study.run shoal.study.spec shoal.report shoal.world.virtual shoal.fleet.doctor
     shoal.engines.contract shoal.engines.task shoal.errors shoal.recipes shoal.scaling.measured
+    shoal.study.recipes
 """
 PUBLIC_NAMES = """
     shoal.cli:main shoal.report.figures:overview shoal.report.run:load_run shoal.sync.states:Counters
@@ -105,10 +107,11 @@ def record_interface():
 
 def record_checkpoints():
     results, logs = {}, {}
-    for mode, workers in scenarios.RESUMES_0_3:
+    for mode in dict(scenarios.RESUMES_0_4):
         with scratch_directory():
             scenarios.launch(mode, 2, interrupt=True)
             save_archive(f"run_{mode}")
+    for mode, workers in scenarios.RESUMES_0_4:
         with scratch_directory(f"run_{mode}"):
             if mode in ("allreduce", "groups"):
                 logs[mode] = scenarios.read_run_logs()
@@ -117,47 +120,51 @@ def record_checkpoints():
     save_result("run_logs", logs)
 
 
-def record_frameworks():
+def record_script_state():
+    for kind in dict(scenarios.STATE_RESUMES):
+        with scratch_directory():
+            script = [script_state.__file__, kind, "--interrupt"]
+            scenarios.run_launcher("--workers=2", *script, exit_code=75)
+            save_archive(f"state_{kind}")
     results = {}
-    for kind in frameworks.KINDS:
+    for kind, workers in scenarios.STATE_RESUMES:
+        with scratch_directory(f"state_{kind}"):
+            results[f"{kind}-{workers}"] = scenarios.resume_with_state(kind, workers)
+    save_result("resumed_state", results)
+    # A result that the release got wrong must not become the expected one.
+    for kind in dict(scenarios.STATE_RESUMES):
         with scratch_directory():
-            scenarios.launch_framework(kind, interrupt=True)
-            save_archive(f"run_{kind}")
-        with scratch_directory(f"run_{kind}"):
-            results[kind] = scenarios.resume_framework(kind)
-    save_result("resumed_frameworks", results)
+            if scenarios.train_with_state(kind, "--workers=2") != results[f"{kind}-2"]:
+                print(f"{kind}: the resumed run differs from an uninterrupted one")
 
 
-def record_bucket():
-    with tempfile.TemporaryDirectory() as directory, serve_s3(Path(directory)):
-        url = f"s3://{BUCKET}/stopped"
-        with scratch_directory():
-            script = [frameworks.__file__, "default_group", "--interrupt"]
-            scenarios.run_launcher(f"--run-dir={url}", "--workers=2", *script, exit_code=75)
-            bucket = Bucket(url)
-            shutil.rmtree("runs")
-            for key in bucket.list():
-                Path("bucket", key).parent.mkdir(parents=True, exist_ok=True)
-                Path("bucket", key).write_bytes(bucket.read(key)[0])
-            save_archive("bucket")
-        with scratch_directory("bucket"):
-            save_result("bucket", scenarios.resume_from_bucket(f"s3://{BUCKET}/resumed"))
+def record_simulation():
+    save = checkpoint.SimulationCheckpoint.save_if_due
+
+    def save_and_stop(self, scheduler):
+        save(self, scheduler)
+        if scheduler.cluster.leases.used >= 256:
+            raise KeyboardInterrupt
+
+    with (
+        scratch_directory(),
+        mock.patch.object(checkpoint, "SAVE_SECONDS", 0.0),
+        mock.patch.object(checkpoint.SimulationCheckpoint, "save_if_due", save_and_stop),
+    ):
+        assert main(["simulate", str(PROGRAMS / "simulation.toml"), "--out=simulation"]) == 75
+        save_archive("simulation")
+    with scratch_directory("simulation"):
+        save_result("simulation", scenarios.simulate())
 
 
-def record_script_study():
+def record_advice():
     with scratch_directory():
         shutil.copy(PROGRAMS / "studied.py", ".")
-        scenarios.study_script()
-        # The last search is left for the resume.
-        shutil.rmtree(max(path.parent for path in Path("study/searches").rglob("done.*")))
-        save_archive("script_study")
-    with scratch_directory("script_study"):
-        save_result("script_study", scenarios.resume_script_study())
-
-
-def record_check():
-    with scratch_directory():
-        save_result("check", scenarios.check_script())
+        scenarios.advise_script()
+        save_archive("advice")
+    with scratch_directory("advice"):
+        run = scenarios.train_by_stored_schedule()
+        save_result("advice", {"advice": scenarios.advise_script(), "run": run})
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ from shoal._support.bucket import Bucket
 from shoal.cli import main
 from shoal.report.run import load_run
 from shoal.study import load_workload
-from tests.release.programs import frameworks, train
+from tests.release.programs import frameworks, script_state, train
 
 FIXTURES = Path(__file__).parent / "fixtures"
 PROGRAMS = Path(__file__).parent / "programs"
@@ -58,6 +58,24 @@ RESUMES_0_3 = [
     ("groups", 2),
     ("stream", 0),
     ("loader", 0),
+]
+RESUMES_0_4 = [
+    ("allreduce", 0),
+    ("groups", 2),
+    ("sparse_loco", 0),
+    ("sparse_loco", 2),
+    ("sparse_loco_overlap", 2),
+]
+# (function of script_state.py, workers). Each run was stopped on two workers.
+STATE_RESUMES = [
+    ("carried", 2),
+    ("carried", 1),
+    ("registered", 2),
+    ("plain_loop", 2),
+    ("carried_plain_loop", 2),
+    ("lightning", 2),
+    ("transformers", 2),
+    ("accelerate", 2),
 ]
 # These modes do not depend on timing, so a run without failures has one right result.
 WHOLE_RUNS = ["allreduce", "leader", "diloco", "groups", "groups_mean", "fixed_shards", "gated"]
@@ -100,6 +118,16 @@ def launch_framework(kind, *, interrupt=False):
 def resume_framework(kind):
     launch_framework(kind)
     return [json.loads(path.read_text()) for path in Path().glob("worker-*.json")]
+
+
+def train_with_state(kind, *options):
+    """Run a function of script_state.py to its end, and return each worker's state."""
+    run_launcher(*options, script_state.__file__, kind)
+    return [json.loads(path.read_text()) for path in Path().glob("worker-*.json")]
+
+
+def resume_with_state(kind, workers):
+    return train_with_state(kind, f"--workers={workers}", "--resume")
 
 
 def resume_from_bucket(url):
@@ -203,6 +231,20 @@ def run_pickled_models():
 
 def simulate():
     return run_cli("simulate", str(PROGRAMS / "simulation.toml"), "--out=simulation")
+
+
+def advise_script():
+    """Advise on ./studied.py, with a modeled step time that does not depend on the machine."""
+    return run_cli("advise", "studied.py", "--step-seconds=0.01", "--link=100gbe")
+
+
+def train_by_stored_schedule():
+    """Run the command that the advice printed, on one worker."""
+    schedule = "--schedule=advice/studied/schedule.json"
+    options = ["--workers=1", "--global-batch=64", "--max-steps=35", "--lr-factor=7.22", schedule]
+    run_launcher(*options, "studied.py")
+    # The script sets no seed, so its losses differ between runs.
+    return {"lr": load_run(Path("run")).steps.lr.tolist()}
 
 
 def read_run_logs():

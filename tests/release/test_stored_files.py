@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -24,6 +25,7 @@ RESUMES = {
     "0.1.0": scenarios.RESUMES,
     "0.2.0": scenarios.RESUMES_0_2,
     "0.3.0": scenarios.RESUMES_0_3,
+    "0.4.0": scenarios.RESUMES_0_4,
 }
 each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 
@@ -95,6 +97,15 @@ def test_default_group_or_adapter_resumes(kind):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize(("kind", "workers"), scenarios.STATE_RESUMES)
+def test_state_of_the_script_resumes(kind, workers):
+    unpack(f"state_{kind}", "0.4.0")
+    expected = load_result("resumed_state", "0.4.0")[f"{kind}-{workers}"]
+    assert_matches(scenarios.resume_with_state(kind, workers), expected)
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
 def test_run_in_a_bucket_resumes(tmp_path_factory):
     unpack("bucket", "0.3.0")
     with serve_s3(tmp_path_factory.mktemp("s3")):
@@ -133,6 +144,18 @@ def test_stored_advice_trains_the_same_model():
     expected = load_result("advice", "0.2.0")
     assert_matches(scenarios.train_by_advice(), expected["run"])
     assert_matches(scenarios.advise(), expected["advice"])
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule():
+    unpack("advice", "0.4.0")
+    expected = load_result("advice", "0.4.0")
+    assert_matches(scenarios.train_by_stored_schedule(), expected["run"])
+    runs = Path("advice/studied/runs.jsonl")
+    stored = runs.read_text()
+    assert_matches(scenarios.advise_script(), expected["advice"])
+    assert runs.read_text() == stored
 
 
 @pytest.mark.slow
@@ -175,6 +198,13 @@ def test_pickled_batch_norm_models_load():
 @pytest.mark.slow
 def test_simulation_gives_the_same_result():
     assert_matches(scenarios.simulate(), load_result("simulation"))
+
+
+@pytest.mark.slow
+def test_interrupted_simulation_resumes(caplog):
+    unpack("simulation", "0.4.0")
+    assert_matches(scenarios.simulate(), load_result("simulation", "0.4.0"))
+    assert "after 304 samples" in caplog.text
 
 
 def test_cached_reproduction_jobs_are_reused(tmp_path):

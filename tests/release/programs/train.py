@@ -30,6 +30,10 @@ MODES = {
     "powersgd": {"sync": sync.PowerSGD(rank=1)},
     "slowmo": {"sync": sync.SlowMo(sync_every=4)},
     "downpour": {"sync": sync.Downpour(sync_every=4), "trigger": "background"},
+    "sparse_loco": lambda: {"sync": sync.SparseLoCo(sync_every=4, density=0.25)},
+    "sparse_loco_overlap": lambda: {
+        "sync": sync.SparseLoCo(sync_every=4, density=0.25, residual="buffer", overlap=True)
+    },
     "frozen": {},
     "stream": {},
     "loader": {},
