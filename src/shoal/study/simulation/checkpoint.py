@@ -1,8 +1,8 @@
 """Save a running simulation, so that an interrupted one continues with bit-identical results.
 
-A checkpoint is a pickle of the scheduler, without what the configuration determines. It is only a
-cache: its name is a hash of the configuration and of the versions of shoal and torch, and a
-simulation that finds none computes the same result from the start.
+A checkpoint is a pickle of the scheduler, without what the configuration determines. Its name is a
+hash of the configuration, the format and torch's version. A simulation that finds none computes the
+same result from the start.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from pathlib import Path
 
 import torch
 
-import shoal
 from shoal._support.fs import atomic_path
 from shoal.errors import UsageError
 from shoal.study.simulation.cluster import Scheduler
@@ -26,6 +25,9 @@ from shoal.study.workloads.fingerprint import describe_code
 
 SAVE_SECONDS = 60.0
 """The time between checkpoints. The first comes after a tenth of it."""
+
+# The release that introduced the pickled classes. They must go on loading its checkpoints.
+_FORMAT = "0.4.0"
 
 _log = logging.getLogger(__name__)
 
@@ -95,6 +97,6 @@ def _hash_configuration(setup: SimulationConfig) -> str:
     model = setup.workload.build(setup.seed)
     optimizer = type(setup.optimizer.spec.build(model.named_parameters()))
     code = [describe_code(part) for part in (setup.rule, setup.schedule, optimizer)]
-    versions = shoal.__version__, torch.__version__
+    versions = _FORMAT, torch.__version__
     text = repr([versions, settings, code, hash_batch(model.state_dict())])
     return hashlib.sha256(re.sub(r" at 0x\w+", "", text).encode()).hexdigest()[:16]
