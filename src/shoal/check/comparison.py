@@ -7,7 +7,6 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from shoal.check.texts import explain
 from shoal.check.trace import Row
 
 SAMPLES = "samples"
@@ -158,10 +157,81 @@ def _is_close(a: float, b: float, tolerance: float) -> bool:
     return a == b or abs(a - b) <= tolerance < math.inf or (math.isnan(a) and math.isnan(b))
 
 
+# The likely cause of a difference, by the first word of the entry's name, or else by the quantity.
+_CAUSES_BEFORE_RESTART = {
+    SAMPLES: (
+        "The data depends on the worker. Build the same data set on every worker, and let "
+        "fleet.batches divide it. Look for a shard by rank, an unsorted file list, and a split or "
+        "sampler that is seeded per process."
+    ),
+    LR: (
+        "A scheduler is stepped once per micro-batch, or follows a value that one worker computed. "
+        "Step it under `if fleet.step():`, and take such values from fleet.evaluate or "
+        "fleet.all_reduce."
+    ),
+    LOSS: (
+        "The forward pass uses something that differs between workers: a counter that the loop "
+        "keeps (use fleet.step_count), a generator of its own, or a tensor that is neither a "
+        "parameter nor a buffer."
+    ),
+    STATE: (
+        "The loop changes weights, gradients or the optimizer once per micro-batch, or differently "
+        "on each worker. Make the change on every worker, under `if fleet.step():` or, for "
+        "gradients, `if fleet.sync_gradients:`."
+    ),
+    "buffer": (
+        "A buffer is created or changed differently on each worker, or is missing from the "
+        "state_dict. Create it from a fixed seed, and make it persistent if it changes."
+    ),
+    "registered": (
+        "A registered object is updated from one worker's batches, on some workers only, or once "
+        "per micro-batch. Update it on every worker, under `if fleet.step():`, from values that "
+        "all workers share (fleet.all_reduce)."
+    ),
+}
+# The same after a worker has joined or resumed.
+_CAUSES_AFTER_RESTART = {
+    VARIABLE: (
+        "Nothing carries this variable to a new process. Pass it to fleet.register, or pass "
+        "carry_variables=True to shoal.init."
+    ),
+    FILE: (
+        "A value in the file depends on something that a new process lacks, such as a sum over the "
+        "epoch's earlier steps, or on code that it repeats. Register that value, or take it from "
+        "fleet.evaluate."
+    ),
+    SAMPLES: (
+        "A new process reads other data at this position. The data depends on the process (an "
+        "unsorted file list), or on what was read earlier (a generator, or a data set that changes "
+        "itself). Make it a function of the epoch, or give a stream state_dict() and "
+        "load_state_dict()."
+    ),
+    LR: (
+        "A new process lacks a value that the learning rate depends on. Give it "
+        "state_dict() and load_state_dict() and call fleet.register, or compute it from "
+        "fleet.step_count or the epoch."
+    ),
+    LOSS: (
+        "A new process lacks a value that the forward pass uses, such as a counter. Give it "
+        "state_dict() and load_state_dict() and call fleet.register, or compute it from "
+        "fleet.step_count or the epoch."
+    ),
+    STATE: (
+        "A new process lacks a value that the update uses, or repeats code whose effect is already "
+        "in the state. Look for state outside the model and the optimizer's state_dict. Give it "
+        "state_dict() and load_state_dict() and call fleet.register, or compute it from "
+        "fleet.step_count or the epoch."
+    ),
+}
+
+
 def likely_cause(difference: Difference, reference: Sequence[Row], *, after_restart: bool) -> str:
     """Explain a difference. ``after_restart``: a worker has joined or resumed by that step."""
     kind = difference.name.partition(" ")[0]
-    causes = explain.templates["restart_causes" if after_restart else "worker_causes"]
+    causes = _CAUSES_AFTER_RESTART if after_restart else _CAUSES_BEFORE_RESTART
     if after_restart and difference.name and is_split_by_rank(reference, difference.name):
-        return causes["split_by_rank"]
+        return (
+            "Each rank has its own part of this state, but a joiner or a resumed run gets one "
+            "rank's. Keep it whole and equal on all workers."
+        )
     return causes.get(kind) or causes[difference.quantity]

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from shoal.check.scenarios import Outcome, count_run_steps
-from shoal.check.texts import explain
 from shoal.check.trace import Row
 
 # The estimate comes from a few steps, so a smaller shortfall is not reported.
@@ -40,7 +39,9 @@ def find_unfinished_schedules(
     samples = steps * setup["global_batch"]
     if samples < _FINISHED_FRACTION * (setup["schedule_samples"] or 0):
         yield Hazard(
-            "schedule", explain("long_schedule", span=setup["schedule_samples"], samples=samples)
+            "schedule",
+            f"The schedule spans {setup['schedule_samples']:,} samples, but the run has about "
+            f"{samples:,.0f}. Omit total_samples to make it span the run.",
         )
     for name, (start, length) in (survey[0].get("schedulers", {}) if survey else {}).items():
         if per_step := _mean_advance(survey, name, across_epochs=False):
@@ -50,7 +51,13 @@ def find_unfinished_schedules(
         else:
             continue
         if start < end < _FINISHED_FRACTION * length:
-            yield Hazard("schedule", explain("long_scheduler", name=name, length=length, end=end))
+            yield Hazard(
+                "schedule",
+                f"{name} is planned for {length:,} steps, but on two workers it will take about "
+                f"{end:,.0f}, so the learning rate will not reach its final value. Plan it for "
+                f"that many, or pass it to shoal.init as scheduler= with scheduler_steps={length} "
+                "in place of stepping it.",
+            )
 
 
 def _mean_advance(steps: Sequence[Row], name: str, *, across_epochs: bool) -> float:
@@ -70,13 +77,27 @@ def find_worker_hazards(outcome: Outcome) -> Iterator[Hazard]:
         writers.setdefault(row["path"], set()).add(row["worker"])
     shared = [path for path, names in writers.items() if len(names) > 1]
     if shared := [path for path in shared if not path.endswith(".lock")]:
-        yield Hazard("shared_file", explain("shared_file", paths=_list(shared)))
+        yield Hazard(
+            "shared_file",
+            f"Both workers wrote {_list(shared)}. Write under `if fleet.is_primary:`, or put "
+            "os.environ['SHOAL_WORKER'] in the name.",
+        )
     if places := list(dict.fromkeys(row["place"] for row in outcome.of_kind("guard"))):
-        yield Hazard("guard", explain("guard", places=_list(places)))
+        yield Hazard(
+            "guard",
+            f"torch.distributed.is_initialized() was False at {_list(places)}, so each worker "
+            "ran that code as if it were alone. Call shoal.init_process_group() at the start "
+            "of the script.",
+        )
     for what in ("world size", "rank"):
         reads = [row["place"] for row in outcome.of_kind("early_read") if row["what"] == what]
         if places := list(dict.fromkeys(reads)):
-            yield Hazard("stored_size", explain("stored_size", what=what, places=_list(places)))
+            yield Hazard(
+                "stored_size",
+                f"The script read the {what} before training, at {_list(places)}. What it computes "
+                "from that does not follow a resize. If it has to, as for a gather, a mean or a "
+                "rank-0 guard, read it at each use.",
+            )
     for row in outcome.rows:
         if row["kind"] == "note":
             yield Hazard("note", row["text"])

@@ -14,7 +14,6 @@ from pathlib import Path
 from shoal._support.journal import read
 from shoal.check.comparison import ERROR, Difference
 from shoal.check.file_changes import undo_changes
-from shoal.check.texts import explain
 from shoal.check.trace import Instructions, Row, read_trace
 from shoal.errors import ShoalError
 from shoal.launcher.config import LaunchConfig
@@ -179,6 +178,9 @@ def _undo_without_interruption(originals: Path) -> None:
     try:
         undo_changes(originals)
     except OSError as error:
-        raise ShoalError(explain("not_restored", error=error, originals=originals)) from error
+        raise ShoalError(
+            f"Could not restore a file that the script changed: {error}. The originals are in "
+            f"{originals}, each with a JSON file that names its path."
+        ) from error
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

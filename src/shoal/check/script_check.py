@@ -24,7 +24,6 @@ from shoal.check.scenarios import (
     plan_check,
     run_scenario,
 )
-from shoal.check.texts import explain
 from shoal.check.trace import TEXT, Instructions, Row
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
@@ -33,6 +32,10 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import ForkServer
 
 WORKER_SCRIPT = Path(__file__).with_name("worker_script.py")
+_NOT_REPEATABLE = (
+    "Two identical runs differ too, so the script uses randomness that the start seed does not "
+    "fix, such as np.random.default_rng() without a seed, the time or the process id."
+)
 SURVEY_STEPS = 7
 EXIT_CODES = {"same": 0, "different": 1, "failed": 1, "inconclusive": 3}
 
@@ -76,7 +79,10 @@ def check_script(
     """
     for run_dir in rundir.RUNS.glob(f"{config.module or config.train_script.stem}-*"):
         if _is_running(rundir.read_control(run_dir).get("pid")):
-            raise UsageError(explain("run_is_active", run_dir=run_dir))
+            raise UsageError(
+                f"{run_dir} is running, and the check would write to the same files for a while. "
+                "Wait for it, or check a copy of the project in another directory."
+            )
     scratch = Path(tempfile.mkdtemp(prefix="shoal-check-")).resolve()
     for name in ("originals", "tmp"):
         (scratch / name).mkdir()
@@ -139,7 +145,10 @@ class _ScriptCheck:
             if error := survey.find_error():
                 self._conclude("failed", error)
                 return
-            raise UsageError(explain("no_training"))
+            raise UsageError(
+                "The script ended without training through shoal. Call shoal.init(model, "
+                "optimizer), and train with fleet.batches, backward and step."
+            )
         self._setup = setups[0]
         self._has_own_randomness = bool(survey.of_kind("own_randomness"))
         plan = plan_check(self._setup, steps)
@@ -188,7 +197,10 @@ class _ScriptCheck:
             found = Difference(step=1, quantity=SAMPLES, name="seed", detail=detail)
             self._conclude("different", found, "survey")
             return False
-        text = explain("fixed_seed", seed=setup["given_seed"], detail=detail)
+        text = (
+            f"shoal.init got seed={setup['given_seed']}, so {detail}. To vary them, change that "
+            "argument too, or omit it."
+        )
         self._warn(Hazard("seed", text))
         return True
 
@@ -258,9 +270,17 @@ class _ScriptCheck:
 
     def _skip_expected_differences(self) -> None:
         if rule := self._setup["sync_rule"]:
-            self._skip({LR, LOSS, STATE}, explain("sync_rule", rule=rule))
+            self._skip(
+                {LR, LOSS, STATE},
+                f"Under {rule} the weights depend on the workers by design. To compare them, check "
+                "the script with the default sync rule too.",
+            )
         if not self._setup["has_fixed_order"]:
-            self._skip({SAMPLES, LOSS, STATE}, explain("no_fixed_order"))
+            self._skip(
+                {SAMPLES, LOSS, STATE},
+                'With replayable=False, worker_data= or shards="fixed", the samples depend '
+                "on the workers.",
+            )
         changed = {name for row in self._reference for name in row.get("changed_buffers", ())}
         self._skipped_across_workers |= changed
 
@@ -287,7 +307,7 @@ class _ScriptCheck:
                     difference, self._reference, after_restart=after_restart
                 )
                 if self._repeat_differs(difference):
-                    cause = explain("not_repeatable")
+                    cause = _NOT_REPEATABLE
                 self._conclude("different", replace(difference, cause=cause), scenario)
                 return False
         is_short = outcome.last_step < self.report.steps and not self._setup["sync_rule"]
@@ -325,7 +345,14 @@ class _ScriptCheck:
     def _is_excused(self, difference: Difference, *, has_other_size: bool) -> bool:
         """If a difference is no fault of the script, stop comparing what it affects and return True."""
         if difference.quantity == SAMPLES and self._has_own_randomness:
-            self._skip({SAMPLES, LOSS, STATE}, explain("own_randomness"), is_inconclusive=True)
+            self._skip(
+                {SAMPLES, LOSS, STATE},
+                "The data set returns different values for one index, whatever the state of the "
+                "global generators, so samples, losses and weights could not be compared. For the "
+                "check, turn the augmentation off, or draw it from the global generator of torch, "
+                "NumPy or random.",
+                is_inconclusive=True,
+            )
             return True
         if difference.quantity not in (LOSS, STATE):
             return False
@@ -336,7 +363,7 @@ class _ScriptCheck:
                 )
                 self._skip({difference.name}, text)
             else:
-                text = explain("not_compared", reason=explain("not_repeatable"))
+                text = f"{_NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
                 self._skip({LOSS, STATE}, text, is_inconclusive=True)
             return True
         reasons = sorted(name for name in self._skipped_across_workers if name.startswith("buffer"))
@@ -347,7 +374,10 @@ class _ScriptCheck:
         if not (has_other_size and reasons):
             return False
         self._skipped_across_workers |= {LOSS, STATE}
-        text = explain("depends_on_workers", reason=reasons[0])
+        text = (
+            f"The step depends on the number of workers through {reasons[0]}, as it does under "
+            "DDP. Losses and state were compared only through a resume."
+        )
         self._warn(Hazard("note", text))
         return True
 

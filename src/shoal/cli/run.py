@@ -32,7 +32,6 @@ from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, choose_hash_seed, parse_workers
-from shoal.launcher.texts import explain
 from shoal.launcher.worker.module_main import find_module_file
 
 _ROWS = COMMANDS["run"]
@@ -162,7 +161,10 @@ def _complete_overrides(overrides: RunOverrides, options: RunOptions) -> RunOver
             raise UsageError("--schedule needs --global-batch and --max-steps.")
         overrides = replace(overrides, schedule=RecordedSchedule.read(options.schedule).to_dict())
     if options.join is not None and overrides.to_dict():
-        raise UsageError(explain("overrides_with_join"))
+        raise UsageError(
+            "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "
+            "from the running fleet. Omit them."
+        )
     return overrides
 
 
@@ -177,7 +179,10 @@ def _find_endpoint(
     if workers != "1" and (torchrun.nproc_per_node or (torchrun.nnodes and ":" in workers)):
         raise UsageError("--workers and torchrun's options both set the size. Omit --workers.")
     if endpoint is not None and (options.join or options.ray or parse_url(options.run_dir or "")):
-        raise UsageError(explain("endpoint_conflict"))
+        raise UsageError(
+            "An endpoint for --nnodes cannot be combined with --join, --ray or a bucket. For a "
+            "bucket, pass --auto-resume instead of the endpoint."
+        )
     return endpoint
 
 
@@ -192,7 +197,11 @@ def _warn_of_misplaced_options(config: LaunchConfig) -> None:
         if option.replace("_", "-") in names:
             word = re.sub("[-_]", "[-_]", option[2:])
             if not re.search(f"--{word}\\b", config.train_script.read_text(errors="replace")):
-                echo(explain("misplaced_option", option=option), err=True)
+                echo(
+                    f"shoal: {option} follows the script's name, so it goes to the script. If you "
+                    "meant shoal's option, put it before the script.",
+                    err=True,
+                )
 
 
 def build_config(options: RunOptions, **settings: Any) -> LaunchConfig:
@@ -200,7 +209,10 @@ def build_config(options: RunOptions, **settings: Any) -> LaunchConfig:
     module = str(options.train_script) if options.is_module else None
     script = find_module_file(module) if module else options.train_script
     if script is None:
-        raise UsageError(explain("no_module", module=module))
+        raise UsageError(
+            f"-m {module}: no such module. Run from the directory that holds the package, or "
+            "install it. A package needs a __main__.py."
+        )
     if re.fullmatch(r"python[\d.]*|torchrun", script.name):
         raise UsageError(f"Omit {script}. The script's name follows shoal's options.")
     for_recipe = [f"--data={options.data}"] if options.data else []

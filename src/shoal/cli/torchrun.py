@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import socket
-import tomllib
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -14,11 +13,41 @@ from shoal.distributed.control.http import join_address, listen
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig, count_devices, is_loopback
 from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
-from shoal.launcher.texts import explain
 
 RENDEZVOUS_PORT = 29400
 MASTER_PORT = 29500
-UNSUPPORTED = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
+
+_PYTHON_ONLY = "shoal runs Python scripts, or modules with -m"
+_NOT_NEEDED = "shoal needs no such setting. Omit it"
+_OUTPUT = (
+    "shoal shows the primary worker's output, or every worker's with --all-output, and logs all"
+)
+UNSUPPORTED = {
+    "--rdzv-conf": "Use --gather-seconds, --patience and --timeout",
+    "--log-dir": "Use --run-dir, whose logs directory has each worker's output",
+    "--signals-to-handle": "SIGINT, SIGTERM and SIGHUP stop the run. See also --sigterm-is-notice",
+    "--shutdown-timeout": "Use --drain-seconds",
+    "--event-log-handler": "Events go to events.jsonl in --run-dir",
+    "--numa-binding": "Start shoal run under numactl",
+    "--virtual-local-rank": "Each worker uses the GPU with the index LOCAL_RANK. Omit it",
+    "--no-python": _PYTHON_ONLY,
+    "--run-path": _PYTHON_ONLY,
+    "--monitor-interval": _NOT_NEEDED,
+    "--start-method": _NOT_NEEDED,
+    "--role": _NOT_NEEDED,
+    "--use-env": _NOT_NEEDED,
+    "--exit-barrier-timeout": _NOT_NEEDED,
+    "--print-completion": _NOT_NEEDED,
+    "-t": _OUTPUT,
+    "--tee": _OUTPUT,
+    "-r": _OUTPUT,
+    "--redirects": _OUTPUT,
+    "--local-ranks-filter": _OUTPUT,
+    "--logs-specs": _OUTPUT,
+    "--duplicate-stdout-filters": _OUTPUT,
+    "--duplicate-stderr-filters": _OUTPUT,
+    "--log-line-prefix-template": _OUTPUT,
+}
 """What to do instead of each option that has no meaning in shoal."""
 
 
@@ -40,7 +69,10 @@ class TorchrunOptions:
     def apply(self, config: LaunchConfig) -> LaunchConfig:
         """Set the fleet's size. As under torchrun, it does not train below the smallest number of nodes."""
         if self.rdzv_backend not in (None, "c10d", "static"):
-            raise UsageError(explain("rendezvous_backend", backend=self.rdzv_backend))
+            raise UsageError(
+                f"--rdzv-backend {self.rdzv_backend} is not supported, because the first machine "
+                "is the rendezvous. Omit it, and pass that machine as --rdzv-endpoint HOST:PORT."
+            )
         fewest, most = self._parse_nodes()
         if self.nproc_per_node is None and most == 1:
             return config
@@ -61,7 +93,10 @@ class TorchrunOptions:
         if self._parse_nodes()[1] == 1:
             return None
         if not (self.rdzv_endpoint or self.master_addr):
-            raise UsageError(explain("no_endpoint", nnodes=self.nnodes))
+            raise UsageError(
+                f"--nnodes {self.nnodes} needs the first machine's address. Pass --rdzv-endpoint "
+                "HOST:PORT on every machine, or --auto-resume with a --run-dir that they share."
+            )
         text = self.rdzv_endpoint or join_address(
             str(self.master_addr), self.master_port or MASTER_PORT
         )
@@ -116,7 +151,10 @@ class TorchrunOptions:
 def share_token(token_file: Path | None, rdzv_id: str | None) -> None:
     """Set the run's token from the one that all machines were given. Jobs with other ids cannot join."""
     if token_file is None and not os.environ.get(TOKEN_VARIABLE):
-        raise UsageError(explain("no_shared_token"))
+        raise UsageError(
+            "A run on several machines needs a shared secret. Give all of them the same "
+            "SHOAL_TOKEN or --token-file, for example the output of `openssl rand -hex 16`."
+        )
     os.environ[TOKEN_VARIABLE] = read_token(token_file) + (
         f"-{rdzv_id.encode().hex()}" if rdzv_id else ""
     )

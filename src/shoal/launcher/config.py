@@ -22,7 +22,6 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.membership.grouping import GROUP_BY, LEAVE, MACHINE, NEVER, REBALANCE, SIZE
 from shoal.launcher.membership.registry import NO_LIMIT
-from shoal.launcher.texts import explain
 from shoal.launcher.worker import module_main
 
 MIN_HANG_SECONDS = 2.0
@@ -234,7 +233,10 @@ class LaunchConfig:
                 f"every half second. Use at least {MIN_HANG_SECONDS:g}."
             )
         if self.max_restarts < 0:
-            raise UsageError(explain("negative_restarts", count=self.max_restarts))
+            raise UsageError(
+                f"--max-restarts {self.max_restarts} is negative. Use 0 to disable restarts, or "
+                "omit it for the default of 10."
+            )
 
         self._check_groups()
 
@@ -302,7 +304,10 @@ class LaunchConfig:
                 )
             return self.advertise
         if self.bind in _WILDCARD_ADDRESSES:
-            raise UsageError(explain("wildcard_bind", bind=self.bind))
+            raise UsageError(
+                f"--bind {self.bind} listens on all addresses. Add --advertise ADDRESS to tell "
+                "other machines which one to use."
+            )
         return self.bind
 
     @property

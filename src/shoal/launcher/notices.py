@@ -9,8 +9,6 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from shoal.launcher.texts import explain
-
 COMMAND_INTERVAL_SECONDS = 1.0
 COMMAND_TIMEOUT_SECONDS = 10.0
 SCRIPT_POLL_SECONDS = 1.0
@@ -128,7 +126,10 @@ class ScriptChangeWatcher:
         elif digest is None:
             text = "is no longer readable, so new workers will fail. Restore it."
         else:
-            text = explain("script_edited")
+            text = (
+                "has changed since the start, so new workers will run different code. Restore it, "
+                "or stop and resume the run."
+            )
         return {
             "text": f"{self._path.name} {text}",
             "sha256_at_start": self.sha256 and self.sha256[:16],

@@ -17,7 +17,6 @@ from shoal._support.journal import read
 from shoal._support.urls import parse_url
 from shoal.distributed.control.failover import LOCK_FILE
 from shoal.errors import UsageError
-from shoal.launcher.texts import explain
 
 RUNS = Path("runs")
 CONTROL_FILE = "control.json"
@@ -116,7 +115,10 @@ def check_renames(run_dir: Path) -> None:
         before.mkdir()
         os.replace(before, after)
     except OSError as error:
-        raise UsageError(explain("no_renames", run_dir=run_dir, reason=error.strerror)) from None
+        raise UsageError(
+            f"--run-dir {run_dir} cannot rename directories ({error.strerror}), so no checkpoint "
+            "could be written. If it is a mounted bucket, pass the bucket's URL instead."
+        ) from None
     finally:
         for path in (before, after):
             with contextlib.suppress(OSError):
@@ -141,7 +143,10 @@ class RunInUse(UsageError):
     """Another supervisor holds the run directory."""
 
     def __init__(self, run_dir: Path | str) -> None:
-        super().__init__(explain("run_in_use", run_dir=run_dir))
+        super().__init__(
+            f"{run_dir} is in use by another supervisor. Wait for it, resize its fleet with `shoal "
+            f"resize {run_dir} N`, or choose another --run-dir."
+        )
 
 
 class RunLock:
@@ -214,7 +219,10 @@ def read_control(run_dir: Path) -> dict[str, object]:
 def check_joined(run_dir: Path) -> None:
     """Reject a joining machine's directory if its workers could load unrelated checkpoints."""
     if any((run_dir / "checkpoints").glob("**/step-*")):
-        raise UsageError(explain("foreign_checkpoints", run_dir=run_dir))
+        raise UsageError(
+            f"--run-dir {run_dir} contains checkpoints of another run or launch. With --join, use "
+            "an empty directory or omit --run-dir."
+        )
 
 
 def remove_control(run_dir: Path) -> None:
@@ -232,7 +240,10 @@ def find_control(run: str) -> tuple[str, str]:
         control = json.loads((run_dir / CONTROL_FILE).read_text())
         return f"{control['host']}:{control['port']}", str(control["token"])
     except FileNotFoundError:
-        raise UsageError(explain("not_running", run_dir=run_dir)) from None
+        raise UsageError(
+            f"{run_dir} is not running. Continue it with `shoal run --resume "
+            f"--run-dir {run_dir} TRAIN.PY`."
+        ) from None
     except (OSError, ValueError, KeyError) as error:
         raise UsageError(f"{run_dir / CONTROL_FILE}: cannot be read: {error}") from None
 
@@ -244,7 +255,11 @@ def new_token() -> str:
     if not token or "SHOAL_CONTROL" in os.environ:
         return secrets.token_urlsafe(24)
     if len(token) < MIN_TOKEN_LENGTH:
-        raise UsageError(explain("short_token", length=len(token), minimum=MIN_TOKEN_LENGTH))
+        raise UsageError(
+            f"SHOAL_TOKEN has {len(token)} characters but needs at least {MIN_TOKEN_LENGTH}, "
+            "because it grants access to the run. Use the output of `openssl rand -hex 16`, or "
+            "unset it to get a random token."
+        )
     return _check_header_safe(token, TOKEN_VARIABLE)
 
 
@@ -253,7 +268,10 @@ def read_token(path: Path | None) -> str:
     if path is None:
         token = os.environ.get(TOKEN_VARIABLE, "")
         if not token:
-            raise UsageError(explain("no_token"))
+            raise UsageError(
+                "--join needs the run's token. Set SHOAL_TOKEN, or copy the run's control.json and "
+                "pass it as --token-file."
+            )
         return _check_header_safe(token, TOKEN_VARIABLE)
     with explain_os_error(f"--token-file {path}: cannot be read", "Pass the run's control.json."):
         text = path.read_text(errors="replace").strip()
@@ -271,7 +289,10 @@ def read_token(path: Path | None) -> str:
 
 def _check_header_safe(token: str, source: str) -> str:
     if not (token.isascii() and token.isprintable()) or " " in token:
-        raise UsageError(explain("unsafe_token", source=source))
+        raise UsageError(
+            f"{source} contains whitespace or non-ASCII characters. Check that the token was "
+            "copied correctly."
+        )
     return token
 
 

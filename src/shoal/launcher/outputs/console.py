@@ -20,7 +20,6 @@ from typing import TextIO
 from shoal._support.console import escape_controls, strip_styles
 from shoal._support.fs import read_tail
 from shoal.launcher.rundir import log_file
-from shoal.launcher.texts import explain
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker.worker_main import WARNING_PREFIX
 
@@ -209,7 +208,10 @@ class RunConsole:
                 self._show_warnings(name)
             if has_grown and log.ends_in_prompt():
                 if self.debugged and name not in self.debugged:
-                    self.print(explain("second_debugger", name=name))
+                    self.print(
+                        f"{name} is in the debugger too, and may get what you type. Call "
+                        "breakpoint() on one rank only, or use --workers 1."
+                    )
                 self.debugged[name] = time.monotonic()
             elif name != self._shown and not self._shows_all:
                 log.skip_old_output()

@@ -14,11 +14,37 @@ from typing import Any
 from shoal._support.format import format_duration
 from shoal.launcher.membership.registry import WorkerRecord, get_number, group_sizes
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
-from shoal.launcher.texts import explain
 
 RATE_SECONDS = 10.0
 Row = Mapping[str, Any]
 _CHANGES = {"join": "joined", "leave": "left", "kill": "failed"}
+# The sentences of the events that need no logic. Braces name an event's fields.
+_EVENT_SENTENCES = {
+    "respawn": "Starting a replacement for {worker}.",
+    "note": "{text}",
+    "script_changed": "{text}",
+    "advice": "{reason}",
+    "resume": "Resumed from step {step}.",
+    "worker_joined": "Worker {worker} is starting on {host}.",
+    "takeover": "The takeover is complete. This machine now supervises the run, at {address}.",
+    "hand_over": "Handing the run over to another machine.",
+    "drain": (
+        "Stopping after {signal}. The workers write a checkpoint first, unless you "
+        "press Ctrl-C again."
+    ),
+    "release": "Releasing {names}, which would not speed up the run.",
+    "fleet_lost": "All workers were lost. The run continues from its last checkpoint, or else from step 0.",
+    "group_empty": "Group {group} has no workers left.",
+    "rebalance": "Moving {worker} from group {group} to group {to_group}.",
+    "coordinator_restarted": "Restarted the coordinator at {address}.",
+    "hang": "Worker {worker} has made no progress for {seconds:.0f} s (phase: {phase}), and is killed.",
+    "kill_overdue": "Worker {worker} did not leave within --drain-seconds, and is killed.",
+    "checkpoint_failed": "The checkpoint at step {step} was not written: {error}",
+    "partition": "Parts of group {group} have trained the same samples apart.",
+    "server_lost": "The parameter server was lost at step {step}, and a copy took over.",
+    "lock_in": "One worker has led nearly all recent rounds. Check that its score is sound.",
+    "replaced": "The weights of {worker} were not finite at step {step}, and were replaced.",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -146,7 +172,7 @@ def describe_event(row: Row, minimum: int = 1) -> str:
         return f"Received a preemption notice for {names or 'this machine'}."
     if kind == "worker_exited":
         return _describe_exit(row)
-    sentence = explain.templates["events"].get(str(kind), "")
+    sentence = _EVENT_SENTENCES.get(str(kind), "")
     return sentence.format_map(defaultdict(lambda: "?", row, names=names))
 
 

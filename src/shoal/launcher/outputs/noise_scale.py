@@ -21,8 +21,6 @@ from itertools import pairwise
 from statistics import fmean, linear_regression, median
 from typing import Any, NamedTuple
 
-from shoal.launcher.texts import explain
-
 Row = Mapping[str, Any]
 
 FEWEST_MEASUREMENTS = 16
@@ -255,17 +253,22 @@ def format_options(result: Row) -> str:
     """Say in one line what twice the workers of :func:`summarize_noise` would need."""
     option = result["options"][-1]
     steps, low, high = option["steps"]
-    return explain(
-        "noise_options", option=option, steps=steps, low=low, high=high, epochs=2 * steps
+    return (
+        f"By the gradient noise, {option['workers']} workers at global batch "
+        f"{option['global_batch']:,} would reach the same loss in about {steps:.2f}x the steps "
+        f"({low:.2f} to {high:.2f}) and {2 * steps:.1f}x the epochs, after retuning the "
+        "learning rate."
     )
 
 
 def format_noise(result: Row) -> list[str]:
     """Describe the result of :func:`summarize_noise` and its limits, in paragraphs."""
     is_conclusive = result["is_conclusive"]
+    scale = _format_scale(result["samples"])
     lines = [
         format_options(result) if is_conclusive else TOO_SHORT,
-        explain("noise_scale", scale=_format_scale(result["samples"]), result=result),
+        f"The noise scale is {scale} samples, from {result['measured_steps']:,} steps. Above it, a "
+        f"larger global batch saves few steps. This run's is {result['global_batch']:,}.",
     ]
     if periods := result["periods"]:
         parts = (f"{_format_scale(p['samples'])} until step {p['end_step']:,}" for p in periods)
@@ -274,10 +277,17 @@ def format_noise(result: Row) -> list[str]:
         return lines
     communication = "It omits communication, which one worker cannot measure."
     if result["workers"] > 1:
-        communication = explain("noise_communication", result=result)
+        communication = (
+            f"A step took {result['step_seconds']:.3g} s, of which a worker computed "
+            f"for {result['compute_seconds']:.3g} s. The model lets the rest grow as "
+            "in a ring all-reduce."
+        )
     time = "{:.2f}x this run's ({:.2f} to {:.2f})".format(*result["options"][-1]["time"])
     return [
         *lines,
-        explain("noise_time", time=time, communication=communication),
-        explain("noise_limits", factor=_PROXY_FACTOR),
+        f"The modeled time is {time}, with a core or a GPU for each worker. {communication}",
+        "With more workers alone, and the same epochs and learning rate, the loss usually ends "
+        "higher. The noise scale is a rough guide, so the intervals allow it to be off by a factor "
+        f"of {_PROXY_FACTOR}. It can be further too high if this run's learning rate is too low. "
+        "Before paying for more workers, confirm it with `shoal study run`.",
     ]

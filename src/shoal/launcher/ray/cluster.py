@@ -21,7 +21,6 @@ from ray.exceptions import RayError
 from shoal.distributed.control.client import MAX_PORT
 from shoal.errors import UsageError
 from shoal.launcher.rundir import RUNS
-from shoal.launcher.texts import explain
 
 CONNECT_SECONDS = 5.0
 HEALTH_CHECK_SECONDS = 30.0
@@ -78,7 +77,10 @@ def parse_resources(assignments: Sequence[str]) -> dict[str, float]:
             amount = math.nan
         is_valid = 0.0001 <= amount < 1 or (amount >= 0 and amount.is_integer())
         if not name or not is_valid or (name == "CPU" and amount == 0):
-            raise UsageError(explain("invalid_ray_resource", text=text))
+            raise UsageError(
+                f"--ray-resource {text} is invalid. Expected NAME=AMOUNT, such as CPU=4, with a "
+                "whole number or a fraction below 1. CPU cannot be 0."
+            )
         resources[name] = amount
     return resources
 

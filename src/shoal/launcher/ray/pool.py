@@ -23,7 +23,6 @@ from shoal.distributed.control.client import version_conflict, versions
 from shoal.errors import UsageError
 from shoal.launcher.ray.actor import NodeInfo, ProcessActor
 from shoal.launcher.ray.cluster import RayCluster
-from shoal.launcher.texts import explain
 
 POLL_SECONDS = 0.2
 # The pause in requests after an actor failed to start.
@@ -215,7 +214,10 @@ class ActorPool:
         elif slot.state is _State.RUNNING and reply is None:
             slot.call = slot.actor.poll.remote()
         elif slot.state is _State.CHECKING and reply == slot.marker:
-            raise UsageError(explain("node_lacks_directory", directory=self._cluster.directory))
+            raise UsageError(
+                f"It does not share {self._cluster.directory} with this machine. Use a directory "
+                "that all nodes mount at the same path."
+            )
         elif slot.state is _State.CHECKING and reply is not None:
             raise UsageError(
                 f"It has no {reply}. To ship it, run shoal from a directory that contains it but not "

@@ -27,7 +27,6 @@ from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.ray.actor import PACKAGE
 from shoal.launcher.ray.cluster import connect, parse_resources
 from shoal.launcher.ray.pool import ActorPool, RayProcess
-from shoal.launcher.texts import explain
 from shoal.launcher.worker_group import Endpoint, WorkerGroup, worker_environment
 
 
@@ -56,7 +55,10 @@ def run_on_ray(
         with contextlib.closing(ActorPool(cluster, request, files)) as pool:
             pool.gather(config.start, config.gather_seconds)
             if cluster.ships_code:
-                LiveDisplay(stream).print(explain("temporary_copies", directory=Path.cwd()))
+                LiveDisplay(stream).print(
+                    f"Workers run in temporary copies of {Path.cwd()}. Files that they write to "
+                    "relative paths are not kept."
+                )
             workers = partial(RayWorkerGroup, config, pool, max(1, int(request["CPU"])))
             return run_node(config, stream, on_finish=on_finish, workers=workers)
 

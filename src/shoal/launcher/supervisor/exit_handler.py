@@ -26,7 +26,6 @@ from shoal.launcher.membership.restart_policy import (
     classify_exit,
 )
 from shoal.launcher.outputs.writer import RunOutputs
-from shoal.launcher.texts import explain
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import WorkerGroup
@@ -99,9 +98,16 @@ class RunShutdown:
             m.code == RESUMABLE and m.exited_at is not None and m.exited_at >= since
             for m in members
         ):
-            self.message = self.message or explain("some_killed_early")
+            self.message = self.message or (
+                "Some workers were killed before they had left, so the final checkpoint "
+                "may be missing. --resume uses the last complete one. Raise "
+                "--drain-seconds to wait longer."
+            )
             return code
-        self.message = self.message or explain("all_killed_early")
+        self.message = self.message or (
+            "Workers were killed before they could leave gracefully. Use --resume to continue from "
+            "the last checkpoint."
+        )
         return self._forced_exit_code
 
 
@@ -192,7 +198,10 @@ class ExitHandler:
         if model_error:
             self._missing_model = (
                 time.time() - _CLOCK_SLACK_SECONDS,
-                explain("model_unwritable", model_error=model_error),
+                (
+                    f"{model_error}. If the disk is full, free some space and use --resume. If "
+                    "safetensors cannot store the model, have the script write that file itself."
+                ),
             )
         elif model_error is not None:
             self._missing_model = None
@@ -260,7 +269,11 @@ class ExitHandler:
         if self.registry.another_group_trains(member):
             return
         if alone or member.group is not None:  # otherwise a local worker reports it in detail
-            self.fail(FAILURE, explain("remote_divergence", member=member))
+            self.fail(
+                FAILURE,
+                f"{member.name} on {member.host} hit a non-finite loss. See its "
+                "log on that machine.",
+            )
 
     def _check_remote_results(self, member: WorkerRecord) -> None:
         """Fail a finished run if a remote script raised or the writer of the results was lost."""
@@ -269,7 +282,11 @@ class ExitHandler:
             return
         has_raised = code > 0 and member.name in self._past_loop
         if (has_raised or member.name in self._writers) and self.shutdown.exit_code is None:
-            message = explain("remote_exit_after_finish", member=member, code=code)
+            message = (
+                f"{member.name} on {member.host} exited with code {code} after training finished. "
+                "See its log on that machine. The last checkpoint, the final model or the script's "
+                "own output may be missing. Use --resume to write them."
+            )
             self.shutdown.fail(FAILURE, message, already_stopping=False)
 
     def on_last_exit(self) -> None:
@@ -281,12 +298,17 @@ class ExitHandler:
         if last.host and last.code and not registry.state.finished:
             self.fail(
                 RESUMABLE if last.code < 0 or last.code == RESUMABLE else FAILURE,
-                explain("last_worker_failed", last=last),
+                f"The last worker, {last.name} on {last.host}, exited with code {last.code} before "
+                "training finished. See its log on that machine, and continue with --resume.",
             )
         members = registry.members()
         copies = sum(m.code == SUCCESS and m.leave_requested_at is None for m in members)
         if copies > 1 and all(m.connected_at is None for m in members):
-            self.fail(FAILURE, explain("never_initialized", copies=copies))
+            self.fail(
+                FAILURE,
+                f"The script never called shoal.init, so {copies} workers each ran all of it and "
+                "may have overwritten each other's files. Port it, or run it with --workers 1.",
+            )
         if self._missing_model is not None and self.shutdown.exit_code is None:
             since, message = self._missing_model
             with contextlib.suppress(OSError):  # the script may have written the file itself
@@ -317,13 +339,21 @@ class ExitHandler:
                 self._report_exit_in_setup(member)
             elif not self._warned_no_init:
                 self._warned_no_init = True
-                self.outputs.note(explain("ended_without_init", name=member.name))
+                self.outputs.note(
+                    f"Warning: {member.name} ended without calling shoal.init, so nothing it "
+                    "trained was synchronized or checkpointed. Call shoal.init(model, optimizer) "
+                    "and train with fleet.batches, fleet.backward and fleet.step."
+                )
 
     def _report_exit_in_setup(self, member: WorkerRecord) -> None:
         """Explain a later worker whose script ended before ``shoal.init``, although others have trained."""
         log = self.outputs.log_path(member.name)
         output = "in its log on that machine" if member.host else last_line(log)
-        text = explain("exit_in_setup", name=member.name, output=output)
+        text = (
+            f"{member.name} exited with code 0 before it reached shoal.init, so it did not join. A "
+            "replacement runs the script's set-up again, including rank 0's, so that code must "
+            f"accept the files of the running job. Its last output: {output}"
+        )
         if len(self.registry.active()) < self.config.minimum and not self.registry.state.finished:
             self.fail(FAILURE, text)  # The others write a checkpoint instead of waiting.
         else:
@@ -340,7 +370,11 @@ class ExitHandler:
             message = last_traceback(self.outputs.log_path(member.name))
         elif member.name in self._writers or not self._succeeded:
             how = "hung" if decision.reason == "hang" else "was killed"
-            message = explain("lost_after_finish", name=member.name, how=how)
+            message = (
+                f"{member.name} {how} after training finished but before its script did. The last "
+                "checkpoint, the final model or the script's own output may be missing. Use "
+                "--resume to write them."
+            )
         else:
             return
         self.shutdown.fail(FAILURE, message, already_stopping=False)
@@ -406,7 +440,8 @@ class ExitHandler:
             code = FAILURE if decision.reason == "diverged" else RESUMABLE
             self.fail(code, last_line(self.outputs.log_path(member.name)))
         else:
-            why = why or explain(
-                "killed_too_often", limit=config.max_restarts, advice=_MEMORY_ADVICE
+            why = why or (
+                f"Workers were killed more often than --max-restarts {config.max_restarts} allows. "
+                f"The system may have killed them for lack of memory. {_MEMORY_ADVICE}"
             )
             self.fail(RESUMABLE if registry.state.ever_committed else FAILURE, why)

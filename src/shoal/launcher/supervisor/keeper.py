@@ -22,7 +22,6 @@ from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog, is_ru
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
-from shoal.launcher.texts import explain
 from shoal.launcher.worker_group import LocalWorkerGroup, WorkerGroup
 
 SWITCH_SECONDS = 0.005  # Python's default
@@ -320,7 +319,10 @@ class FleetKeeper:
             assert member is not None
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
             if hang.phase not in ("start", "silent"):
-                self.outputs.note(explain("hang_advice", name=hang.name))
+                self.outputs.note(
+                    f"If {hang.name} was working, wrap that code in `with "
+                    "fleet.long_operation():`, or raise --hang-seconds."
+                )
             self.exits.on_hang(member)
             self.workers.kill(hang.name)
 

@@ -36,7 +36,6 @@ from shoal.launcher.storage.lease import (
 from shoal.launcher.supervisor.exit_handler import advise_on
 from shoal.launcher.supervisor.keeper import UNCLAIMED_SECONDS, FleetKeeper
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
-from shoal.launcher.texts import explain
 from shoal.launcher.worker_group import Endpoint, WorkerGroup
 
 TICK_SECONDS = 0.1
@@ -234,7 +233,10 @@ class Supervisor:
         if config.takeover:
             outputs.record("takeover", address=self.endpoint.address, **began)
         elif registry.by_machine:
-            outputs.note(explain("waiting_for_machines", config=config))
+            outputs.note(
+                f"Each machine belongs to one of {config.groups} groups. Waiting up to "
+                f"{config.gather_seconds:g} s for other machines (shoal run --join)."
+            )
         is_over = self._tick()
         if not self._has_survivors:
             self._server.start()  # Only now, so local workers precede those of waiting machines.

@@ -16,7 +16,6 @@ from typing import Any
 from shoal._support.bucket import Bucket, StoredObject, WriteConflict
 from shoal.errors import UsageError
 from shoal.launcher.storage.lease import LeaseLost, LeaseRecord, StoredLease
-from shoal.launcher.texts import explain
 
 LEASE_KEY = "lease.json"
 AGENTS = "agents"
@@ -34,7 +33,10 @@ def read_lease(bucket: Bucket) -> tuple[LeaseRecord, StoredObject] | None:
         }
         return LeaseRecord(**known | {"launch": values["launch"]}), found[1]
     except (ValueError, TypeError, KeyError):
-        raise UsageError(explain("foreign_lease", url=bucket.url, key=LEASE_KEY)) from None
+        raise UsageError(
+            f"{bucket.url}/{LEASE_KEY} is not a shoal lease. Delete it if no launcher is running, "
+            "or choose another --run-dir."
+        ) from None
 
 
 def check_holder(bucket: Bucket, launch: str) -> None:

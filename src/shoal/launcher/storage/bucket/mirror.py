@@ -36,7 +36,6 @@ from shoal.errors import UsageError
 from shoal.launcher.rundir import CONTROL_FILE, MANIFEST, UPLOADS_FILE, is_complete
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
 from shoal.launcher.storage.lease import LeaseLost, Repeater
-from shoal.launcher.texts import explain
 
 PART_BYTES = 1 << 20
 KEPT_CHECKPOINTS = 3
@@ -164,7 +163,10 @@ def download_checkpoints(
                     f"Checkpoint {target.name} is damaged ({error}). Trying the previous one."
                 )
         else:
-            raise UsageError(explain("no_readable_checkpoint", url=bucket.url, parent=parent))
+            raise UsageError(
+                f"Cannot resume: no checkpoint in {bucket.url}/{parent} is readable. Restore one "
+                "from a copy, or choose a new --run-dir."
+            )
     return damaged
 
 

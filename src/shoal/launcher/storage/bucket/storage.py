@@ -31,7 +31,6 @@ from shoal.launcher.storage.lease import (
     LeaseRecord,
     RunStorage,
 )
-from shoal.launcher.texts import explain
 
 _MODEL = "model.safetensors"
 _LAUNCH_FILE = ".launch"  # the launch whose files the local directory holds
@@ -148,7 +147,10 @@ class BucketStorage(RunStorage):
         with contextlib.suppress(OSError):
             unsent.touch() if error else unsent.unlink()
         if error:
-            self.print_line(explain("unsent_files", directory=self.directory, error=error))
+            self.print_line(
+                f"The newest files are only in {self.directory}, because uploads failed ({error}). "
+                "Repeat the command here with --resume to upload them."
+            )
         return not error
 
     def has_new_model(self, wait: Callable[[], None]) -> bool:
