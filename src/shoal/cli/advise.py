@@ -11,13 +11,12 @@ from contextlib import redirect_stdout, suppress
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from shoal._support.config import error_context
 from shoal._support.console import echo
-from shoal.cli.options import with_options
 from shoal.errors import UsageError
 
 if TYPE_CHECKING:
@@ -34,34 +33,181 @@ def _check_positive(value: Any) -> Any:
     return value
 
 
-@with_options("advise", check=_check_positive)
 def advise(
-    study: Path,
-    deadline: str | None = None,
-    budget: float | None = None,
-    price: float | None = None,
-    local_batch: int | None = None,
-    step_seconds: float | None = None,
-    run: Path | None = None,
-    link: str | None = None,
-    parameters: float | None = None,
-    recipe: str | None = None,
-    curve: str | None = None,
-    goal: str | None = None,
-    name: str | None = None,
-    trials: int | None = None,
-    report: bool = True,
-    probe: bool = False,
-    probe_samples: int | None = None,
-    as_json: bool = False,
-    arguments: list[str] | None = None,
-    out: Path | None = None,
-    metric: str | None = None,
-    max_steps: int | None = None,
-    max_trainings: float | None = None,
-    time_limit: str | None = None,
-    link_workers: int | None = None,
-    compare: list[Path] | None = None,
+    study: Annotated[
+        Path,
+        typer.Argument(
+            metavar="STUDY",
+            help="A training script, or the directory of a study, an import or a run.",
+        ),
+    ],
+    deadline: Annotated[
+        str | None,
+        typer.Option(
+            "--deadline", metavar="TIME", help="Time allowed, such as 90s, 30m, 2h or 1d."
+        ),
+    ] = None,
+    budget: Annotated[
+        float | None,
+        typer.Option(
+            "--budget",
+            metavar="AMOUNT",
+            help="Worker-hours allowed, or money with --price.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    price: Annotated[
+        float | None,
+        typer.Option(
+            "--price", metavar="AMOUNT", help="Price of one worker-hour.", callback=_check_positive
+        ),
+    ] = None,
+    local_batch: Annotated[
+        int | None,
+        typer.Option(
+            "--local-batch",
+            metavar="N",
+            help="Samples per worker per step.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    step_seconds: Annotated[
+        float | None,
+        typer.Option(
+            "--step-seconds",
+            metavar="SECONDS",
+            help="One worker's step time at --local-batch.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    run: Annotated[
+        Path | None,
+        typer.Option(
+            "--run",
+            metavar="RUN",
+            help="Take step times from an earlier run, or for a script its loss and rates.",
+        ),
+    ] = None,
+    link: Annotated[
+        str | None,
+        typer.Option(
+            "--link",
+            metavar="LINK",
+            help=(
+                "local, 1gbe, 10gbe, 100gbe, or a rate such as 10mbit or 10mbit,20ms. Default: "
+                "measured, or else 10gbe."
+            ),
+        ),
+    ] = None,
+    parameters: Annotated[
+        float | None,
+        typer.Option(
+            "--parameters",
+            metavar="N",
+            help="Number of trainable float32 parameters.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    recipe: Annotated[
+        str | None,
+        typer.Option(
+            "--recipe",
+            metavar="FILE",
+            help="A recipe to check against the study, or to probe with.",
+        ),
+    ] = None,
+    curve: Annotated[
+        str | None,
+        typer.Option(
+            "--curve", metavar="NAME", help="Defaults to the curve with the fewest steps."
+        ),
+    ] = None,
+    goal: Annotated[
+        str | None,
+        typer.Option("--goal", metavar="METRIC<VALUE", help="Defaults to the study's first goal."),
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option("--study", metavar="NAME", help="The study to use in an archive.")
+    ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option(
+            "--trials",
+            metavar="N",
+            help="Trials per search to use from an archive.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    report: Annotated[
+        bool, typer.Option("--report/--no-report", help="Add the advice to the study's page.")
+    ] = True,
+    probe: Annotated[
+        bool, typer.Option("--probe", help="Branch short runs from a run's checkpoint.")
+    ] = False,
+    probe_samples: Annotated[
+        int | None,
+        typer.Option(
+            "--probe-samples",
+            metavar="N",
+            help="Samples that each branch trains.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script.")
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="DIR", help="For a script's results. Default: advice/NAME."),
+    ] = None,
+    metric: Annotated[
+        str | None,
+        typer.Option(
+            "--metric", metavar="NAME", help="The loss of a script to compare. Default: val/loss."
+        ),
+    ] = None,
+    max_steps: Annotated[
+        int | None,
+        typer.Option(
+            "--max-steps",
+            metavar="N",
+            help="The length of a script that has none.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    max_trainings: Annotated[
+        float | None,
+        typer.Option(
+            "--max-trainings",
+            metavar="N",
+            help="Train at most N times a script's samples.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    time_limit: Annotated[
+        str | None,
+        typer.Option(
+            "--time-limit", metavar="TIME", help="Stop training a script after this time."
+        ),
+    ] = None,
+    link_workers: Annotated[
+        int | None,
+        typer.Option(
+            "--link-workers",
+            metavar="N",
+            help="Workers on which --link compares sync rules.",
+            callback=_check_positive,
+        ),
+    ] = None,
+    compare: Annotated[
+        list[Path] | None,
+        typer.Option(
+            "--compare",
+            metavar="RUN",
+            help="A run with a sync rule, to refine its period. Repeatable.",
+        ),
+    ] = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal.
 

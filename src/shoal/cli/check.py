@@ -5,25 +5,36 @@ from __future__ import annotations
 import dataclasses
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import with_options
-from shoal.cli.run import RunOptions, build_config
+from shoal.cli.options import ModuleFlag
+from shoal.cli.run import find_program
+from shoal.launcher.config import LaunchConfig
 
 if TYPE_CHECKING:
     from shoal.check.script_check import CheckReport
 
 
-@with_options("check")
 def check(
-    train_script: Path,
-    arguments: list[str] | None = None,
-    steps: int | None = None,
-    as_json: bool = False,
-    is_module: bool = False,
+    train_script: Annotated[
+        Path, typer.Argument(metavar="TRAIN.PY", help="A training script or a recipe.")
+    ],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
+    ] = None,
+    steps: Annotated[
+        int | None,
+        typer.Option(
+            "--steps", min=4, metavar="N", help="Steps to compare. By default, about two epochs."
+        ),
+    ] = None,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON document and send progress to stderr.")
+    ] = False,
+    is_module: ModuleFlag = False,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume and through a kill and a join.
 
@@ -41,10 +52,15 @@ def check(
             )
         echo(f"  running: {scenario}", err=as_json)
 
-    options = RunOptions(
-        train_script=train_script, arguments=arguments, is_module=is_module, run_dir=Path()
+    program = find_program(train_script, arguments, is_module=is_module)
+    config = LaunchConfig(
+        train_script=program.train_script,
+        module=program.module,
+        runner=program.runner,
+        arguments=program.arguments,
+        run_dir=Path(),
     )
-    report = check_script(build_config(options), steps=steps, announce=announce)
+    report = check_script(config, steps=steps, announce=announce)
     echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
     raise typer.Exit(EXIT_CODES[report.verdict])
 

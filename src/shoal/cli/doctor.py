@@ -6,12 +6,11 @@ import contextlib
 import dataclasses
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import with_options
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -22,8 +21,12 @@ TRAP_EXIT = 2
 _LABELS = {"ok": ("ok", None), "warn": ("warn", "yellow"), "trap": ("TRAP", "red")}
 
 
-@with_options("doctor")
-def doctor(run: Path | None = None, as_json: bool = False) -> None:
+def doctor(
+    run: Annotated[
+        Path | None, typer.Argument(metavar="[RUN]", help="A run directory or a name under runs/.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+) -> None:
     """Check this machine and a run for problems. Exits with 2 if a check fails (TRAP).
 
     Covers versions, threads, ports, batch sizes and BatchNorm, and shows the learning rate with one

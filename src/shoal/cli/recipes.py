@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import json
+from typing import Annotated
+
+import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import with_options
 from shoal.errors import UsageError
 
 
-@with_options("recipes")
 def recipes(
-    name: str | None = None, variant: list[str] | None = None, as_json: bool = False
+    name: Annotated[
+        str | None, typer.Argument(metavar="[NAME]", help="A built-in recipe or a RECIPE.toml.")
+    ] = None,
+    variant: Annotated[
+        list[str] | None, typer.Option("--variant", help="Apply this variant.")
+    ] = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """List the built-in recipes, or show a recipe's values, each marked published, reported or ours."""
     from shoal.study.recipes.config import load_recipe, read_catalog

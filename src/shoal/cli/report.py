@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Annotated
 
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import with_options
 
 
-@with_options("report")
-def report(run: Path, as_json: bool = False) -> None:
+def report(
+    run: Annotated[
+        Path, typer.Argument(metavar="RUN", help="A run directory or URL, or a name under runs/.")
+    ],
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+) -> None:
     """Write a run's self-contained HTML report to RUN/report.html and print its path."""
     from shoal.errors import UsageError
     from shoal.launcher.storage.bucket.copy import open_run

@@ -2,33 +2,45 @@
 
 from __future__ import annotations
 
-import inspect
 import json
 import sys
 import textwrap
-import tomllib
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal._support.console import echo
+from shoal.cli.options import JsonFlag
 
 if TYPE_CHECKING:
+    from shoal.reproduce.context import ReproductionOptions
     from shoal.reproduce.result import ReproductionResult
 
 NOT_SHOWN = 3
 _VERDICT_COLORS = {"shown": "green", "not shown": "red", "not run": "dim"}
 
-
-_TYPES: dict[str | None, Any] = {
-    None: bool,
-    "DIR": Path | None,
-    "N": int | None,
-    "ID": list[str] | None,
-}
-"""A flag's type by its metavar."""
-_DEFINITIONS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+OutDirectory = Annotated[
+    Path, typer.Option("--out", metavar="DIR", help="Where results are written.")
+]
+StrictFlag = Annotated[
+    bool, typer.Option("--strict", help="Exit 3 if a claim that was run is not shown.")
+]
+LongCells = Annotated[
+    int | None,
+    typer.Option("--long-cells", metavar="N", help="With --long, stop after N new runs."),
+]
+Processes = Annotated[
+    int | None,
+    typer.Option(
+        "--processes", metavar="N", help="Number of parallel runs. Default: one per core."
+    ),
+]
+OnlyClaims = Annotated[
+    list[str] | None,
+    typer.Option("--only", metavar="ID", help="Run only this claim's experiment. Repeatable."),
+]
+LongFlag = Annotated[bool, typer.Option("--long", help="Add the Fashion-MNIST runs (resumable).")]
 
 reproduce = typer.Typer(
     name="reproduce",
@@ -37,41 +49,147 @@ reproduce = typer.Typer(
 )
 
 
-def _add_command(name: str, entry: dict[str, Any]) -> None:
-    """Add a subcommand of ``reproduce.toml``. Typer reads its flags from the signature built here."""
+@reproduce.command("dynamic")
+def dynamic(
+    is_quick: Annotated[
+        bool, typer.Option("--quick", help="Run the noisy quadratic and a 4-seed smoke test.")
+    ] = False,
+    is_long: LongFlag = False,
+    directory: OutDirectory = Path("reproduce-out/dynamic"),
+    as_json: JsonFlag = False,
+    strict: StrictFlag = False,
+    seed_base: Annotated[
+        int | None,
+        typer.Option("--seed-base", metavar="N", help="Use seeds N, N+1, ... for the digits runs."),
+    ] = None,
+    long_limit: LongCells = None,
+    processes: Processes = None,
+) -> None:
+    """Dynamic Mini-batch SGD (Lin et al. 2019): ramp the learning rate when workers join."""
+    from shoal.reproduce.context import ReproductionOptions
 
-    def command(**values: Any) -> None:
-        _run(name, **{key: value for key, value in values.items() if value is not None})
-
-    parameters: list[inspect.Parameter] = []
-    for flag, option in _DEFINITIONS["flags"].items():
-        if flag in ("--out", "--json", "--strict", *entry["flags"]):
-            metavar = option.get("metavar")
-            text = entry.get("help", {}).get(flag) or option["help"]
-            default = None if metavar else False
-            parameter = inspect.Parameter(
-                option["parameter"],
-                inspect.Parameter.KEYWORD_ONLY,
-                default=Path("reproduce-out", name) if flag == "--out" else default,
-                annotation=Annotated[
-                    _TYPES[metavar], typer.Option(flag, metavar=metavar, help=text)
-                ],
-            )
-            parameters.append(parameter)
-    command.__signature__ = inspect.Signature(parameters)  # pyright: ignore[reportFunctionMemberAccess]
-    reproduce.command(name, help=entry["summary"])(command)
+    options = ReproductionOptions(
+        is_quick=is_quick,
+        is_long=is_long,
+        directory=directory,
+        seed_base=seed_base,
+        long_limit=long_limit,
+        processes=processes,
+    )
+    _run("dynamic", options, as_json=as_json, strict=strict)
 
 
-def _run(name: str, *, as_json: bool, strict: bool, **values: Any) -> None:
+@reproduce.command("batch-size")
+def batch_size(
+    is_quick: Annotated[
+        bool, typer.Option("--quick", help="Run the noisy quadratic and a small digits study.")
+    ] = False,
+    is_long: Annotated[
+        bool, typer.Option("--long", help="Add the Fashion-MNIST studies (hours, resumable).")
+    ] = False,
+    directory: OutDirectory = Path("reproduce-out/batch-size"),
+    as_json: JsonFlag = False,
+    strict: StrictFlag = False,
+    long_limit: Annotated[
+        int | None,
+        typer.Option(
+            "--long-searches", metavar="N", help="With --long, stop after N new searches."
+        ),
+    ] = None,
+) -> None:
+    """Measuring the Effects of Data Parallelism (Shallue et al. 2019): steps against batch size."""
+    from shoal.reproduce.context import ReproductionOptions
+
+    options = ReproductionOptions(
+        is_quick=is_quick, is_long=is_long, directory=directory, long_limit=long_limit
+    )
+    _run("batch-size", options, as_json=as_json, strict=strict)
+
+
+@reproduce.command("leader")
+def leader(
+    is_quick: Annotated[bool, typer.Option("--quick", help="Run only E1-E6 and E12-E14.")] = False,
+    is_long: LongFlag = False,
+    directory: OutDirectory = Path("reproduce-out/leader"),
+    as_json: JsonFlag = False,
+    strict: StrictFlag = False,
+    long_limit: LongCells = None,
+    processes: Processes = None,
+    only: OnlyClaims = None,
+) -> None:
+    """Leader SGD (Teng et al. 2019): pull workers toward the one with the lowest loss."""
+    from shoal.reproduce.context import ReproductionOptions
+
+    options = ReproductionOptions(
+        is_quick=is_quick,
+        is_long=is_long,
+        directory=directory,
+        long_limit=long_limit,
+        processes=processes,
+        only=only or (),
+    )
+    _run("leader", options, as_json=as_json, strict=strict)
+
+
+@reproduce.command("models")
+def models(
+    directory: OutDirectory = Path("reproduce-out/models"),
+    as_json: JsonFlag = False,
+    strict: StrictFlag = False,
+    processes: Processes = None,
+    only: OnlyClaims = None,
+) -> None:
+    """Claims of all three papers on narrow versions of their architectures (resumable)."""
+    from shoal.reproduce.context import ReproductionOptions
+
+    options = ReproductionOptions(directory=directory, processes=processes, only=only or ())
+    _run("models", options, as_json=as_json, strict=strict)
+
+
+@reproduce.command("cifar10")
+def cifar10(
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data", metavar="DIR", help="CIFAR-10. Without it, only stored runs are judged."
+        ),
+    ] = None,
+    directory: OutDirectory = Path("reproduce-out/cifar10"),
+    as_json: JsonFlag = False,
+    strict: StrictFlag = False,
+    only: OnlyClaims = None,
+) -> None:
+    """Claims of all three papers on CIFAR-10 at full width (many CPU-hours, resumable)."""
+    from shoal.reproduce.context import ReproductionOptions
+
+    # Each of its runs takes the whole machine.
+    options = ReproductionOptions(data=data, directory=directory, only=only or (), processes=1)
+    _run("cifar10", options, as_json=as_json, strict=strict)
+
+
+@reproduce.command("loop")
+def loop(
+    directory: OutDirectory = Path("reproduce-out/loop"),
+    as_json: JsonFlag = False,
+    strict: StrictFlag = False,
+    seed_base: Annotated[
+        int | None, typer.Option("--seed-base", metavar="N", help="Use seeds N, N+1, ...")
+    ] = None,
+    processes: Processes = None,
+) -> None:
+    """Measure, advise, train: test the advised batch policy and the predicted time (resumable)."""
+    from shoal.reproduce.context import ReproductionOptions
+
+    options = ReproductionOptions(directory=directory, seed_base=seed_base, processes=processes)
+    _run("loop", options, as_json=as_json, strict=strict)
+
+
+def _run(name: str, options: ReproductionOptions, *, as_json: bool, strict: bool) -> None:
     from shoal.errors import ShoalError
     from shoal.launcher.rundir import check_writable
-    from shoal.reproduce.context import ReproductionOptions
     from shoal.reproduce.harness import run_paper
     from shoal.reproduce.paper import load_paper
 
-    if name == "cifar10":  # Each of its runs takes the whole machine.
-        values["processes"] = 1
-    options = ReproductionOptions(**values)
     try:
         check_writable(options.directory, "--out")  # fail before hours of training
         result = run_paper(load_paper(name), options, sys.stderr)
@@ -109,10 +227,6 @@ def _show(result: ReproductionResult, directory: Path) -> None:
         print_item(claim.criterion, "  criterion: ")
         print_item(result.describe_value(claim) or "nothing", "  measured: ")
     console.print(f"report: {directory / 'report.html'}")
-
-
-for _name, _entry in _DEFINITIONS["commands"].items():
-    _add_command(_name, _entry)
 
 
 def register(app: typer.Typer) -> None:

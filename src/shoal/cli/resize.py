@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import with_options
 
 
-@with_options("resize")
-def resize(run: str, workers: int, as_json: bool = False) -> None:
+def resize(
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="A run directory or URL, or its name in runs/.")
+    ],
+    workers: Annotated[int, typer.Argument(metavar="N", help="The new number of workers.")],
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+) -> None:
     """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
     from shoal._support.urls import parse_url
     from shoal.distributed.control.client import ControlClient, RequestRejected

@@ -1,8 +1,4 @@
-"""``shoal run``: start a fleet on this machine, or add workers to one on another machine.
-
-An option is a field of a settings class, which gives its type and default, and a row of ``options.toml``,
-which gives its help. The command's signature is built from the two.
-"""
+"""``shoal run``: start a fleet on this machine, or add workers to one on another machine."""
 
 from __future__ import annotations
 
@@ -11,18 +7,17 @@ import math
 import re
 import subprocess
 import sys
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import partial
-from inspect import Parameter, Signature
 from pathlib import Path
-from typing import Annotated, Any, TextIO, get_type_hints
+from typing import Annotated, Any, TextIO
 
 import typer
 from typer.core import TyperCommand
 
 from shoal._support.console import LiveDisplay, echo
 from shoal._support.urls import parse_url
-from shoal.cli.options import COMMANDS, with_options
+from shoal.cli.options import ModuleFlag
 from shoal.cli.torchrun import UNSUPPORTED, TorchrunOptions, is_listening, share_token
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address
@@ -34,57 +29,30 @@ from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, choose_hash_seed, parse_workers
 from shoal.launcher.worker.module_main import find_module_file
 
-_ROWS = COMMANDS["run"]
+# The sections of --help.
+_GROUPS = "Groups"
+_RUN_DIRECTORY = "Run directory"
+_FAILURES = "Failures"
+_MACHINES = "Several machines"
+_PREEMPTION = "Preemption"
+_TRAINING = "Training settings"
+_TORCHRUN = "torchrun's options, also with underscores"
+
 # Scripts and their libraries often have options of these names.
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
-    "--json --report/--no-report --smoke --module -m --global-batch --lr-factor --schedule"
+    "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule"
 )
 
 
 @dataclass(frozen=True, kw_only=True)
-class RunOptions:
-    """The options that this command interprets itself. All others reach their settings as given."""
+class TrainingProgram:
+    """What the workers run. The fields are those of ``LaunchConfig``."""
 
     train_script: Path
-    arguments: list[str] | None = None
-    is_module: bool = False
-    workers: str = "1"
-    no_fork: bool = False
-    run_dir: Path | None = None
-    report: bool = True
-    as_json: bool = False
-    script: Path | None = None
-    join_timeout: float = 30.0
-    timeout: list[str] | None = None
-    join: str | None = None
-    token_file: Path | None = None
-    coordinator_port: int = 0
-    ray: str | None = None
-    ray_resource: list[str] | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    tls_ca: Path | None = None
-    data: Path | None = None
-    smoke: bool = False
-    advice: Path | None = None
-    schedule: Path | None = None
-
-
-# An option belongs to the first of these that has a field of its name.
-_SETTINGS = (RunOptions, TorchrunOptions, RunOverrides, LaunchConfig)
-# `shoal study run` has these options too.
-RayAddress = Annotated[
-    str | None, typer.Option(metavar="HOST:PORT|auto", help=_ROWS["ray"]["help"])
-]
-RayResources = Annotated[
-    list[str] | None, typer.Option(metavar="NAME=AMOUNT", help=_ROWS["ray_resource"]["help"])
-]
-
-
-def _take_fields(settings: type, given: dict[str, Any]) -> dict[str, Any]:
-    """Remove the values of a class's fields from ``given``, and return them."""
-    return {item.name: given.pop(item.name) for item in fields(settings) if item.name in given}
+    module: str | None
+    runner: Path | None
+    arguments: tuple[str, ...]
 
 
 def check_ray_options(address: str | None, resources: list[str] | None) -> None:
@@ -92,56 +60,623 @@ def check_ray_options(address: str | None, resources: list[str] | None) -> None:
         raise UsageError("--ray-resource requires --ray ADDRESS.")
 
 
-def run(context: typer.Context, **given: Any) -> None:
+def run(
+    context: typer.Context,
+    train_script: Annotated[
+        Path,
+        typer.Argument(
+            metavar="TRAIN.PY",
+            help="A training script, a RECIPE.toml or a name from `shoal recipes`.",
+        ),
+    ],
+    arguments: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[ARGS]...",
+            help=(
+                "Arguments for the script. A recipe takes --data DIR, --smoke, --variant NAME and "
+                "--set KEY=VALUE."
+            ),
+        ),
+    ] = None,
+    workers: Annotated[
+        str,
+        typer.Option(
+            "--workers",
+            metavar="N|MIN:MAX",
+            help=(
+                "Start N workers, or start MAX and continue with at least MIN. `auto` is the "
+                "number of GPUs, or else of cores."
+            ),
+        ),
+    ] = "1",
+    groups: Annotated[
+        int | None,
+        typer.Option(
+            "--groups",
+            help="Split the workers into this many groups, each with its own quorum.",
+            rich_help_panel=_GROUPS,
+        ),
+    ] = None,
+    group_by: Annotated[
+        str,
+        typer.Option(
+            "--group-by",
+            metavar="size|machine",
+            help="Balance groups by size, or keep each machine's workers in one group.",
+            rich_help_panel=_GROUPS,
+        ),
+    ] = LaunchConfig.group_by,
+    rebalance: Annotated[
+        str,
+        typer.Option(
+            "--rebalance",
+            metavar="never|leave",
+            help=(
+                "If group sizes differ by 2 or more, `leave` restarts a worker in the "
+                "smallest group."
+            ),
+            rich_help_panel=_GROUPS,
+        ),
+    ] = LaunchConfig.rebalance,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(
+            "--run-dir",
+            metavar="DIR",
+            help="Run directory, or an s3://, gs:// or az:// URL. Defaults to runs/TRAIN-N.",
+            rich_help_panel=_RUN_DIRECTORY,
+        ),
+    ] = None,
+    resume: Annotated[
+        bool,
+        typer.Option(
+            "--resume",
+            help="Resume from the latest checkpoint in --run-dir, or in the script's newest run.",
+            rich_help_panel=_RUN_DIRECTORY,
+        ),
+    ] = False,
+    script: Annotated[
+        Path | None,
+        typer.Option(
+            "--script",
+            metavar="FILE",
+            help="TOML script of joins, leaves and kills.",
+            rich_help_panel=_FAILURES,
+        ),
+    ] = None,
+    checkpoint_seconds: Annotated[
+        float,
+        typer.Option(
+            "--checkpoint-every",
+            metavar="SECONDS",
+            help="Time between checkpoints.",
+            rich_help_panel=_RUN_DIRECTORY,
+        ),
+    ] = LaunchConfig.checkpoint_seconds,
+    join: Annotated[
+        str | None,
+        typer.Option(
+            "--join",
+            metavar="HOST:PORT",
+            help="Add workers to the fleet at this control endpoint.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    token_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--token-file",
+            metavar="FILE",
+            help="With --join or --nnodes: a file containing the token, or the run's control.json.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    bind: Annotated[
+        str,
+        typer.Option(
+            "--bind", metavar="ADDRESS", help="Address to listen on.", rich_help_panel=_MACHINES
+        ),
+    ] = LaunchConfig.bind,
+    advertise: Annotated[
+        str,
+        typer.Option(
+            "--advertise",
+            metavar="ADDRESS",
+            help="Address that other machines use to reach this one.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = LaunchConfig.advertise,
+    port: Annotated[
+        int,
+        typer.Option(
+            "--port",
+            help="Port of the control endpoint. 0 picks a free port.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = LaunchConfig.port,
+    coordinator_port: Annotated[
+        int,
+        typer.Option(
+            "--coordinator-port",
+            help="Has no effect. Quorums use --port.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = 0,
+    max_restarts: Annotated[
+        int,
+        typer.Option(
+            "--max-restarts",
+            help="Maximum restarts without training progress.",
+            rich_help_panel=_FAILURES,
+        ),
+    ] = LaunchConfig.max_restarts,
+    hang_seconds: Annotated[
+        float,
+        typer.Option(
+            "--hang-seconds",
+            help="Kill a worker that makes no progress for this long.",
+            rich_help_panel=_FAILURES,
+        ),
+    ] = LaunchConfig.hang_seconds,
+    gather_seconds: Annotated[
+        float,
+        typer.Option(
+            "--gather-seconds",
+            help="Time to wait for all workers at startup or, with --join, for the supervisor.",
+            rich_help_panel=_FAILURES,
+        ),
+    ] = LaunchConfig.gather_seconds,
+    drain_seconds: Annotated[
+        float,
+        typer.Option(
+            "--drain-seconds",
+            help="Time that workers get to leave gracefully before they are killed.",
+            rich_help_panel=_PREEMPTION,
+        ),
+    ] = LaunchConfig.drain_seconds,
+    patience_seconds: Annotated[
+        float,
+        typer.Option(
+            "--patience",
+            help="Seconds to wait with fewer than MIN workers before a resumable stop.",
+            rich_help_panel=_FAILURES,
+        ),
+    ] = LaunchConfig.patience_seconds,
+    join_timeout: Annotated[
+        float,
+        typer.Option(
+            "--join-timeout",
+            show_default=False,
+            help=(
+                "Seconds after which a majority forms a quorum without its busy workers. Applies "
+                "only if you pass it."
+            ),
+            rich_help_panel=_FAILURES,
+        ),
+    ] = 30.0,
+    timeout: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--timeout",
+            metavar="NAME=SECONDS",
+            help=(
+                "Set a timeout: heartbeat, connect, silent-peer, exchange, heal or "
+                "transfer-idle. Repeatable."
+            ),
+            rich_help_panel=_FAILURES,
+        ),
+    ] = None,
+    notice_file: Annotated[
+        Path | None,
+        typer.Option(
+            "--notice-file",
+            metavar="FILE",
+            envvar="SHOAL_NOTICE_FILE",
+            help=(
+                "Creating this file is a preemption notice: this machine leaves, and the "
+                "others continue."
+            ),
+            rich_help_panel=_PREEMPTION,
+        ),
+    ] = None,
+    report: Annotated[
+        bool,
+        typer.Option(
+            "--report/--no-report",
+            help="Write report.html at the end.",
+            rich_help_panel=_RUN_DIRECTORY,
+        ),
+    ] = True,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print the summary as JSON and send logs to stderr.")
+    ] = False,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data",
+            metavar="DIR",
+            help="For a recipe: the data set's directory.",
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+    smoke: Annotated[
+        bool,
+        typer.Option(
+            "--smoke", help="For a recipe: train only a few steps.", rich_help_panel=_TRAINING
+        ),
+    ] = False,
+    advice: Annotated[
+        Path | None,
+        typer.Option(
+            "--advice",
+            metavar="STUDY",
+            help=(
+                "Take the learning rates and batch size from a study or its URL, and "
+                "report its goal."
+            ),
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+    lease_seconds: Annotated[
+        float,
+        typer.Option(
+            "--lease-seconds",
+            help=(
+                "A machine that shares the run directory replaces a supervisor silent "
+                "for this long."
+            ),
+            rich_help_panel=_PREEMPTION,
+        ),
+    ] = LaunchConfig.lease_seconds,
+    ray: Annotated[
+        str | None,
+        typer.Option(
+            "--ray",
+            metavar="HOST:PORT|auto",
+            help="Run on the Ray cluster that this machine is a node of.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    ray_resource: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--ray-resource",
+            metavar="NAME=AMOUNT",
+            help="With --ray: a resource of each process, such as CPU=4. Repeatable.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    global_batch: Annotated[
+        int | None,
+        typer.Option(
+            "--global-batch",
+            metavar="SAMPLES",
+            help="Use this global batch instead of the script's batch policy.",
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+    lr_factor: Annotated[
+        float | None,
+        typer.Option(
+            "--lr-factor",
+            metavar="FACTOR",
+            help="Multiply the script's learning rates.",
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+    seed: Annotated[
+        int | None,
+        typer.Option(
+            "--seed",
+            metavar="N",
+            help="Use this as the start seed and as the seed of shoal.init.",
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+    max_steps: Annotated[
+        int | None,
+        typer.Option(
+            "--max-steps",
+            metavar="N",
+            help="Train this many steps instead of the script's epochs or steps.",
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+    is_module: ModuleFlag = False,
+    auto_resume: Annotated[
+        bool,
+        typer.Option(
+            "--auto-resume",
+            help="Start the run in --run-dir, or resume or join it if it exists.",
+            rich_help_panel=_RUN_DIRECTORY,
+        ),
+    ] = False,
+    notice_command: Annotated[
+        str | None,
+        typer.Option(
+            "--notice-command",
+            metavar="COMMAND",
+            help="Run this every second. Its exit code 0 is a preemption notice.",
+            rich_help_panel=_PREEMPTION,
+        ),
+    ] = None,
+    sigterm_is_notice: Annotated[
+        bool,
+        typer.Option(
+            "--sigterm-is-notice",
+            help="Treat SIGTERM as a preemption notice, not a stop.",
+            rich_help_panel=_PREEMPTION,
+        ),
+    ] = False,
+    shows_all_output: Annotated[
+        bool,
+        typer.Option(
+            "--all-output", help="Also show the other workers' output, after their ranks."
+        ),
+    ] = False,
+    no_fork: Annotated[
+        bool,
+        typer.Option(
+            "--no-fork", help="Start each worker in a new interpreter instead of forking it."
+        ),
+    ] = False,
+    # Kubeflow sets the PET_ variables.
+    nproc_per_node: Annotated[
+        str | None,
+        typer.Option(
+            "--nproc-per-node",
+            metavar="N|gpu|cpu|auto",
+            envvar="PET_NPROC_PER_NODE",
+            help="A fixed number of workers on each machine.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    nnodes: Annotated[
+        str | None,
+        typer.Option(
+            "--nnodes",
+            metavar="N|MIN:MAX",
+            envvar="PET_NNODES",
+            help="Number of machines. Run the same command on each, with the same SHOAL_TOKEN.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    standalone: Annotated[
+        bool,
+        typer.Option(
+            "--standalone",
+            envvar="PET_STANDALONE",
+            help="Use one machine, as by default.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = False,
+    rdzv_endpoint: Annotated[
+        str | None,
+        typer.Option(
+            "--rdzv-endpoint",
+            metavar="HOST:PORT",
+            envvar="PET_RDZV_ENDPOINT",
+            help="The machine with this address supervises the run, and the others join it.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    rdzv_backend: Annotated[
+        str | None,
+        typer.Option(
+            "--rdzv-backend",
+            metavar="c10d|static",
+            envvar="PET_RDZV_BACKEND",
+            help="Accepted, and not needed.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    rdzv_id: Annotated[
+        str | None,
+        typer.Option(
+            "--rdzv-id",
+            metavar="ID",
+            envvar="PET_RDZV_ID",
+            help="Only machines with the same id can join.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    master_addr: Annotated[
+        str | None,
+        typer.Option(
+            "--master-addr",
+            metavar="HOST",
+            envvar="PET_MASTER_ADDR",
+            help="The host of --rdzv-endpoint.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    master_port: Annotated[
+        int | None,
+        typer.Option(
+            "--master-port",
+            metavar="PORT",
+            envvar="PET_MASTER_PORT",
+            help="The port of --master-addr, 29500 by default.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    node_rank: Annotated[
+        int | None,
+        typer.Option(
+            "--node-rank",
+            metavar="N",
+            envvar="PET_NODE_RANK",
+            help="Node 0 supervises. The others get their ranks in the order in which they join.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    local_addr: Annotated[
+        str | None,
+        typer.Option(
+            "--local-addr",
+            metavar="ADDRESS",
+            envvar="PET_LOCAL_ADDR",
+            help="With several machines: --advertise.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = None,
+    tls_cert: Annotated[
+        Path | None,
+        typer.Option(
+            "--tls-cert",
+            metavar="FILE",
+            help="Encrypt shoal's own connections with this PEM certificate.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    tls_key: Annotated[
+        Path | None,
+        typer.Option(
+            "--tls-key",
+            metavar="FILE",
+            help="Its private key, if that is in another file.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    tls_ca: Annotated[
+        Path | None,
+        typer.Option(
+            "--tls-ca",
+            metavar="FILE",
+            help="The authority that signed every machine's certificate.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = None,
+    schedule: Annotated[
+        Path | None,
+        typer.Option(
+            "--schedule",
+            metavar="FILE",
+            help="Spread the learning rates that `shoal advise` recorded over --max-steps.",
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
+) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
     Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
     """
-    options = RunOptions(**_take_fields(RunOptions, given))
-    torchrun = TorchrunOptions(**_take_fields(TorchrunOptions, given))
-    join = options.join
-    check_ray_options(options.ray, options.ray_resource)
-    enable_tls(options.tls_cert, options.tls_key, options.tls_ca)
-    if options.ray is not None and join is not None:
+    check_ray_options(ray, ray_resource)
+    enable_tls(tls_cert, tls_key, tls_ca)
+    if ray is not None and join is not None:
         raise UsageError(
             "--ray starts a new fleet, and --join adds to a running one. Omit one of them."
         )
-    overrides = _complete_overrides(RunOverrides(**_take_fields(RunOverrides, given)), options)
-    endpoint = _find_endpoint(options, torchrun, auto_resume=given["auto_resume"])
-    # Only the supervisor's machine has a run to resume, and it is not known yet.
-    resumes_latest = given["resume"] and endpoint is not None and options.run_dir is None
-    given["resume"] &= not resumes_latest
+    overrides = RunOverrides(
+        global_batch=global_batch, lr_factor=lr_factor, seed=seed, max_steps=max_steps
+    )
+    if schedule is not None:
+        overrides = _add_schedule(overrides, schedule)
+    if join is not None and overrides.to_dict():
+        raise UsageError(
+            "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "
+            "from the running fleet. Omit them."
+        )
+
+    torchrun = TorchrunOptions(
+        nproc_per_node=nproc_per_node,
+        nnodes=nnodes,
+        standalone=standalone,
+        rdzv_endpoint=rdzv_endpoint,
+        rdzv_backend=rdzv_backend,
+        rdzv_id=rdzv_id,
+        master_addr=master_addr,
+        master_port=master_port,
+        node_rank=node_rank,
+        local_addr=local_addr,
+    )
+    endpoint = _find_endpoint(torchrun, workers, auto_resume=auto_resume)
+    bucket_url = parse_url(run_dir or "") or ""
+    if endpoint is not None and (join or ray or bucket_url):
+        raise UsageError(
+            "An endpoint for --nnodes cannot be combined with --join, --ray or a bucket. For a "
+            "bucket, pass --auto-resume instead of the endpoint."
+        )
+
     # The default join timeout is ignored, because it would evict a worker in `fleet.long_operation()`.
     source = context.get_parameter_source("join_timeout")
     is_unlimited = source is not None and source.name == "DEFAULT"
-    config = build_config(
-        options,
-        join_timeout_seconds=math.inf if is_unlimited else options.join_timeout,
-        timeouts=parse_timeouts(options.timeout or ()),
+    timeouts = parse_timeouts(timeout or ())
+    program = find_program(train_script, arguments, is_module=is_module, data=data, smoke=smoke)
+    start, minimum, maximum = parse_workers(workers)
+    events = event_script.load(script) if script else ()
+
+    # Only the supervisor's machine has a run to resume, and it is not known yet.
+    resumes_latest = resume and endpoint is not None and run_dir is None
+    if resumes_latest:
+        resume = False
+    if auto_resume:
+        if run_dir is None:
+            raise UsageError("--auto-resume needs --run-dir, which says what run to continue.")
+        resume = rundir.contains_run(run_dir)
+    if run_dir is None:
+        find = rundir.latest_dir if resume else rundir.default_dir
+        run_dir = find(_name_script(program.train_script, program.module))
+
+    config = LaunchConfig(
+        train_script=program.train_script,
+        module=program.module,
+        runner=program.runner,
+        arguments=program.arguments,
+        run_dir=run_dir,
+        bucket_url=bucket_url,
+        resume=resume,
+        start=start,
+        minimum=minimum,
+        maximum=maximum,
+        groups=groups,
+        group_by=group_by,
+        rebalance=rebalance,
+        checkpoint_seconds=checkpoint_seconds,
+        bind=bind,
+        advertise=advertise,
+        port=port,
+        max_restarts=max_restarts,
+        hang_seconds=hang_seconds,
+        gather_seconds=gather_seconds,
+        drain_seconds=drain_seconds,
+        patience_seconds=patience_seconds,
+        notice_file=notice_file,
+        lease_seconds=lease_seconds,
+        auto_resume=auto_resume,
+        notice_command=notice_command,
+        sigterm_is_notice=sigterm_is_notice,
+        shows_all_output=shows_all_output,
+        events=events,
+        join_timeout_seconds=math.inf if is_unlimited else join_timeout,
+        timeouts=timeouts,
         overrides=overrides,
-        hash_seed=choose_hash_seed(overrides.seed),
-        forks=not options.no_fork,
-        **given,
+        hash_seed=choose_hash_seed(seed),
+        forks=not no_fork,
     )
     config = torchrun.apply(config)
     if config.runner is None and ("--help" in config.arguments or config.arguments == ("-h",)):
         raise typer.Exit(subprocess.call([config.python, *config.command]))
-    _warn_of_misplaced_options(config)
-    if options.advice is not None:
-        config = _follow_advice(config, options.advice, is_joining=join is not None)
+    _warn_of_misplaced_options(context, config)
+    if advice is not None:
+        config = _follow_advice(config, advice, is_joining=join is not None)
     if join is not None and config.groups is not None:
         raise UsageError(
             "The running fleet assigns groups to workers added with --join. Omit --groups."
         )
+
+    launch = partial(
+        _launch, ray=ray, ray_resources=ray_resource or [], report=report, as_json=as_json
+    )
     if endpoint is None:
-        raise typer.Exit(_launch(config, join, options=options))
-    share_token(options.token_file, torchrun.rdzv_id)
-    launch = partial(_launch, options=replace(options, token_file=None))
+        raise typer.Exit(launch(config, join, token_file=token_file))
+    share_token(token_file, rdzv_id)
     supervisor = torchrun.place_supervisor(config, *endpoint)
     if supervisor is not None and resumes_latest:
         found = rundir.latest_dir(_name_script(config.train_script, config.module))
         supervisor = replace(supervisor, resume=True, run_dir=found)
-    if supervisor is not None and torchrun.node_rank == 0:
+    if supervisor is not None and node_rank == 0:
         raise typer.Exit(launch(supervisor, None))
     if supervisor is not None and not is_listening(*endpoint):
         try:
@@ -153,44 +688,32 @@ def run(context: typer.Context, **given: Any) -> None:
     raise typer.Exit(launch(config, join_address(*endpoint)))
 
 
-def _complete_overrides(overrides: RunOverrides, options: RunOptions) -> RunOverrides:
-    if options.schedule is not None:
-        from shoal.scaling.recorded import RecordedSchedule
+def _add_schedule(overrides: RunOverrides, schedule: Path) -> RunOverrides:
+    from shoal.scaling.recorded import RecordedSchedule
 
-        if not (overrides.global_batch and overrides.max_steps):
-            raise UsageError("--schedule needs --global-batch and --max-steps.")
-        overrides = replace(overrides, schedule=RecordedSchedule.read(options.schedule).to_dict())
-    if options.join is not None and overrides.to_dict():
-        raise UsageError(
-            "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "
-            "from the running fleet. Omit them."
-        )
-    return overrides
+    if not (overrides.global_batch and overrides.max_steps):
+        raise UsageError("--schedule needs --global-batch and --max-steps.")
+    return replace(overrides, schedule=RecordedSchedule.read(schedule).to_dict())
 
 
 def _find_endpoint(
-    options: RunOptions, torchrun: TorchrunOptions, *, auto_resume: bool
+    torchrun: TorchrunOptions, workers: str, *, auto_resume: bool
 ) -> tuple[str, int] | None:
-    """Return the first machine's address if torchrun's options name one, and refuse their conflicts."""
+    """Return the first machine's address if torchrun's options name one, and refuse a second size."""
     # With --auto-resume, the machines find each other through the run directory.
     has_address = torchrun.rdzv_endpoint or torchrun.master_addr
     endpoint = torchrun.find_endpoint() if has_address or not auto_resume else None
-    workers = options.workers
     if workers != "1" and (torchrun.nproc_per_node or (torchrun.nnodes and ":" in workers)):
         raise UsageError("--workers and torchrun's options both set the size. Omit --workers.")
-    if endpoint is not None and (options.join or options.ray or parse_url(options.run_dir or "")):
-        raise UsageError(
-            "An endpoint for --nnodes cannot be combined with --join, --ray or a bucket. For a "
-            "bucket, pass --auto-resume instead of the endpoint."
-        )
     return endpoint
 
 
-def _warn_of_misplaced_options(config: LaunchConfig) -> None:
+def _warn_of_misplaced_options(context: typer.Context, config: LaunchConfig) -> None:
     """Point out shoal's options after the script's name, unless the script seems to have them too."""
     if config.runner is not None:
         return
-    names = {flag for row in _ROWS.values() for flag in row.get("flag", "").split()}
+    options = [each for each in context.command.params if each.param_type_name == "option"]
+    names = {flag for each in options for flag in each.opts + each.secondary_opts}
     names -= set(_COMMON_OPTIONS.split())
     for argument in config.arguments:
         option = argument.partition("=")[0]
@@ -204,10 +727,17 @@ def _warn_of_misplaced_options(config: LaunchConfig) -> None:
                 )
 
 
-def build_config(options: RunOptions, **settings: Any) -> LaunchConfig:
-    """Find the script or recipe and the run directory. ``settings`` are the result's other fields."""
-    module = str(options.train_script) if options.is_module else None
-    script = find_module_file(module) if module else options.train_script
+def find_program(
+    target: Path,
+    arguments: list[str] | None,
+    *,
+    is_module: bool,
+    data: Path | None = None,
+    smoke: bool = False,
+) -> TrainingProgram:
+    """Find the script, module or recipe that the command line names, and check a recipe's arguments."""
+    module = str(target) if is_module else None
+    script = find_module_file(module) if module else target
     if script is None:
         raise UsageError(
             f"-m {module}: no such module. Run from the directory that holds the package, or "
@@ -215,30 +745,22 @@ def build_config(options: RunOptions, **settings: Any) -> LaunchConfig:
         )
     if re.fullmatch(r"python[\d.]*|torchrun", script.name):
         raise UsageError(f"Omit {script}. The script's name follows shoal's options.")
-    for_recipe = [f"--data={options.data}"] if options.data else []
-    for_recipe += ["--smoke"] if options.smoke else []
-    settings["arguments"] = (*(options.arguments or ()), *for_recipe)
+    for_recipe = [f"--data={data}"] if data else []
+    for_recipe += ["--smoke"] if smoke else []
+    all_arguments = (*(arguments or ()), *for_recipe)
+    runner = None
     if _is_recipe(script):
         from shoal.study.recipes.config import WORKER_SCRIPT, parse_command
 
-        parse_command(str(script), settings["arguments"])
-        settings["runner"] = WORKER_SCRIPT
+        parse_command(str(script), all_arguments)
+        runner = WORKER_SCRIPT
     elif for_recipe:
         raise UsageError(
             "--data and --smoke are for recipes. Put a script's options after its name."
         )
-    settings["start"], settings["minimum"], settings["maximum"] = parse_workers(options.workers)
-    settings["events"] = event_script.load(options.script) if options.script else ()
-    run_dir = options.run_dir
-    settings["bucket_url"] = parse_url(run_dir or "") or ""
-    if settings.get("auto_resume"):
-        if run_dir is None:
-            raise UsageError("--auto-resume needs --run-dir, which says what run to continue.")
-        settings["resume"] = rundir.contains_run(run_dir)
-    if run_dir is None:
-        find = rundir.latest_dir if settings["resume"] else rundir.default_dir
-        run_dir = find(_name_script(script, module))
-    return LaunchConfig(train_script=script, module=module, run_dir=run_dir, **settings)
+    return TrainingProgram(
+        train_script=script, module=module, runner=runner, arguments=all_arguments
+    )
 
 
 def _is_recipe(target: Path) -> bool:
@@ -270,26 +792,35 @@ def _follow_advice(config: LaunchConfig, study: Path, *, is_joining: bool) -> La
     return replace(config, arguments=arguments)
 
 
-def _launch(config: LaunchConfig, address: str | None, *, options: RunOptions) -> int:
+def _launch(
+    config: LaunchConfig,
+    address: str | None,
+    *,
+    ray: str | None,
+    ray_resources: list[str],
+    report: bool,
+    as_json: bool,
+    token_file: Path | None = None,
+) -> int:
     from shoal.launcher.node import run_node
     from shoal.launcher.outputs.summary import to_json
 
-    stream = sys.stderr if options.as_json else sys.stdout
-    on_finish = partial(_write_report, stream) if options.report else None
-    if options.ray is not None and config.bucket_url:
+    stream = sys.stderr if as_json else sys.stdout
+    on_finish = partial(_write_report, stream) if report else None
+    if ray is not None and config.bucket_url:
         raise UsageError("--ray needs a --run-dir that all nodes mount, not a URL.")
-    if options.ray is None:
+    if ray is None:
         has_token = address is not None and not config.bucket_url  # A bucket's lease has it.
-        token = rundir.read_token(options.token_file) if has_token else ""
+        token = rundir.read_token(token_file) if has_token else ""
         join = None if address is None else (address, token)
         result = run_node(config, stream, join=join, on_finish=on_finish)
     else:
         from shoal.launcher.ray.workers import run_on_ray
 
-        result = run_on_ray(config, stream, options.ray, options.ray_resource or [], on_finish)
+        result = run_on_ray(config, stream, ray, ray_resources, on_finish)
     # A closed pipe must not change the exit code.
     with contextlib.suppress(OSError):
-        if options.as_json and result.summary is not None:
+        if as_json and result.summary is not None:
             echo(to_json(result.summary))
         elif result.summary_path is not None:
             _list_results(result.summary_path.parent, config.bucket_url)
@@ -354,20 +885,5 @@ class _RunCommand(TyperCommand):
 
 
 def register(app: typer.Typer) -> None:
-    owners = {item.name: owner for owner in reversed(_SETTINGS) for item in fields(owner)}
-    types = {owner: get_type_hints(owner) for owner in _SETTINGS}
-    run.__annotations__ = {"context": typer.Context} | {
-        name: types[owners[name]][name] for name in _ROWS
-    }
-    parameters = [
-        Parameter(
-            name,
-            Parameter.KEYWORD_ONLY,
-            default=getattr(owners.get(name), name, Parameter.empty),
-            annotation=hint,
-        )
-        for name, hint in with_options("run")(run).__annotations__.items()
-    ]
-    vars(run)["__signature__"] = Signature(parameters)
     # Options after the script's name belong to the script.
     app.command("run", cls=_RunCommand, context_settings={"allow_interspersed_args": False})(run)

@@ -5,20 +5,33 @@ from __future__ import annotations
 import json
 import signal
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal._support.console import echo
 from shoal._support.names import safe_filename
-from shoal.cli.options import with_options
+from shoal.cli.options import JsonFlag
 
 if TYPE_CHECKING:
     from shoal.study.simulation.record import SimulatedRun
 
 
-@with_options("simulate")
-def simulate(recipe: Path, out: Path | None = None, as_json: bool = False) -> None:
+def simulate(
+    recipe: Annotated[Path, typer.Argument(metavar="FILE", help="A simulation file, in TOML.")],
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out",
+            metavar="DIR",
+            help=(
+                "Directory for the report and the checkpoints to resume from (default: "
+                "simulations/NAME)."
+            ),
+        ),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
     """Simulate a cluster and its sync rules on a virtual clock, and write a report."""
     from shoal.errors import ShoalError
 

@@ -6,16 +6,27 @@ import json
 import tempfile
 import time
 from pathlib import Path
+from typing import Annotated
+
+import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import with_options
 from shoal.errors import UsageError
 
 WATCH_SECONDS = 2.0
 
 
-@with_options("status")
-def status(run: Path, watch: bool = False, as_json: bool = False) -> None:
+def status(
+    run: Annotated[
+        Path, typer.Argument(metavar="RUN", help="A run directory or URL, or a name under runs/.")
+    ],
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Repeat every 2 s until the run ends.")
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one JSON document per line.")
+    ] = False,
+) -> None:
     """Show a run's workers by machine, its progress, its goodput and its last durable checkpoint."""
     with tempfile.TemporaryDirectory() as cache:
         _show(run, Path(cache), watch=watch, as_json=as_json)

@@ -8,17 +8,17 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import CommandT, with_options
-from shoal.cli.run import RayAddress, RayResources, check_ray_options
+from shoal.cli.options import JsonFlag
+from shoal.cli.run import check_ray_options
 from shoal.errors import ShoalError, UsageError
 
 if TYPE_CHECKING:
@@ -35,6 +35,12 @@ study = typer.Typer(
 )
 
 PILOT_SECONDS = 60.0
+
+StudyDirectory = Annotated[Path, typer.Argument(metavar="STUDY", help="The directory of a study.")]
+FullFlag = Annotated[
+    bool,
+    typer.Option("--full", help="Train every trial to the budget, even after the goal is reached."),
+]
 
 
 @contextlib.contextmanager
@@ -65,20 +71,23 @@ def one_line(verb: str) -> Iterator[None]:
         ) from None
 
 
-def _command(verb: str) -> Callable[[CommandT], CommandT]:
-    """Register ``shoal study VERB``, with its options and its one-line errors."""
-    return lambda function: study.command(verb)(
-        one_line(verb)(with_options(f"study-{verb}")(function))
-    )
-
-
-@_command("plan")
+@study.command("plan")
+@one_line("plan")
 def plan(
-    study: Path,
-    processes: int | None = None,
-    full: bool = False,
-    as_json: bool = False,
-    pilot_seconds: float = PILOT_SECONDS,
+    study: Annotated[
+        Path, typer.Argument(metavar="STUDY", help="A study's TOML file or directory.")
+    ],
+    processes: Annotated[
+        int | None, typer.Option("--processes", help="Runner processes; one per core by default.")
+    ] = None,
+    full: FullFlag = False,
+    as_json: JsonFlag = False,
+    pilot_seconds: Annotated[
+        float,
+        typer.Option(
+            "--pilot-seconds", min=0, help="CPU time limit for pilot searches; 0 skips them."
+        ),
+    ] = PILOT_SECONDS,
 ) -> None:
     """Estimate a study's time and disk use, and check its design."""
     from shoal.study.execution.device import count_runner_slots
@@ -98,24 +107,101 @@ def plan(
     _print(found.to_dict(), format_plan(found), as_json=as_json)
 
 
-@_command("run")
+@study.command("run")
+@one_line("run")
 def run(
     context: typer.Context,
-    study: Path,
-    arguments: list[str] | None = None,
-    out: Path | None = None,
-    processes: int | None = None,
-    device: str | None = None,
-    full: bool = False,
-    confirm: int = 10,
-    open_page: bool = False,
-    as_json: bool = False,
-    ray: RayAddress = None,
-    ray_resource: RayResources = None,
-    goal: str | None = None,
-    max_steps: int | None = None,
-    trials: int | None = None,
-    time_limit: str | None = None,
+    study: Annotated[
+        Path,
+        typer.Argument(
+            metavar="STUDY", help="A study's TOML file or directory, or a training script."
+        ),
+    ],
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="[-- ARGS]...", help="The arguments of a script.")
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out", metavar="DIR", help="The study's directory; studies/NAME by default."
+        ),
+    ] = None,
+    processes: Annotated[
+        int | None,
+        typer.Option(
+            "--processes",
+            help="Runner processes; one per core or GPU by default, or per search with --ray.",
+        ),
+    ] = None,
+    device: Annotated[
+        str | None,
+        typer.Option(
+            "--device",
+            metavar="auto|cpu|cuda",
+            help="Training device. Defaults to the recorded device, or the CPU for a new study.",
+        ),
+    ] = None,
+    full: FullFlag = False,
+    confirm: Annotated[
+        int,
+        typer.Option(
+            "--confirm",
+            metavar="SEEDS",
+            help="Fresh seeds per winner; 0 disables confirmation. 5 for a script.",
+        ),
+    ] = 10,
+    open_page: Annotated[
+        bool, typer.Option("--open", help="Open the report in a browser if a display is available.")
+    ] = False,
+    as_json: JsonFlag = False,
+    ray: Annotated[
+        str | None,
+        typer.Option(
+            "--ray",
+            metavar="HOST:PORT|auto",
+            help="Run on the Ray cluster that this machine is a node of.",
+        ),
+    ] = None,
+    ray_resource: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--ray-resource",
+            metavar="NAME=AMOUNT",
+            help="With --ray: a resource of each process, such as CPU=4. Repeatable.",
+        ),
+    ] = None,
+    goal: Annotated[
+        str | None,
+        typer.Option(
+            "--goal", metavar="METRIC<VALUE", help="For a script: the value that a trial must beat."
+        ),
+    ] = None,
+    max_steps: Annotated[
+        int | None,
+        typer.Option(
+            "--max-steps",
+            metavar="N",
+            min=20,
+            max=10**12,
+            help="For a script: a trial's most steps. Default: 4 times its own.",
+        ),
+    ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option(
+            "--trials",
+            metavar="N",
+            min=1,
+            max=10000,
+            help="For a script: trials per batch size. Default: 4.",
+        ),
+    ] = None,
+    time_limit: Annotated[
+        str | None,
+        typer.Option(
+            "--time-limit", metavar="TIME", help="Stop after a time such as 90s, 30m or 2h."
+        ),
+    ] = None,
 ) -> None:
     """Run a study. Repeat the command to resume after an interruption.
 
@@ -208,8 +294,9 @@ def run(
         _report(summary, done.path, as_json=as_json, open_page=open_page)
 
 
-@_command("status")
-def status(study: Path, as_json: bool = False) -> None:
+@study.command("status")
+@one_line("status")
+def status(study: StudyDirectory, as_json: JsonFlag = False) -> None:
     """Show the progress of a study. Safe to use while it runs."""
     from shoal.study.progress import format_lines
     from shoal.study.run import open_study
@@ -230,17 +317,54 @@ def status(study: Path, as_json: bool = False) -> None:
     _print(document, format_lines(rows, spec.name), as_json=as_json)
 
 
-@_command("curve")
+@study.command("curve")
+@one_line("curve")
 def curve(
-    study: Path,
-    goal: list[str] | None = None,
-    name: str | None = None,
-    trials: int | None = None,
-    split_by: str | None = None,
-    train_samples: int | None = None,
-    out: Path | None = None,
-    noise_scale: bool = False,
-    as_json: bool = False,
+    study: StudyDirectory,
+    goal: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--goal",
+            metavar="METRIC<VALUE",
+            help="Analyze a different goal within the measured range. Repeatable.",
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        typer.Option("--study", metavar="NAME", help="The study to analyze in an archive."),
+    ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option("--trials", metavar="N", help="Trials per search to use from an archive."),
+    ] = None,
+    split_by: Annotated[
+        str | None,
+        typer.Option(
+            "--split-by",
+            metavar="PARAMETER",
+            help="Split an archive into one curve per value of this parameter.",
+        ),
+    ] = None,
+    train_samples: Annotated[
+        int | None,
+        typer.Option(
+            "--train-samples",
+            metavar="N",
+            help="An archive's training set size, if it sampled without replacement.",
+        ),
+    ] = None,
+    out: Annotated[
+        Path | None,
+        typer.Option("--out", metavar="DIR", help="Output directory for an archive's report."),
+    ] = None,
+    noise_scale: Annotated[
+        bool,
+        typer.Option(
+            "--noise-scale",
+            help="Measure the gradient noise scale of a plain SGD winner. Loads the workload.",
+        ),
+    ] = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Analyze the measurements so far and write the report, figures and tables."""
     from shoal.study.run import open_study
@@ -266,8 +390,16 @@ def curve(
     _report(summary, out or study, as_json=as_json)
 
 
-@_command("export")
-def export(study: Path, out: Path, as_csv: bool = False, as_json: bool = False) -> None:
+@study.command("export")
+@one_line("export")
+def export(
+    study: StudyDirectory,
+    out: Annotated[Path, typer.Argument(metavar="DIR", help="An empty or new directory.")],
+    as_csv: Annotated[
+        bool, typer.Option("--csv", help="Write three CSV files instead of an archive.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
     """Export a study's measurements in the archive layout of Shallue et al. (2019), or as CSV."""
     from shoal.study.analysis.tables import read_study
     from shoal.study.archive.export import export as export_archive
@@ -284,18 +416,53 @@ def export(study: Path, out: Path, as_csv: bool = False, as_json: bool = False) 
         _print({"directory": str(out), "trials": trials}, lines, as_json=as_json)
 
 
-@_command("import")
+@study.command("import")
+@one_line("import")
 def import_(
-    archive: Path,
-    out: Path,
-    processes: int = 2,
-    as_json: bool = False,
-    columns: list[str] | None = None,
-    run_pattern: str | None = None,
-    runs: Path | None = None,
-    drop_column: list[str] | None = None,
-    step_scale: float | None = None,
-    epoch_samples: int | None = None,
+    archive: Annotated[
+        Path,
+        typer.Argument(
+            metavar="ARCHIVE",
+            help="A CSV file, a directory of logs, an MLflow database or an unpacked archive.",
+        ),
+    ],
+    out: Annotated[Path, typer.Argument(metavar="DIR", help="Output directory for the tables.")],
+    processes: Annotated[int, typer.Option("--processes", help="Number of reader processes.")] = 2,
+    as_json: JsonFlag = False,
+    columns: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--column", metavar="NAME=THEIRS", help="Read the column THEIRS as NAME. Repeatable."
+        ),
+    ] = None,
+    run_pattern: Annotated[
+        str | None,
+        typer.Option(
+            "--run-pattern", metavar="REGEX", help="Read columns from run names with named groups."
+        ),
+    ] = None,
+    runs: Annotated[
+        Path | None,
+        typer.Option(
+            "--runs", metavar="FILE", help="A CSV file with each run's global_batch, lr and so on."
+        ),
+    ] = None,
+    drop_column: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--drop-column", metavar="PATTERN", help="Ignore the matching columns. Repeatable."
+        ),
+    ] = None,
+    step_scale: Annotated[
+        float | None,
+        typer.Option("--step-scale", metavar="FACTOR", help="Optimizer steps per logged step."),
+    ] = None,
+    epoch_samples: Annotated[
+        int | None,
+        typer.Option(
+            "--epoch-samples", metavar="N", help="The logs count epochs of N training samples."
+        ),
+    ] = None,
 ) -> None:
     """Import a table of steps, sweep logs or an archive, and list what was skipped or renamed.
 
@@ -323,13 +490,26 @@ def import_(
     )
 
 
-@_command("recenter")
+@study.command("recenter")
+@one_line("recenter")
 def recenter(
-    study: Path,
-    out: Path | None = None,
-    widen: bool = False,
-    name: str | None = None,
-    as_json: bool = False,
+    study: StudyDirectory,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            "--out", metavar="FILE", help="Write the new study to FILE instead of printing it."
+        ),
+    ] = None,
+    widen: Annotated[
+        bool,
+        typer.Option(
+            "--widen", help="Extend the range tenfold on the flagged side instead of moving it."
+        ),
+    ] = False,
+    name: Annotated[
+        str | None, typer.Option("--name", help="Name of the new study (default: NAME-recentred).")
+    ] = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Propose new search ranges for a study whose best trials lie at a range boundary."""
     from shoal.study.planning.recenter import apply_proposals, as_toml, propose_spaces
@@ -356,15 +536,44 @@ def recenter(
     echo(str(out) if out is not None else text)
 
 
-@_command("compare")
+@study.command("compare")
+@one_line("compare")
 def compare(
-    studies: list[Path],
-    out: Path = Path("study-comparison"),
-    goal: str | None = None,
-    name: list[str] | None = None,
-    trials: int | None = None,
-    train_samples: list[int] | None = None,
-    as_json: bool = False,
+    studies: Annotated[
+        list[Path],
+        typer.Argument(metavar="STUDY...", help="Study directories or imported archives."),
+    ],
+    out: Annotated[
+        Path, typer.Option("--out", metavar="DIR", help="Output directory for the report.")
+    ] = Path("study-comparison"),
+    goal: Annotated[
+        str | None,
+        typer.Option(
+            "--goal", metavar="METRIC<VALUE", help="Goal for all studies. Required for archives."
+        ),
+    ] = None,
+    name: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--study", metavar="NAME", help="Study to select from an archive. Can be repeated."
+        ),
+    ] = None,
+    trials: Annotated[
+        int | None,
+        typer.Option("--trials", metavar="N", help="Trials to use from each search of an archive."),
+    ] = None,
+    train_samples: Annotated[
+        list[int] | None,
+        typer.Option(
+            "--train-samples",
+            metavar="N",
+            help=(
+                "Training set size of an archive that sampled without replacement. Give it once, "
+                "or once per study."
+            ),
+        ),
+    ] = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """Test whether the curves of several studies differ, and write a comparison report."""
     from shoal.study.analysis.compare import compare_studies
