@@ -21,6 +21,7 @@ from shoal.study.analysis.intervals import ConfidenceInterval, CurveNoise
 from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.results import StudyAnalysis, analyse
 from shoal.study.analysis.tables import StudyTables
+from shoal.study.pages.figures import format_by_curve
 from shoal.study.pages.study import (
     build_study_figures,
     list_warnings,
@@ -31,7 +32,6 @@ from shoal.study.pages.study import (
     write_comparison,
     write_study_report,
 )
-from shoal.study.pages.text import format_by_curve
 from shoal.study.summary import check_reliability
 from shoal.study.trials.records import Budget, Goal
 from tests.study.planted import METRIC, MOMENTUM_SPACE, Planted, Truth

@@ -1,17 +1,14 @@
-"""The result of a diagnostic check. ``findings.toml`` has the text of each known problem."""
+"""The result of a diagnostic check."""
 
 from __future__ import annotations
 
 import re
-import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 Level = Literal["ok", "warn", "trap"]
 LEVELS: tuple[Level, ...] = ("ok", "warn", "trap")
-_PROBLEMS: dict[str, Any] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,11 +36,6 @@ class Check:
 
 def ok(name: str, value: str) -> Check:
     return Check(name=name, level="ok", value=value)
-
-
-def problem(key: str, **facts: object) -> Check:
-    """Fill in the problem ``key`` of ``findings.toml``."""
-    return Check(**{field: text.format(**facts) for field, text in _PROBLEMS[key].items()})
 
 
 def from_message(name: str, level: Level, message: str) -> Check:

@@ -14,13 +14,13 @@ import socket
 import sys
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from shoal._support.format import format_bytes
 from shoal._support.limits import available_cpus
 from shoal._support.processes import is_running
-from shoal.check.doctor.findings import Check, ok, problem
+from shoal.check.doctor.findings import Check, ok
 from shoal.check.doctor.run_config import Config, get_section
 from shoal.distributed.control.http import join_address
 
@@ -148,12 +148,29 @@ def machine_checks(machine: Machine, *, workers: int = 1, device: str = "") -> I
     yield ok("python", machine.python)
     for package in ("shoal", "torch"):
         version = machine.versions.get(package)
-        yield ok(package, version) if version else problem("not_installed", package=package)
+        if version:
+            yield ok(package, version)
+        else:
+            yield Check(
+                name=package,
+                level="trap",
+                value="not installed",
+                rule="The version handshake needs the package's metadata",
+                fix=f"pip install {package}",
+            )
     yield from _check_torch_release(machine)
     yield _check_threads(machine, workers)
     yield _check_gpus(machine, workers, device)
-    error = machine.bind_error
-    yield problem("loopback", error=error) if error else ok("loopback port", "available")
+    if machine.bind_error:
+        yield Check(
+            name="loopback port",
+            level="trap",
+            value=f"cannot listen ({machine.bind_error})",
+            rule="The supervisor and the workers need ports",
+            fix="Configure the container or firewall to allow listening on 127.0.0.1",
+        )
+    else:
+        yield ok("loopback port", "available")
 
 
 def _check_torch_release(machine: Machine) -> Iterator[Check]:
@@ -162,7 +179,13 @@ def _check_torch_release(machine: Machine) -> Iterator[Check]:
     tested = "torch {}.{} to {}.{}".format(*OLDEST_TESTED, *NEWEST_TESTED)
     release = tuple(map(int, re.findall(r"\d+", machine.versions.get("torch") or "")[:2]))
     if machine.missing_torch_names:
-        yield problem("torch_names", names=", ".join(machine.missing_torch_names), tested=tested)
+        yield Check(
+            name="torch release",
+            level="warn",
+            value=f"lacks {', '.join(machine.missing_torch_names)}",
+            rule="The features that use these private names stop with an error",
+            fix=f"Upgrade shoal, or install {tested}",
+        )
     elif release > NEWEST_TESTED:
         yield ok("torch release", f"newer than the tested {tested}. `shoal check` tests a script")
 
@@ -172,7 +195,13 @@ def _check_threads(machine: Machine, workers: int) -> Check:
     if machine.threads == 1 or machine.threads * workers <= machine.cores:
         return ok("threads", value)
     threads = max(1, machine.cores // workers)
-    return problem("threads", value=value, workers=workers, threads=threads)
+    return Check(
+        name="threads",
+        level="warn",
+        value=f"{value}, {workers} workers",
+        rule="Oversubscribed CPUs make workers wait for each other on every step",
+        fix=f"Set OMP_NUM_THREADS={threads}",
+    )
 
 
 def _check_gpus(machine: Machine, workers: int, device: str) -> Check:
@@ -180,14 +209,35 @@ def _check_gpus(machine: Machine, workers: int, device: str) -> Check:
         return ok("GPUs", "none found, so workers train on the CPU")
     if device == "cpu" or workers <= machine.gpus:
         return ok("GPUs", f"{machine.gpus}, one per worker")
-    return problem("gpus", gpus=machine.gpus, workers=workers)
+    return Check(
+        name="GPUs",
+        level="warn",
+        value=f"{machine.gpus}, {workers} workers",
+        rule="Each worker needs its own GPU",
+        fix=f'Start at most {machine.gpus} workers, or pass device="cpu" to shoal.init',
+    )
 
 
 def directory_checks(machine: Machine, config: Config) -> Iterator[Check]:
     """Check a run directory's permissions, free space, timestamps and supervisor."""
     if not config:
-        yield problem("no_configuration")
-    yield ok("run directory", "writable") if machine.writable else problem("read_only")
+        yield Check(
+            name="run.json",
+            level="warn",
+            value="missing",
+            rule="It is written after the first committed step",
+            fix="Check again after the first step",
+        )
+    if machine.writable:
+        yield ok("run directory", "writable")
+    else:
+        yield Check(
+            name="run directory",
+            level="trap",
+            value="not writable",
+            rule="Events, metrics and checkpoints are written there",
+            fix="Change its permissions, or copy the run to a writable directory",
+        )
     yield _check_disk(machine, config)
     yield _check_clock(machine)
     yield from _check_supervisor(machine)
@@ -203,15 +253,32 @@ def _check_disk(machine: Machine, config: Config) -> Check:
     value = f"{free}, a checkpoint takes about {format_bytes(checkpoint, decimal=True)}"
     if machine.free_bytes >= KEPT_CHECKPOINTS * checkpoint:
         return ok("disk", value)
-    found = problem("disk", value=value)
-    return replace(found, level="trap") if machine.free_bytes < 2 * checkpoint else found
+    return Check(
+        name="disk",
+        level="trap" if machine.free_bytes < 2 * checkpoint else "warn",
+        value=value,
+        rule="A new checkpoint is written before the old one is removed",
+        fix="Free some space, or move the run directory to a larger disk",
+    )
 
 
 def _check_clock(machine: Machine) -> Check:
     if machine.now < EARLIEST_CLOCK:
-        return problem("clock_unset")
+        return Check(
+            name="clock",
+            level="warn",
+            value="before 2025",
+            rule="Timestamps are compared across machines",
+            fix="Set the clock (NTP)",
+        )
     if machine.newest is not None and machine.newest > machine.now + CLOCK_SLACK_SECONDS:
-        return problem("clock_behind", seconds=machine.newest - machine.now)
+        return Check(
+            name="clock",
+            level="warn",
+            value=f"{machine.newest - machine.now:.0f} s behind the run's newest file",
+            rule="Timestamps are compared across machines",
+            fix="Synchronize the clocks (NTP)",
+        )
     return ok("clock", "plausible" if machine.newest is None else "not behind the run's files")
 
 
@@ -219,11 +286,23 @@ def _check_supervisor(machine: Machine) -> Iterator[Check]:
     if machine.pid_alive is None:
         yield ok("supervisor", "the run is not running")
     elif not machine.pid_alive:
-        yield problem("supervisor_gone")
+        yield Check(
+            name="supervisor",
+            level="warn",
+            value="not running, but control.json still exists",
+            rule="The supervisor did not shut down cleanly",
+            fix="Continue with `shoal run --resume`",
+        )
     else:
         yield ok("supervisor", "alive")
         for name, (address, answers) in machine.reachable.items():
             if answers:
                 yield ok(f"{name} port", f"{address}, reachable")
             else:
-                yield problem("unreachable", address=address)
+                yield Check(
+                    name="control port",
+                    level="trap",
+                    value=f"{address}, not reachable although the supervisor is running",
+                    rule="Workers and `shoal resize` connect to this port",
+                    fix="Check the firewall, or stop the supervisor and use `shoal run --resume`",
+                )

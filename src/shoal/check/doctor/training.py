@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
-from shoal.check.doctor.findings import Check, from_message, ok, problem
+from shoal.check.doctor.findings import Check, from_message, ok
 from shoal.check.doctor.machine import Machine
 from shoal.check.doctor.run_config import Config, get_integer, get_section
 from shoal.data.shares import shares
@@ -144,11 +144,23 @@ def version_checks(config: Config, machine: Machine) -> Iterator[Check]:
         if not isinstance(theirs, str) or ours is None:
             continue
         if (wanted := theirs.partition("+")[0]) != ours.partition("+")[0]:
-            yield problem("other_version", package=package, theirs=theirs, ours=ours, wanted=wanted)
+            yield Check(
+                name=f"{package} of the run",
+                level="trap",
+                value=f"{theirs} in the run, {ours} here",
+                rule="Mixed versions in a fleet can fail silently",
+                fix=f"pip install {package}=={wanted}",
+            )
     theirs = recorded.get("python")
     if isinstance(theirs, str) and theirs.split(".")[:2] != machine.python.split(".")[:2]:
         wanted = ".".join(theirs.split(".")[:2])
-        yield problem("other_python", theirs=theirs, ours=machine.python, wanted=wanted)
+        yield Check(
+            name="python of the run",
+            level="warn",
+            value=f"{theirs} in the run, {machine.python} here",
+            rule="All workers should use the same Python version",
+            fix=f"Use Python {wanted}",
+        )
 
 
 def batch_checks(config: Config) -> Iterator[Check]:
@@ -161,20 +173,36 @@ def batch_checks(config: Config) -> Iterator[Check]:
     yield ok("local batch", str(local_batch))
     yield ok("global batch", f"{global_batch} with {workers} workers")
     if micro_batch > local_batch:
-        yield problem("micro_batch", micro_batch=micro_batch, local_batch=local_batch)
+        yield Check(
+            name="micro batch",
+            level="trap",
+            value=f"{micro_batch}, local batch = {local_batch}",
+            rule="A micro-batch cannot exceed the local batch",
+            fix=f"Use micro_batch={local_batch} or smaller",
+        )
     else:
         yield ok("micro batch", str(micro_batch))
     if idle := idle_workers(global_batch, micro_batch, workers):
         pieces = math.ceil(global_batch / micro_batch)
         fix = idle_remedy(global_batch, workers)
-        yield problem(
-            "idle_workers", idle=idle, workers=workers, batch=global_batch, pieces=pieces, fix=fix
+        yield Check(
+            name="samples per worker",
+            level="warn",
+            value=f"{idle} of {workers} workers have none",
+            rule=f"{global_batch} samples are {pieces} micro-batches",
+            fix=fix,
         )
     passes = max(map(len, shares(global_batch, micro_batch, workers)))
     text = f"{passes} micro-batches a step" if passes > 1 else "none, one micro-batch a step"
     yield ok("accumulation", text)
     if global_batch > samples:
-        yield problem("short_epoch", global_batch=global_batch, samples=samples)
+        yield Check(
+            name="steps per epoch",
+            level="warn",
+            value=f"{global_batch}, the training set has {samples}",
+            rule="A step cannot span two epochs",
+            fix="Use a smaller local_batch or fewer workers",
+        )
 
 
 def norm_checks(config: Config) -> Iterator[Check]:
@@ -190,19 +218,43 @@ def norm_checks(config: Config) -> Iterator[Check]:
     size = micro_batch * workers if kind == "sync" else min(micro_batch, ghost or micro_batch)
     value = f"{mode}, {layers} layers, {size} samples at a time"
     if size == 1:
-        yield problem("norm_of_one", value=value)
+        yield Check(
+            name="batch norm",
+            level="trap",
+            value=value,
+            rule="A single sample is normalized with running statistics that are never updated",
+            fix='Use a larger micro_batch, batch_norm="sync", or GroupNorm',
+        )
     elif size < MIN_NORM_SAMPLES:
-        yield problem("norm_of_few", value=value, fewest=MIN_NORM_SAMPLES)
+        yield Check(
+            name="batch norm",
+            level="warn",
+            value=value,
+            rule=f"Statistics of fewer than {MIN_NORM_SAMPLES} samples are mostly noise",
+            fix='Use a larger micro_batch, batch_norm="sync", or GroupNorm',
+        )
     else:
         yield ok("batch norm", value)
     if ghost and (ghost > micro_batch or micro_batch % ghost):
         divisor = max(d for d in range(1, micro_batch + 1) if micro_batch % d == 0 and d <= ghost)
         fix = f'Use batch_norm="ghost:{divisor}"' if divisor > 1 else "Use an even micro_batch"
-        yield problem("ghost_size", ghost=ghost, micro_batch=micro_batch, fix=fix)
+        yield Check(
+            name="ghost size",
+            level="warn",
+            value=f"{ghost} in a micro-batch of {micro_batch}",
+            rule="The last ghost batch is smaller and noisier than the others",
+            fix=fix,
+        )
     global_batch = _load_policy(config).global_batch(get_integer(config, "local_batch"), workers)
     assigned = [sum(map(len, own)) for own in shares(global_batch, micro_batch, workers)]
     if kind == "worker" and len(set(assigned)) > 1:
-        yield problem("unequal_shares", fewest=min(assigned), most=max(assigned))
+        yield Check(
+            name="unequal shares",
+            level="warn",
+            value=f"{min(assigned)} to {max(assigned)} samples per worker",
+            rule="Workers with fewer samples have noisier BatchNorm statistics",
+            fix='Use batch_norm="ghost:N" with N dividing the micro-batch, or "sync"',
+        )
 
 
 def scaling_checks(config: Config) -> Iterator[Check]:
@@ -215,17 +267,43 @@ def scaling_checks(config: Config) -> Iterator[Check]:
     else:
         fitting = " or ".join(r.__name__ for r in RULES.values() if {kind, "any"} & r.optimizers)
         optimizers = ", ".join(sorted(rule.optimizers))
-        yield problem("other_optimizer", value=value, optimizers=optimizers, rules=fitting)
+        yield Check(
+            name="scaling rule",
+            level="trap",
+            value=value,
+            rule=f"The rule is designed for {optimizers}",
+            fix=f"Use scaling={fitting}, or another optimizer",
+        )
     reference = get_section(config, "scaling").get("reference_batch")
     if rule.name != "unscaled":
-        is_known = isinstance(reference, int)
-        yield ok("reference batch", str(reference)) if is_known else problem("no_reference")
+        if isinstance(reference, int):
+            yield ok("reference batch", str(reference))
+        else:
+            yield Check(
+                name="reference batch",
+                level="warn",
+                value="missing",
+                rule="The rule needs the global batch at which the learning rate was tuned",
+                fix="Pass reference_batch= to the rule",
+            )
     elif policy.name != "constant":
-        yield problem("unscaled", policy=policy.name)
+        yield Check(
+            name="reference batch",
+            level="warn",
+            value=f"unscaled under batch policy {policy.name}",
+            rule="The global batch changes with the fleet size, but the learning rate does not",
+            fix="Use scaling=shoal.scaling.Dynamic(reference_batch=...), or a constant batch",
+        )
     for entry in outlook(config) if policy.name != "constant" else ():
         if text := check_range(rule, entry.global_batch):
             yield from_message(f"range, {entry.workers} workers", "warn", text)
     for key in ("lr", "lr_target"):
         if isinstance(rate := config.get(key), int | float) and not 0 <= rate < math.inf:
-            yield problem("invalid_rate", name=key.replace("_", " "), value=rate)
+            yield Check(
+                name=key.replace("_", " "),
+                level="trap",
+                value=str(rate),
+                rule="The learning rate must be finite and non-negative",
+                fix="Check the schedule and the base learning rate",
+            )
             break

@@ -42,7 +42,6 @@ from shoal.study.analysis.optima import fit_effective_lr
 from shoal.study.analysis.regimes import format_rounded
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.search_summary import cells
-from shoal.study.pages.text import describe_chart, format_by_curve
 from shoal.study.trials.records import Outcome
 
 BATCH = Axis("batch (samples)", log=2)
@@ -164,8 +163,21 @@ def _plot_curve(goal: GoalAnalysis, curve: str, style: CurveStyle) -> PageFigure
         if row.curve == curve
     ]
     anchor = "the fitted E_min" if curve in goal.usable_fits else "the smallest batch"
-    words = {"curve": curve, "goal": goal.goal.describe(), "anchor": anchor}
-    return describe_chart(f"steps-{curve}", Chart([panel], _HEIGHT), rows, **words)
+    return PageFigure(
+        name=f"steps-{curve}",
+        title=f"Steps to the goal: {curve}",
+        caption=(
+            "S is the fewest steps in which a feasible trial reaches the goal, "
+            f"{goal.goal.describe()}. Small markers are single searches. Large markers show "
+            "their geometric mean (the median if any is censored) with a 95 % interval, or the "
+            "range if there is no interval. Hollow markers are lower bounds. A plus shows "
+            "S_conf, the best setting rerun with new seeds. The dashed line is perfect scaling "
+            f"from {anchor}, the solid line is the fit, and shading marks the range between "
+            "perfect scaling and no gain."
+        ),
+        draw=Chart([panel], _HEIGHT).draw,
+        rows=rows,
+    )
 
 
 def _describe_cell(cell: RepeatedSteps, **values: object) -> dict[str, object]:
@@ -185,7 +197,18 @@ def plot_goals(study: StudyAnalysis) -> list[PageFigure]:
             _add_steps(panel, goal.cells_of(panel.title), styles[goal.goal], f"goal {value:g}")
         for cell in goal.cells:
             rows += [{"curve": cell.curve, "goal": value} | _describe_cell(cell, steps=cell.centre)]
-    return [describe_chart("goals", Chart(panels, across=2), rows)]
+    return [
+        PageFigure(
+            name="goals",
+            title="Other goals",
+            caption=(
+                "S for each goal, from the same trials. If the curves have the same shape, the "
+                "scaling regimes do not depend on the goal."
+            ),
+            draw=Chart(panels, across=2).draw,
+            rows=rows,
+        )
+    ]
 
 
 def plot_overlays(study: StudyAnalysis) -> list[PageFigure]:
@@ -203,7 +226,16 @@ def plot_overlays(study: StudyAnalysis) -> list[PageFigure]:
             {"curve": cell.curve} | _describe_cell(cell, steps=cell.centre, low=low, high=high)
         ]
     return [
-        describe_chart("optimizers", Chart([panel], _HEIGHT), rows),
+        PageFigure(
+            name="optimizers",
+            title="All curves",
+            caption=(
+                "Measured S of each curve. Momentum and plain SGD are expected to agree at small "
+                "batches. The comparison table shows which differences are significant."
+            ),
+            draw=Chart([panel], _HEIGHT).draw,
+            rows=rows,
+        ),
         plot_normalized({"": goal}),
     ]
 
@@ -228,7 +260,17 @@ def plot_normalized(goals: Mapping[str, GoalAnalysis]) -> PageFigure:
     if panel.xs:
         span = np.geomspace(min(panel.xs), max(panel.xs), 50)
         panel.add("plot", span, 1 / span, **_PERFECT)
-    return describe_chart("comparison", Chart([panel], _HEIGHT, legend_columns=3), rows)
+    return PageFigure(
+        name="comparison",
+        title="Normalized curves",
+        caption=(
+            "S divided by its curve's minimum samples: the fitted E_min, or B × S at the smallest "
+            "batch if there is no usable fit (the CSV says which). The dashed line is perfect "
+            "scaling. The time per step differs between workloads."
+        ),
+        draw=Chart([panel], _HEIGHT, legend_columns=3).draw,
+        rows=rows,
+    )
 
 
 def plot_samples(study: StudyAnalysis) -> PageFigure:
@@ -251,7 +293,18 @@ def plot_samples(study: StudyAnalysis) -> PageFigure:
     limits = "; ".join(
         f"{c}: B_crit {format_rounded(f.b_crit.value)}" for c, f in goal.usable_fits.items()
     )
-    return describe_chart("samples", Chart([panel], _HEIGHT), rows, limits=limits and f" {limits}.")
+    remark = f" {limits}." if limits else ""
+    return PageFigure(
+        name="samples",
+        title="Samples against steps",
+        caption=(
+            "Samples to the goal (B × S) against steps. Lines show the fitted trade-off. "
+            "Points at the bottom right use the fewest samples, and those at the top left the "
+            f"fewest steps.{remark}"
+        ),
+        draw=Chart([panel], _HEIGHT).draw,
+        rows=rows,
+    )
 
 
 def _average(points: Iterable[tuple[int, float | None]]) -> dict[int, float]:
@@ -295,7 +348,18 @@ def plot_optima(study: StudyAnalysis) -> Iterator[PageFigure]:
             for p in winners
         ]
         exponents = _describe_exponents(goal, curve)
-        yield describe_chart(f"optima-{curve}", chart, rows, curve=curve, exponents=exponents)
+        yield PageFigure(
+            name=f"optima-{curve}",
+            title=f"Best settings: {curve}",
+            caption=(
+                "Small markers show the best trial of each search, and large markers the "
+                "five best over all repeats. The solid line is a monotone fit for "
+                "interpolation. The linear (dashed) and square root (dash-dot) rules start "
+                f"from the smallest batch. {exponents}"
+            ),
+            draw=chart.draw,
+            rows=rows,
+        )
 
 
 def _describe_exponents(goal: GoalAnalysis, curve: str) -> str:
@@ -358,7 +422,17 @@ def _plot_scatter(curve: str, points: Sequence[ScatterPoint], suffix: str, when:
         for p in points
     ]
     chart = Chart(panels, height=2.5, across=4)
-    return describe_chart(f"scatter-{curve}{suffix}", chart, rows, curve=curve, when=when)
+    return PageFigure(
+        name=f"scatter-{curve}{suffix}",
+        title=f"Trial outcomes {when}: {curve}",
+        caption=(
+            "Each marker is one trial, and stars mark the best trial of each search. Faint lines "
+            "join equal effective learning rates, lr/(1 - momentum). Panel titles give the "
+            "percentage of trials that reached the goal."
+        ),
+        draw=chart.draw,
+        rows=rows,
+    )
 
 
 def plot_ranges(study: StudyAnalysis) -> Iterator[PageFigure]:
@@ -395,7 +469,23 @@ def _plot_range(goal: GoalAnalysis, curve: str, axis: int, name: str) -> PageFig
         panels.append(panel)
         rows += here
     chart = Chart(panels, height=2.3, across=4)
-    return describe_chart(f"space-{curve}-{name}", chart, rows, curve=curve, parameter=name)
+    return PageFigure(
+        name=f"space-{curve}-{name}",
+        title=f"Search range: {name} of {curve}",
+        caption=(
+            f"Trials that reached the goal, by their position in the range of {name} (0 to 1). "
+            "Stars mark the best trial of each search. The median of the five best trials should "
+            "lie outside the shaded ends. Panel titles give the result of this check."
+        ),
+        draw=chart.draw,
+        rows=rows,
+    )
+
+
+def format_by_curve(places: Iterable[tuple[str, int]]) -> str:
+    """Format (curve, batch) pairs as ``nesterov at 2; sgd at 4, 8``."""
+    groups = group_pairs((curve, f"{batch:,}") for curve, batch in sorted(places))
+    return "; ".join(f"{curve} at {', '.join(batches)}" for curve, batches in groups.items())
 
 
 def plot_trial_counts(study: StudyAnalysis) -> PageFigure:
@@ -432,8 +522,20 @@ def plot_trial_counts(study: StudyAnalysis) -> PageFigure:
         for e in goal.expected
     ]
     where = format_by_curve(study.still_falls)
-    words = {"verb": "still fell" if where else "never fell", "where": where and f": {where}"}
-    return describe_chart("trials", Chart(panels, 3.2, across=2, legend_columns=5), rows, **words)
+    verb = "still fell" if where else "never fell"
+    places = f": {where}" if where else ""
+    return PageFigure(
+        name="trials",
+        title="Would more trials help?",
+        caption=(
+            "S against the number of feasible trials, relative to S with all trials. Filled "
+            "markers use the first n trials of each search (geometric mean over the repeats that "
+            "reached the goal). Hollow markers show the expected best of n, estimated from all "
+            f"trials. S {verb} by more than 10 % over the last half of the trials{places}."
+        ),
+        draw=Chart(panels, 3.2, across=2, legend_columns=5).draw,
+        rows=rows,
+    )
 
 
 def plot_budgets(study: StudyAnalysis) -> list[PageFigure]:
@@ -454,7 +556,18 @@ def plot_budgets(study: StudyAnalysis) -> list[PageFigure]:
         vars(e.key) | {"metric": e.metric, "unit": e.unit, "budget": e.budget, "best": e.value}
         for e in study.best_errors
     ]
-    return [describe_chart("budgets", Chart(panels, 3.2, across=2), rows, metric=metric)]
+    return [
+        PageFigure(
+            name="budgets",
+            title="Best error within a budget",
+            caption=(
+                f"Lowest {metric} of any trial within the budget (geometric mean over repeats). A "
+                "step budget is expected to favor larger batches, and a sample budget smaller ones."
+            ),
+            draw=Chart(panels, 3.2, across=2).draw,
+            rows=rows,
+        )
+    ]
 
 
 def save_advice_inputs(
@@ -503,7 +616,14 @@ def plot_advice(advice: Advice) -> PageFigure:
         panel.add("scatter", workers, value, c=faces, edgecolors=INK, zorder=3)
         panel.add("axvline", advice.workers, color=BEST, ls="--")
         panels.append(panel)
-    words = vars(advice) | {"warnings": "".join(f" {warning}" for warning in advice.warnings)}
-    return describe_chart(
-        "advice", Chart(panels, 3.2, across=2), map(vars, advice.options), **words
+    warnings = "".join(f" {warning}" for warning in advice.warnings)
+    return PageFigure(
+        name="advice",
+        title=f"How many workers pay: {advice.curve}",
+        caption=(
+            f"{advice.headline} The local batch is {advice.local_batch}. The dashed line is the "
+            f"advice. Open markers are extrapolated.{warnings}"
+        ),
+        draw=Chart(panels, 3.2, across=2).draw,
+        rows=[vars(option) for option in advice.options],
     )

@@ -16,7 +16,6 @@ from shoal.report.html import PageFigure, write_page
 from shoal.report.panels import EVENT_STYLES, FAINT, INK, Axis, Chart, Panel, assign_styles
 from shoal.report.tables import MISSING, Column, Table
 from shoal.report.text import flatten_settings, format_count, format_number
-from shoal.study.pages.text import describe_chart, describe_table
 from shoal.study.simulation.record import SIMULATED, SimulatedRun
 
 Runs = Mapping[str, SimulatedRun]
@@ -66,12 +65,15 @@ def _spaced(name: str) -> str:
 def _tabulate(runs: Runs) -> Iterator[Table[Any]]:
     """Tabulate the costs, the final scores, the samples and any targets."""
 
-    def by_run(name: str, columns: Sequence[Column[SimulatedRun]]) -> Table[Any]:
-        names = {id(run): name for name, run in runs.items()}
-        first: Column[SimulatedRun] = Column("Run", lambda run: names[id(run)])
-        return describe_table(name, runs.values(), [first, *columns])
-
-    yield by_run("costs", _COSTS)
+    names = {id(run): name for name, run in runs.items()}
+    run_name: Column[SimulatedRun] = Column("Run", lambda run: names[id(run)])
+    yield Table(
+        list(runs.values()),
+        [run_name, *_COSTS],
+        id="costs",
+        title="Cost (simulated)",
+        note="Bytes inside and between nodes are counted message by message on the links.",
+    )
     by_model: list[Column[Any]] = [
         Column("Run", lambda row: row[0]),
         Column("Model", lambda row: row[1], _spaced),
@@ -82,8 +84,24 @@ def _tabulate(runs: Runs) -> Iterator[Table[Any]]:
         Column(_spaced(metric), lambda row, metric=metric: row[2][metric], format_number)
         for metric in (rows[0][2] if rows else ())
     ]
-    yield describe_table("scores", rows, by_model + scores)
-    yield by_run("account", _ACCOUNT)
+    yield Table(
+        rows,
+        by_model + scores,
+        id="scores",
+        title="Final models",
+        note=(
+            "Leader: the current weights of the last leader. Mean: the average of all workers "
+            "with finite weights. Best: the lowest error of any worker. Center: the rule's "
+            "center variable."
+        ),
+    )
+    yield Table(
+        list(runs.values()),
+        [run_name, *_ACCOUNT],
+        id="account",
+        title="Samples and rounds",
+        note="Drawn = used + discarded + pending. Snapshots apply only to background rounds.",
+    )
     if targets := sorted({run.target for run in runs.values() if run.target is not None}):
         costs: list[Column[Any]] = [
             Column("Samples", lambda row: row[2].samples, format_count),
@@ -92,7 +110,13 @@ def _tabulate(runs: Runs) -> Iterator[Table[Any]]:
         ]
         reached = [(name, *entry) for name, run in runs.items() for entry in run.reached.items()]
         words = "; ".join(f"{_spaced(metric)} ≤ {value:g}" for metric, value in targets)
-        yield describe_table("reached", reached, by_model + costs, targets=words)
+        yield Table(
+            reached,
+            by_model + costs,
+            id="reached",
+            title=f"Cost to reach {words}",
+            note="Measured at the first evaluation that met the target. A dash means that none did.",
+        )
 
 
 def _format_mean(unit: str, values: Sequence[float]) -> str:
@@ -174,7 +198,13 @@ def _plot_error(runs: Runs) -> PageFigure:
     if target is not None:
         remarks += f" The dashed line is the target, {target:g}."
     chart = Chart(list(panels.values()), height=3.1, share_y=True)
-    return describe_chart("error", chart, rows, remarks=remarks)
+    return PageFigure(
+        name="error",
+        title="Error against samples, bytes and virtual time",
+        caption=f"Simulated. Each point is one evaluation of one model.{remarks}",
+        draw=chart.draw,
+        rows=rows,
+    )
 
 
 def _label_workers(run: SimulatedRun, most: int) -> dict[int, str]:
@@ -203,7 +233,17 @@ def _plot_idle_time(runs: Runs) -> PageFigure:
     many = max(len(run.workers) for run in runs.values())
     cut = f" The figure shows the first {_MAX_BARS} of {many} workers; the CSV has all of them."
     chart = Chart(panels, height=2.5, share_y=True)
-    return describe_chart("idle", chart, rows, remarks=cut if many > _MAX_BARS else "")
+    remarks = cut if many > _MAX_BARS else ""
+    return PageFigure(
+        name="idle",
+        title="How workers spent their time",
+        caption=(
+            "Simulated. Idle time is spent waiting for other workers or a link, or "
+            f"exchanging data.{remarks}"
+        ),
+        draw=chart.draw,
+        rows=rows,
+    )
 
 
 def _plot_membership(runs: Runs) -> PageFigure:
@@ -238,4 +278,13 @@ def _plot_membership(runs: Runs) -> PageFigure:
         panel.add("grid", False)
         panels.append(panel)
     most = min(max(len(run.workers) for run in runs.values()), _MAX_BARS)
-    return describe_chart("membership", Chart(panels, height=1.3 + 0.16 * most), rows)
+    return PageFigure(
+        name="membership",
+        title="Membership and leaders",
+        caption=(
+            "Simulated. Bars show when each worker was active, in red if it has a fault. Dots mark "
+            "rounds it led, triangles mark joins and leaves, and crosses mark kills."
+        ),
+        draw=Chart(panels, height=1.3 + 0.16 * most).draw,
+        rows=rows,
+    )

@@ -24,8 +24,12 @@ from shoal.study.analysis.noise_scale import NoiseScale
 from shoal.study.analysis.regimes import RegimeLimit, format_rounded
 from shoal.study.analysis.results import GoalAnalysis, StudyAnalysis
 from shoal.study.analysis.steps_to_result import GoalStatus
-from shoal.study.pages.figures import build_study_figures, plot_normalized, plot_saved_advice
-from shoal.study.pages.text import describe_table, format_by_curve
+from shoal.study.pages.figures import (
+    build_study_figures,
+    format_by_curve,
+    plot_normalized,
+    plot_saved_advice,
+)
 
 _format_ratio = partial(format_number, digits=3)
 
@@ -151,7 +155,19 @@ def tabulate_steps(goal: GoalAnalysis) -> Table[RepeatedSteps]:
         Column("Two in a row", lambda c: valid(c, "steps_confirmed_by_two"), _format_mean),
         Column("Flags", flags, "; ".join),
     ]
-    return describe_table("steps", goal.cells, columns)
+    return Table(
+        goal.cells,
+        columns,
+        id="steps",
+        title="Steps to the goal",
+        note=(
+            "S is the best of many trials, so it is optimistic. To predict training time use "
+            "S_conf, the median over reruns of the best setting with new seeds. S_conf is "
+            "undefined if half of the reruns miss the goal. S also depends on the evaluation grid: "
+            "two columns show S with every second evaluation, and S when two consecutive "
+            "evaluations must meet the goal (geometric means over repeats)."
+        ),
+    )
 
 
 def _format_confirmed(again: ConfirmationResult) -> str:
@@ -183,7 +199,16 @@ def tabulate_late_divergence(study: StudyAnalysis) -> Table[Any]:
         Column("S, feasible over the budget", lambda audit: audit.steps_of_lasting or None, "{:,}"),
         Column("Trials that never diverge", "lasting", f"{{}} of {study.settings.budget.feasible}"),
     ]
-    return describe_table("audit", study.audits, columns)
+    return Table(
+        study.audits,
+        columns,
+        id="audit",
+        title="Trials that diverge after S",
+        note=(
+            "S counts trials that have not diverged by step S. Over the whole budget, a trial that "
+            "diverges later is replaced by the next one that does not."
+        ),
+    )
 
 
 def tabulate_fits(goal: GoalAnalysis) -> Table[str]:
@@ -219,7 +244,19 @@ def tabulate_fits(goal: GoalAnalysis) -> Table[str]:
             formula = f"(1 + B_crit (1/B - 1/n)), n = {fit.train_samples:,} training samples"
         reasons += [f" {curve}: {fit.refusal}."] if fit.refusal else []
         reasons += [f" Left out: {key} ({why})." for key, why in fit.left_out.items()]
-    return describe_table("fit", goal.curves, columns, formula=formula, reasons="".join(reasons))
+    return Table(
+        goal.curves,
+        columns,
+        id="fit",
+        title="Trade-off fit",
+        note=(
+            f"S = S_min {formula}. Scaling is perfect up to 1.2 B0 + 0.2 B_crit (20 % more samples "
+            "than at the smallest batch). Diminishing returns extend to 2 B_crit (the last "
+            "doubling that saves a quarter of the steps). Beyond 10 B_crit, steps are within 10 % "
+            "of their minimum. Parentheses give 95 % profile intervals. The observed columns use "
+            f"no fit, so noise can change them by factors of two or more.{''.join(reasons)}"
+        ),
+    )
 
 
 def _format_with_interval(value: float, low: float, high: float) -> str:
@@ -254,7 +291,16 @@ def tabulate_comparisons(goal: GoalAnalysis) -> Table[Any]:
         Column("Verdict", lambda row: row[1], verdict),
     ]
     rows = [(curves, found) for curves, each in compare_curves(goal).items() for found in each]
-    return describe_table("comparison", rows, columns)
+    return Table(
+        rows,
+        columns,
+        id="comparison",
+        title="Comparison of curves",
+        note=(
+            "Different: the 95 % interval excludes 1. Equivalent: the 90 % interval is within "
+            "1/1.25 to 1.25. One comparison in twenty is called different by chance."
+        ),
+    )
 
 
 def tabulate_validation_noise(study: StudyAnalysis) -> Table[Any]:
@@ -266,7 +312,17 @@ def tabulate_validation_noise(study: StudyAnalysis) -> Table[Any]:
         Column("Residual between searches", "between", "{:.2f}"),
         Column("Searches", "searches"),
     ]
-    return describe_table("validation", study.curve_noise, columns)
+    return Table(
+        study.curve_noise,
+        columns,
+        id="validation",
+        title="Validation set noise",
+        note=(
+            "The validation set is resampled with replacement, using the same draw for all "
+            "searches. A common shift does not change the scaling regimes. Four times as many "
+            "validation samples halve both values."
+        ),
+    )
 
 
 def tabulate_noise_scales(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) -> Table[str]:
@@ -289,7 +345,17 @@ def tabulate_noise_scales(goal: GoalAnalysis, scales: Mapping[str, NoiseScale]) 
         Column("Measurements", lambda curve: scales[curve].measurements),
         Column("Verdict", verdict),
     ]
-    return describe_table("noise-scale", scales, columns)
+    return Table(
+        list(scales),
+        columns,
+        id="noise-scale",
+        title="The gradient noise scale",
+        note=(
+            "B_simple is the trace of the gradient covariance divided by the squared gradient "
+            "norm, averaged over equal intervals of log loss along a search's best trial. It "
+            "predicts B_crit to an order of magnitude at best, and is only a proxy with momentum."
+        ),
+    )
 
 
 def tabulate_ranges(goal: GoalAnalysis) -> Table[Any]:
@@ -305,7 +371,17 @@ def tabulate_ranges(goal: GoalAnalysis) -> Table[Any]:
         Column("Trials at goal", lambda row: row[2].crossers),
     ]
     rows = [(*place, edge) for place, edges in goal.edges.items() for edge in edges]
-    return describe_table("edges", rows, columns)
+    return Table(
+        rows,
+        columns,
+        id="edges",
+        title="Search ranges",
+        note=(
+            "The median position of the five best trials in the search range (0 to 1). At a "
+            "boundary, a better setting may lie outside the range. Use shoal study recenter to "
+            "get a new range."
+        ),
+    )
 
 
 def _format_median(median: float) -> str:

@@ -1,13 +1,12 @@
 """Estimate the time, disk use and limitations of a study before it runs.
 
-The thresholds of the warnings were measured on digits. Their text is in ``warnings.toml``.
+The thresholds of the warnings were measured on digits.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
-import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
@@ -333,18 +332,31 @@ def _describe_assumptions(
     reach = (
         f"to all {spec.steps} steps" if budget.full else f"to {budget.kappa:g} times those steps"
     )
-    method = "method_pilots" if pilots else "method_plain"
-    lines = [_say(method, pilots=len(pilots), trials=budget.feasible, reach=reach)]
+    if pilots:
+        method = (
+            f"Method: the autotuned engine and the evaluations were timed in {len(pilots)} "
+            "short pilot searches. The ms/step column is for the plain loop. Every search "
+            f"trains its {budget.feasible} trials {reach}."
+        )
+    else:
+        method = (
+            "Method: training steps and a complete validation pass were timed on one core with the "
+            "plain loop. The autotuned engine is never slower, and most evaluations end early. "
+            f"Every search trains its {budget.feasible} trials {reach}."
+        )
+    lines = [method]
     if not measured and any(pilot.steps for pilot in pilots):
-        lines.append(_say("steps_from_pilots"))
+        lines.append("Steps marked ~ are estimated from the pilot searches.")
     elif not measured:
         steps = spec.steps / budget.kappa
         smallest = spec.global_batches[0]
-        lines.append(_say("steps_assumed", steps=steps, batch=smallest, critical=ASSUMED_B_CRIT))
+        lines.append(
+            f"Steps marked ~ are assumed, not measured: {steps:.0f} (max_steps / kappa) at batch "
+            f"{smallest}, falling as 1/B + 1/{ASSUMED_B_CRIT}. The time may be wrong by a factor "
+            "of 10. Raise --pilot-seconds to measure them."
+        )
     return tuple(lines)
 
-
-_TEXTS = tomllib.loads(Path(__file__).with_name("warnings.toml").read_text(encoding="utf-8"))
 
 _NOISE = 0.1
 """Acceptable sd of ln S due to the validation set."""
@@ -380,22 +392,26 @@ def needed_for_loss(goal: float, untrained: InitialError) -> int:
     return math.ceil((_LOSS_RESPONSE / _NOISE) ** 2 * variance - 1e-9)
 
 
-def _say(name: str, **values: object) -> str:
-    """Fill in a text of ``warnings.toml``."""
-    return _TEXTS[name].format(**values)
-
-
 def list_limitations(spec: StudySpec) -> list[str]:
     """List the questions that the study cannot answer, each with a remedy."""
     found: list[str] = []
     if not spec.budget.full:
-        found += _TEXTS["not_full"]
+        found += [
+            "best error under a step or sample budget: trials stop at the horizon (kappa times the "
+            "steps to the hardest goal); use --full",
+            "whether a trial would have reached the goal after the horizon; use --full",
+            "goals harder than the hardest declared one; declare them now or use --full",
+            "the fraction of trials that diverge over the whole budget; use --full",
+        ]
         if spec.budget.kappa < 3:
-            found.append(_say("small_kappa", kappa=spec.budget.kappa))
+            found.append(
+                "whether an optimum is at the edge of its range: at kappa = "
+                f"{spec.budget.kappa:g}, fewer than 5 trials may reach the goal; set kappa = 3"
+            )
     if spec.repeats == 1:
-        found.append(_say("one_repeat"))
+        found.append("intervals: they need several searches per point; set repeats = 5")
     if spec.resolved.test is None:
-        found.append(_say("no_test_data"))
+        found.append("the test error at the crossing: the workload has no test data")
     return found
 
 
@@ -420,7 +436,11 @@ def _met_at_start(spec: StudySpec, initial: InitialError) -> Iterator[str]:
     errors = initial.mean
     for goal in spec.goals:
         if met := sum(error < goal.value for error in errors):
-            yield _say("met_at_start", goal=goal, met=met, models=len(errors), best=min(errors))
+            yield (
+                f"the goal {goal.metric} < {goal.value:g} is met at step 0 by {met} of "
+                f"{len(errors)} untrained models (best {min(errors):.4g}): its steps to result are "
+                "0; choose a harder goal"
+            )
 
 
 def _validation(
@@ -428,7 +448,10 @@ def _validation(
 ) -> Iterator[str]:
     count, goal = workload.samples("val"), spec.hardest_goal
     if not callable(workload.metrics[goal.metric.partition("/")[2]]):
-        yield _say("no_per_sample", goal=goal, count=count)
+        yield (
+            f"validation: {goal.metric} has no per-sample values, so every evaluation reads all "
+            f"{count} samples and the report cannot estimate validation noise."
+        )
         return
     if measured is not None:
         need = math.ceil(count * (measured / _NOISE) ** 2)
@@ -437,22 +460,41 @@ def _validation(
         need, why = needed_val_samples(goal.value), f"225 (1 - p) / p at p = {goal.value:g}"
     else:
         need = needed_for_loss(goal.value, initial)
-        why = _say("guessed_need")
+        why = (
+            "a guess from the losses of untrained models; run the plan on the study's directory to "
+            "measure it once a search has reached the goal"
+        )
     if count < need:
-        yield _say("few_samples", goal=goal, count=count, need=need, why=why)
+        yield (
+            f"validation: {count} samples, but {goal.metric} < {goal.value:g} needs about {need} "
+            f"({why}) to keep the steps within 10 %. Sampling noise will shift all batch sizes "
+            "together. Check the report's validation interval, or use an easier goal or more data."
+        )
 
 
 def _resolution(spec: StudySpec, steps: Mapping[tuple[str, int], int]) -> Iterator[str]:
     for (curve, batch), count in sorted(steps.items()):
         if count < FEW_STEPS:
-            yield _say("few_steps", curve=curve, batch=batch, count=count, fewest=FEW_STEPS)
+            yield (
+                f"{curve} at batch {batch} reaches the goal in {count} steps. Fewer than "
+                f"{FEW_STEPS} are too few to resolve. Choose a harder goal."
+            )
     if spec.steps < FEW_STEPS:
-        yield _say("short_budget", steps=spec.budget.steps, fewest=FEW_STEPS)
+        yield (
+            f"max_steps = {spec.budget.steps} is too small: results below {FEW_STEPS} steps are "
+            "too coarse to resolve. Choose a harder goal and a longer budget."
+        )
     if (ratio := spec.grid.ratio**spec.grid.stride) > 1.05 + 1e-9:
-        yield _say("coarse_grid", ratio=ratio, percent=100 * (ratio - 1))
+        yield (
+            f"grid: points lie up to {ratio:.3g} apart, so steps are known to "
+            f"{100 * (ratio - 1):.0f} % at best; 1.05 is the usual ratio"
+        )
     for low, high in itertools.pairwise(spec.global_batches):
         if high > 2 * low:
-            yield _say("far_batches", low=low, high=high, double=2 * low)
+            yield (
+                f"global_batches: {low} to {high} is more than a factor 2, too far apart to locate "
+                f"a change of regime. Add {2 * low}."
+            )
 
 
 def _decays(spec: StudySpec) -> Iterator[str]:
@@ -467,19 +509,40 @@ def _check_decay(curve: CurveSpec, batch: int, budget_steps: int) -> Iterator[st
     """Warn if S may come near the shortest decay, where it would only reflect the range."""
     scale = curve.space_at(batch).get("decay_steps")
     if scale is None:
-        yield _say("fixed_decay", steps=curve.fixed["decay_steps"])
+        yield (
+            f"decay_steps is fixed at {curve.fixed['decay_steps']:g}, so results near that value "
+            "reflect the schedule. Search it log-uniformly."
+        )
         return
     if not (isinstance(scale, Log | Discrete) or (isinstance(scale, Integer) and scale.log)):
-        yield _say("uniform_decay", scale=scale)
+        yield (
+            f"decay_steps is drawn uniformly from {scale.min:g} to {scale.max:g}. Most decays "
+            "will be long, which hides the gain from large batches. Draw it log-uniformly "
+            "(scale = 'log')."
+        )
     if scale.min > budget_steps / 20:
-        yield _say("long_decay", least=scale.min, budget=budget_steps, void=2 * scale.min)
+        yield (
+            f"decay_steps begins at {scale.min:g}, which is large for a budget of {budget_steps} "
+            f"steps. Results below {2 * scale.min:g} steps will be void (a false plateau). Lower "
+            "it to under half the fewest steps you expect."
+        )
 
 
 def _design(spec: StudySpec) -> Iterator[str]:
     budget = spec.budget
     if 1 < spec.repeats < 5:
-        yield _say("few_repeats", repeats=spec.repeats)
+        yield (
+            f"With repeats = {spec.repeats}, intervals need the variance pooled over batch sizes. "
+            "Use 5 for a separate estimate at each point."
+        )
     if budget.feasible < 20:
-        yield _say("few_trials", trials=budget.feasible)
+        yield (
+            f"With trials = {budget.feasible}, the best result is noisy and would improve with "
+            "more trials. Shallue et al. use 50 to 100."
+        )
     if budget.draws < 2 * budget.feasible:
-        yield _say("few_draws", draws=budget.draws, spare=budget.draws - budget.feasible)
+        yield (
+            f"draw_limit = {budget.draws} leaves room for {budget.draws - budget.feasible} "
+            "diverged trials. A search with more is excluded from the fit. The usual limit "
+            "is 4 x trials."
+        )
