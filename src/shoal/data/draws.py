@@ -14,7 +14,7 @@ import threading
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import islice
 from multiprocessing.process import BaseProcess
 from typing import Any, cast
@@ -226,26 +226,36 @@ class _SpanSampler:
         self._padding = -self._sent % self._processes
 
 
-@dataclass(eq=False, kw_only=True)
 class _Prefetcher:
     """Loader processes that read the predicted spans ahead. They start with the first fetch."""
 
-    reader: RemoteReader
-    seed: int
-    processes: int
-    prefetch: int
-    pins: bool
-    user_init: Callable[[int], None] | None
-    context: str
-    generator: torch.Generator | None = None
+    def __init__(
+        self,
+        *,
+        reader: RemoteReader,
+        seed: int,
+        processes: int,
+        prefetch: int,
+        pins: bool,
+        user_init: Callable[[int], None] | None,
+        context: str,
+        generator: torch.Generator | None = None,
+    ) -> None:
+        self.reader = reader
+        self.seed = seed
+        self.processes = processes
+        self.prefetch = prefetch
+        self.pins = pins
+        self.user_init = user_init
+        self.context = context
+        self.generator = generator
 
-    def __post_init__(self) -> None:
-        if self.context not in multiprocessing.get_all_start_methods():
+        if context not in multiprocessing.get_all_start_methods():
             raise UsageError(
                 "multiprocessing_context must be one of "
                 f"{', '.join(multiprocessing.get_all_start_methods())}, got {self.context!r}."
             )
-        self.feed = _SpanSampler(self.processes)
+        self.feed = _SpanSampler(processes)
         self._prefetched: dict[Request, object] = {}
         self._answers: Iterator[tuple[Request, object]] | None = None
         self._children: list[BaseProcess] = []

@@ -107,19 +107,25 @@ def run_node(
         return stack.enter_context(contextlib.closing(node)).run()
 
 
-@dataclass
 class _Node:
     """Changes this machine's role as the lease changes. ``config.takeover`` is set once it has had one."""
 
-    machine: Machine
-    agent: NodeAgent
-    storage: RunStorage
-    on_finish: Callable[[Path], None] | None
-    workers: WorkerFactory | None
-    may_start: bool
+    def __init__(
+        self,
+        machine: Machine,
+        agent: NodeAgent,
+        storage: RunStorage,
+        on_finish: Callable[[Path], None] | None,
+        workers: WorkerFactory | None,
+        may_start: bool,
+    ) -> None:
+        self.machine = machine
+        self.agent = agent
+        self.storage = storage
+        self.on_finish = on_finish
+        self.workers = workers
+        self.may_start = may_start
 
-    def __post_init__(self) -> None:
-        agent, storage = self.agent, self.storage
         self._supervisor: Supervisor | None = None
         self._id = secrets.token_hex(8)
         self._heartbeat = contextlib.ExitStack()

@@ -105,18 +105,23 @@ def resolve_processes(processes: int | None) -> int:
     return processes
 
 
-@dataclass(eq=False)
 class JobPool:
     """Runs uncached jobs in single-threaded child processes, or in this process if ``processes`` is 1."""
 
-    processes: int = 1
-    cache: ResultCache | None = None
-    limit: int | None = None
-    on_result: Callable[[TrainingJob, bool], None] = lambda job, is_new: None
+    def __init__(
+        self,
+        processes: int = 1,
+        cache: ResultCache | None = None,
+        limit: int | None = None,
+        on_result: Callable[[TrainingJob, bool], None] = lambda job, is_new: None,
+    ) -> None:
+        self.processes = processes
+        self.cache = cache
+        self.limit = limit
+        self.on_result = on_result
 
-    def __post_init__(self) -> None:
         self.finished: dict[str, JobResult] = {}
-        self.remaining = self.limit
+        self.remaining = limit
         self._pool: ProcessPoolExecutor | None = None
         self._other_children = set(multiprocessing.active_children())
 

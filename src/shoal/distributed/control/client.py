@@ -12,7 +12,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -212,7 +211,6 @@ class ControlClient(JsonClient):
         return self.address
 
 
-@dataclass
 class BackgroundCaller:
     """Repeats ``step`` in a thread until it is closed, so that its owner never waits for the network.
 
@@ -223,11 +221,16 @@ class BackgroundCaller:
         flush: Delivers what is left at :meth:`close`. Without it, a call in progress is interrupted.
     """
 
-    client: ControlClient
-    step: Callable[[ControlClient], float | None]
-    flush: Callable[[ControlClient], None] | None = None
+    def __init__(
+        self,
+        client: ControlClient,
+        step: Callable[[ControlClient], float | None],
+        flush: Callable[[ControlClient], None] | None = None,
+    ) -> None:
+        self.client = client
+        self.step = step
+        self.flush = flush
 
-    def __post_init__(self) -> None:
         self._wake = threading.Event()
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="shoal-calls", daemon=True)

@@ -48,7 +48,6 @@ class ResponseHead:
     headers: Mapping[str, str]
 
 
-@dataclass(eq=False, repr=False)
 class Connection:
     """A connection to a listener that has proven to have the token. See :mod:`.security`.
 
@@ -61,16 +60,24 @@ class Connection:
         compresses: Whether to offer :mod:`.compression` to another machine.
     """
 
-    address: str
-    token: str
-    idle_seconds: float
-    check: Callable[[], None] = lambda: None
-    listener: str = ""
-    compresses: bool = False
+    def __init__(
+        self,
+        address: str,
+        token: str,
+        idle_seconds: float,
+        check: Callable[[], None] = lambda: None,
+        listener: str = "",
+        compresses: bool = False,
+    ) -> None:
+        self.address = address
+        self.token = token
+        self.idle_seconds = idle_seconds
+        self.check = check
+        self.listener = listener
+        self.compresses = compresses
 
-    def __post_init__(self) -> None:
         self._unread = bytearray()
-        self._headers = {"Host": self.address}
+        self._headers = {"Host": address}
         self._stream: compression.CompressedStream | None = None
         self.socket = self._connect()
         try:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 
@@ -34,7 +33,6 @@ _ANNOUNCED_SECONDS = 1.0
 _ATTEMPTS = 2
 
 
-@dataclass
 class BackgroundReconfiguration:
     """Plans and connects the next membership in a thread.
 
@@ -45,19 +43,26 @@ class BackgroundReconfiguration:
         is_due: Whether all members are ready to switch.
     """
 
-    plan: Callable[[], PendingMembership]
-    connect: Callable[[PendingMembership, Callable[[], bool]], ElasticProcessGroup | None]
-    needed: int
-    leavers: frozenset[str] = frozenset()
-    takes_part: bool = True
+    def __init__(
+        self,
+        plan: Callable[[], PendingMembership],
+        connect: Callable[[PendingMembership, Callable[[], bool]], ElasticProcessGroup | None],
+        needed: int,
+        leavers: frozenset[str] = frozenset(),
+        takes_part: bool = True,
+    ) -> None:
+        self.plan = plan
+        self.connect = connect
+        self.needed = needed
+        self.leavers = leavers
+        self.takes_part = takes_part
 
-    def __post_init__(self) -> None:
         self.is_due = False
         self._cancelled = False
         self._lock = threading.Lock()
         self.ready: tuple[PendingMembership, ElasticProcessGroup | None] | None = None
         self._failed = False
-        if self.takes_part:
+        if takes_part:
             threads.start(self._prepare, "shoal-ahead")
 
     @property

@@ -6,7 +6,7 @@ import logging
 import math
 import secrets
 from collections.abc import Callable, Mapping, Set
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from time import monotonic, sleep
 
@@ -58,7 +58,6 @@ _REFUSED_PAUSE_SECONDS = 0.1
 _REACH_SECONDS = 2.0
 
 
-@dataclass(eq=False, repr=False)
 class Rendezvous:
     """Forms and tears down one worker's memberships.
 
@@ -72,23 +71,29 @@ class Rendezvous:
         departed: Members that left gracefully since this membership formed.
     """
 
-    link: SupervisorClient
-    base_timing: ElasticTimeouts
-    device: str
-    min_workers: int
-    wants_to_leave: Callable[[], bool]
+    def __init__(
+        self,
+        link: SupervisorClient,
+        base_timing: ElasticTimeouts,
+        device: str,
+        min_workers: int,
+        wants_to_leave: Callable[[], bool],
+    ) -> None:
+        self.link = link
+        self.base_timing = base_timing
+        self.device = device
+        self.min_workers = min_workers
+        self.wants_to_leave = wants_to_leave
 
-    def __post_init__(self) -> None:
-        link = self.link
-        timing = self.base_timing
+        timing = base_timing
         self._backoff = Backoff()
         self._busy_peer = ""
         self._announce_at = 0.0
-        self._has_own_minimum = self.min_workers > getattr(link, "min_workers", 0)
+        self._has_own_minimum = min_workers > getattr(link, "min_workers", 0)
         self.is_below_minimum = False
         self.coordinator = QuorumClient(link, timing)
         self.server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
-        self.resources = GroupResources(link.advertise, self.server.port, self.device)
+        self.resources = GroupResources(link.advertise, self.server.port, device)
         self._address = join_address(link.advertise, self.server.port)
         self._connectivity = ConnectivityCheck(link.name, self._address, link.token, timing)
         self._members: dict[str, PeerInfo] = {}

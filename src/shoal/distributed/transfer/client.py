@@ -122,7 +122,6 @@ def latest(source: str, token: str, *, idle_seconds: float, prefix: str = "") ->
     return None
 
 
-@dataclass(eq=False, repr=False)
 class SnapshotDownload:
     """The state of one :func:`fetch`.
 
@@ -131,20 +130,29 @@ class SnapshotDownload:
         on_block: Called with the index of each verified block.
     """
 
-    key: str
-    token: str
-    idle_seconds: float
-    out: Mapping[str, Tensor] | None = None
-    stop: Callable[[], bool] = lambda: False
-    on_manifest: Callable[[SnapshotManifest, TensorBytes], None] = lambda *_: None
-    on_block: Callable[[int], None] = lambda _: None
+    def __init__(
+        self,
+        key: str,
+        token: str,
+        idle_seconds: float,
+        out: Mapping[str, Tensor] | None = None,
+        stop: Callable[[], bool] = lambda: False,
+        on_manifest: Callable[[SnapshotManifest, TensorBytes], None] = lambda *_: None,
+        on_block: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        self.key = key
+        self.token = token
+        self.idle_seconds = idle_seconds
+        self.out = out
+        self.stop = stop
+        self.on_manifest = on_manifest
+        self.on_block = on_block
 
-    def __post_init__(self) -> None:
-        if not self.idle_seconds > 0:
+        if not idle_seconds > 0:
             raise UsageError(f"idle_seconds must be positive, got {self.idle_seconds}.")
-        for name, tensor in (self.out or {}).items():
+        for name, tensor in (out or {}).items():
             check_tensor(f"out[{name!r}]", tensor)
-        self._result = FetchedSnapshot(checked_key(self.key))
+        self._result = FetchedSnapshot(checked_key(key))
         self._manifest: SnapshotManifest | None = None
         self._wire_buffers: dict[str, Tensor] = {}
         self._flat = TensorBytes([])

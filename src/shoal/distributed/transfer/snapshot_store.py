@@ -7,7 +7,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from enum import Enum
 
 from shoal.distributed.transfer.serialization import SnapshotManifest, TensorBytes
@@ -27,7 +26,6 @@ class MissingSnapshot(Enum):
     FAILED = "the relay failed"
 
 
-@dataclass(eq=False, repr=False)
 class Snapshot:
     """Immutable bytes under a key, possibly still downloading.
 
@@ -37,12 +35,18 @@ class Snapshot:
         missing: The blocks that are still downloading. Call :meth:`arrived` for each.
     """
 
-    key: str
-    make: Callable[[], tuple[SnapshotManifest, TensorBytes, SharedFile | None]]
-    handle: SharedTensorHandle | None = None
-    missing: set[int] = field(default_factory=set)
+    def __init__(
+        self,
+        key: str,
+        make: Callable[[], tuple[SnapshotManifest, TensorBytes, SharedFile | None]],
+        handle: SharedTensorHandle | None = None,
+        missing: set[int] | None = None,
+    ) -> None:
+        self.key = key
+        self.make = make
+        self.handle = handle
+        self.missing: set[int] = set() if missing is None else missing
 
-    def __post_init__(self) -> None:
         self._making = threading.Lock()
         self._manifest: SnapshotManifest | None = None
         self.flat = TensorBytes([])

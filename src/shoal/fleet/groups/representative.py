@@ -26,7 +26,7 @@ import threading
 import time
 import traceback
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from math import inf
 from typing import Any
 
@@ -155,7 +155,6 @@ class PendingOperation:
         self._done.set()
 
 
-@dataclass(eq=False, repr=False)
 class GroupRepresentative:
     """Runs inter-group operations while this worker is rank 0 of its group.
 
@@ -164,19 +163,25 @@ class GroupRepresentative:
         store: The supervisor's store if rounds run in the background, otherwise None.
     """
 
-    link: GroupLink
-    rounds: GroupSyncDriver
-    replica: GroupReplica
-    device: str
-    sent: BroadcastTransport
-    store: CoordinationClient | None = None
+    def __init__(
+        self,
+        link: GroupLink,
+        rounds: GroupSyncDriver,
+        replica: GroupReplica,
+        device: str,
+        sent: BroadcastTransport,
+        store: CoordinationClient | None = None,
+    ) -> None:
+        self.link = link
+        self.rounds = rounds
+        self.replica = replica
+        self.device = device
+        self.sent = sent
+        self.store = store
 
-    def __post_init__(self) -> None:
         # A group that misses a round has a stale center, so it must take the others' state.
-        independent = (
-            self.rounds.rule.capabilities.recovers_nonfinite and self.rounds.rule.center_at is None
-        )
-        self._holder = GroupStateHolder(self.replica, independent=independent)
+        independent = rounds.rule.capabilities.recovers_nonfinite and rounds.rule.center_at is None
+        self._holder = GroupStateHolder(replica, independent=independent)
         self._connection: InterGroupConnection | None = None
         self._connections = 0
         self._attempts = 0

@@ -75,13 +75,13 @@ class ScaledSchedule:
         return self.factor * self.schedule(samples)
 
 
-@dataclass
 class StopAtStep:
     """Leave once ``step`` steps are committed, and tell the supervisor not to replace this worker."""
 
-    session: WorkerSession
-    step: int
-    _has_asked: bool = False
+    def __init__(self, session: WorkerSession, step: int) -> None:
+        self.session = session
+        self.step = step
+        self._has_asked = False
 
     def __call__(self, _: CommittedStep) -> None:
         step = self.session.executor.progress.step

@@ -16,7 +16,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import dataclass, field
 from itertools import accumulate, islice
 from typing import TypeVar
 
@@ -307,7 +307,6 @@ class FreeList:
         return WorkerLease(spans, size=size, micro_batch=micro_batch, steps=steps)
 
 
-@dataclass(eq=False, repr=False)
 class RemoteLeases:
     """One worker's leases between two sync points.
 
@@ -317,17 +316,26 @@ class RemoteLeases:
         period: Its steps between rounds.
     """
 
-    counter: CoordinationClient
-    free: FreeList
-    _: KW_ONLY
-    size: int
-    micro_batch: int
-    workers: int
-    period: int
-    timeout_seconds: float
+    def __init__(
+        self,
+        counter: CoordinationClient,
+        free: FreeList,
+        *,
+        size: int,
+        micro_batch: int,
+        workers: int,
+        period: int,
+        timeout_seconds: float,
+    ) -> None:
+        self.counter = counter
+        self.free = free
+        self.size = size
+        self.micro_batch = micro_batch
+        self.workers = workers
+        self.period = period
+        self.timeout_seconds = timeout_seconds
 
-    def __post_init__(self) -> None:
-        self._remaining = len(self.free)  # an upper bound
+        self._remaining = len(free)  # an upper bound
         self._request: tuple[Future[int | None], int] | None = None
 
     def prefetch(self, lease: WorkerLease) -> None:

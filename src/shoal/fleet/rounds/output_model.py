@@ -193,17 +193,22 @@ def load_output_model(
     return OutputModel(which=which, step=step, model=copied)
 
 
-@dataclass(eq=False, repr=False)
 class OutputModelCache:
     """Exchanges output models and caches the latest of each kind."""
 
-    rounds: SyncDriver
-    executor: LocalStepExecutor
-    progress: TrainingProgress
-    overlay: WeightOverlay
+    def __init__(
+        self,
+        rounds: SyncDriver,
+        executor: LocalStepExecutor,
+        progress: TrainingProgress,
+        overlay: WeightOverlay,
+    ) -> None:
+        self.rounds = rounds
+        self.executor = executor
+        self.progress = progress
+        self.overlay = overlay
 
-    def __post_init__(self) -> None:
-        self.selector = LocalModelSelector(self.rounds, self.executor.model)
+        self.selector = LocalModelSelector(rounds, executor.model)
         self.served = self.selector.served
         self._last: OutputModel | None = None
         self._final: dict[str, Any] | None = None

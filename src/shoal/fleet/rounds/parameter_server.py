@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -27,7 +27,6 @@ _FETCH = 0
 _PUSH = 1
 
 
-@dataclass
 class ParameterServer:
     """The center variable on the primary, or a cached copy on any other worker.
 
@@ -43,13 +42,22 @@ class ParameterServer:
         term: The number of sync points seen, which identifies a stale primary or client.
     """
 
-    value: Tensor | None = None
-    version: int = 0
-    counted: Mapping[str, int] = field(default_factory=dict[str, int])
-    coverage: Coverage = EMPTY
-    is_primary: bool = False
-    term: int = 0
-    _lock: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
+    def __init__(
+        self,
+        value: Tensor | None = None,
+        version: int = 0,
+        counted: Mapping[str, int] | None = None,
+        coverage: Coverage = EMPTY,
+        is_primary: bool = False,
+        term: int = 0,
+    ) -> None:
+        self.value = value
+        self.version = version
+        self.counted: Mapping[str, int] = {} if counted is None else counted
+        self.coverage = coverage
+        self.is_primary = is_primary
+        self.term = term
+        self._lock = threading.Lock()
 
     def view(self) -> ParameterServerState | None:
         """Return a consistent view of the current state."""

@@ -28,7 +28,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from torch import Tensor
@@ -54,7 +54,6 @@ from shoal.sync.base import Event
 from shoal.sync.scoring import finite_rows
 
 
-@dataclass(eq=False, repr=False)
 class ParameterServerFailover:
     """One worker's side of the failover protocol.
 
@@ -68,14 +67,21 @@ class ParameterServerFailover:
         known_version: The newest server version that this worker knows of.
     """
 
-    server_state: ParameterServer
-    status_store: CoordinationClient
-    name: str
-    _: KW_ONLY
-    connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]]
-    push_again: Callable[[], None]
+    def __init__(
+        self,
+        server_state: ParameterServer,
+        status_store: CoordinationClient,
+        name: str,
+        *,
+        connect: Callable[[str, str], AbstractContextManager[ParameterServerConnection]],
+        push_again: Callable[[], None],
+    ) -> None:
+        self.server_state = server_state
+        self.status_store = status_store
+        self.name = name
+        self.connect = connect
+        self.push_again = push_again
 
-    def __post_init__(self) -> None:
         self._agreed_in: FleetExchange | None = None
         self.forget()
 

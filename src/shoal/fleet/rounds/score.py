@@ -6,7 +6,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import replace
 from math import inf, isnan, nan
 from typing import Any
 
@@ -119,7 +119,6 @@ class WorkerScore:
 LossSum = Callable[[nn.Module, Any], tuple[Any, Any]]
 
 
-@dataclass(eq=False, repr=False)
 class ProbeScorer:
     """Scores weights by their mean loss on a probe set, without changing the training state.
 
@@ -132,18 +131,27 @@ class ProbeScorer:
         UsageError: The data set is empty or cannot be indexed.
     """
 
-    model: nn.Module
-    flat: FlatWeights
-    dataset: Any
-    loss_fn: LossSum
-    _: KW_ONLY
-    local_batch: int
-    device: torch.device
-    kept: Callable[[], AbstractContextManager[None]]
+    def __init__(
+        self,
+        model: nn.Module,
+        flat: FlatWeights,
+        dataset: Any,
+        loss_fn: LossSum,
+        *,
+        local_batch: int,
+        device: torch.device,
+        kept: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self.model = model
+        self.flat = flat
+        self.dataset = dataset
+        self.loss_fn = loss_fn
+        self.local_batch = local_batch
+        self.device = device
+        self.kept = kept
 
-    def __post_init__(self) -> None:
         try:
-            self._draws = Draws(self.dataset, seed=0, shuffled=False)
+            self._draws = Draws(dataset, seed=0, shuffled=False)
         except TypeError as error:
             raise UsageError(str(error)) from error
 

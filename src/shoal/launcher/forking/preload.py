@@ -14,7 +14,6 @@ import tempfile
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, NamedTuple
@@ -64,7 +63,6 @@ class UnsafeImport(Exception):
         self.safe_statements = safe_statements
 
 
-@dataclass(eq=False, repr=False)
 class Preload:
     """The imports of a fork server.
 
@@ -74,13 +72,19 @@ class Preload:
     all that follow, themselves.
     """
 
-    statements: Iterable[str]
-    ahead: Iterable[str]
-    assignments: Mapping[str, int]
-    limit: int = sys.maxsize
+    def __init__(
+        self,
+        statements: Iterable[str],
+        ahead: Iterable[str],
+        assignments: Mapping[str, int],
+        limit: int = sys.maxsize,
+    ) -> None:
+        self.statements = statements
+        self.ahead = ahead
+        self.assignments = assignments
+        self.limit = limit
 
-    def __post_init__(self) -> None:
-        self._ahead = iter(self.ahead)
+        self._ahead = iter(ahead)
         self._count = 0
         # The variables that were read self.ahead of the program's own order.
         self._read_ahead: set[str] = set()

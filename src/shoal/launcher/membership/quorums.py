@@ -9,21 +9,19 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Set
-from dataclasses import dataclass, field
 from typing import Any
 
 from shoal.distributed.control.http import HttpRequest
 from shoal.distributed.control.quorum import QuorumRule, worker_of
 
 
-@dataclass
 class _Waiter:
-    entry: dict[str, Any]
-    reply: bytes = b"{}"  # without a quorum
-    done: threading.Event = field(default_factory=threading.Event)
+    def __init__(self, entry: dict[str, Any], reply: bytes = b"{}") -> None:
+        self.entry = entry
+        self.reply = reply  # without a quorum
+        self.done = threading.Event()
 
 
-@dataclass(eq=False, repr=False)
 class QuorumService:
     """Forms the quorums of one run. Thread-safe.
 
@@ -37,11 +35,16 @@ class QuorumService:
         admitted: The participants that have been in a quorum.
     """
 
-    live_workers: Callable[[], Set[str] | None]
-    lock: threading.Condition
-    clock: Callable[[], float] = time.monotonic
+    def __init__(
+        self,
+        live_workers: Callable[[], Set[str] | None],
+        lock: threading.Condition,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.live_workers = live_workers
+        self.lock = lock
+        self.clock = clock
 
-    def __post_init__(self) -> None:
         self.join_seconds = math.inf
         self.heard_at: dict[str, float] = {}
         self.admitted: set[str] = set()

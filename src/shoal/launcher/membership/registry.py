@@ -185,7 +185,6 @@ class RunState:
         return self.stopping or self.finished
 
 
-@dataclass
 class FleetTiming:
     """The timeouts and the intervals of reports, which grow with the fleet.
 
@@ -194,11 +193,18 @@ class FleetTiming:
         report_triggers: The step and the sample count at which workers must report immediately.
     """
 
-    options: dict[str, float] = field(default_factory=dict)
-    hang_seconds: float = math.inf
-    timeout_scale: int = 1
-    report_triggers: tuple[float | None, float | None] = (None, None)
-    _shrink_at: float = 0.0
+    def __init__(
+        self,
+        options: dict[str, float] | None = None,
+        hang_seconds: float = math.inf,
+        timeout_scale: int = 1,
+        report_triggers: tuple[float | None, float | None] = (None, None),
+    ) -> None:
+        self.options: dict[str, float] = {} if options is None else options
+        self.hang_seconds = hang_seconds
+        self.timeout_scale = timeout_scale
+        self.report_triggers = report_triggers
+        self._shrink_at = 0.0
 
     @property
     def timeouts(self) -> ElasticTimeouts:
@@ -236,7 +242,6 @@ class _Losses:
     is_fleet_lost: bool = False
 
 
-@dataclass(kw_only=True, eq=False)
 class WorkerRegistry:
     """Tracks every worker of a run, the target fleet size and the start barriers.
 
@@ -254,42 +259,61 @@ class WorkerRegistry:
         wake: Called when the supervisor's loop has work to do.
     """
 
-    start: int
-    groups: int | None = None
-    by_machine: bool = False
-    minimum: int = 1
-    maximum: int = NO_LIMIT
-    gather_seconds: float = 120.0
-    machines_seconds: float | None = None
-    patience_seconds: float = 300.0
-    local_capacity: int = NO_LIMIT
-    machine_groups: dict[str, int | None] = field(default_factory=dict)
-    timing: FleetTiming = field(default_factory=FleetTiming)
-    wake: Callable[[], None] = lambda: None
-    clock: Callable[[], float] = time.monotonic
+    def __init__(
+        self,
+        *,
+        start: int,
+        groups: int | None = None,
+        by_machine: bool = False,
+        minimum: int = 1,
+        maximum: int = NO_LIMIT,
+        gather_seconds: float = 120.0,
+        machines_seconds: float | None = None,
+        patience_seconds: float = 300.0,
+        local_capacity: int = NO_LIMIT,
+        machine_groups: dict[str, int | None] | None = None,
+        timing: FleetTiming | None = None,
+        wake: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.start = start
+        self.groups = groups
+        self.by_machine = by_machine
+        self.minimum = minimum
+        self.maximum = maximum
+        self.gather_seconds = gather_seconds
+        self.machines_seconds = machines_seconds
+        self.patience_seconds = patience_seconds
+        self.local_capacity = local_capacity
+        self.machine_groups: dict[str, int | None] = (
+            {} if machine_groups is None else machine_groups
+        )
+        self.timing = FleetTiming() if timing is None else timing
+        self.wake = wake
+        self.clock = clock
 
-    def __post_init__(self) -> None:
-        self.target_local = self.start
+        self.target_local = start
         self._changed = threading.Condition(threading.RLock())
         self._members: dict[str, WorkerRecord] = {}
         self._next_index = 0
         self._version = 0
-        self.store = CoordinationStore(self.clock)
-        self.quorums = QuorumService(self.live_workers, self._changed, self.clock)
-        self.events, self.metrics = RowInbox(), RowInbox()
+        self.store = CoordinationStore(clock)
+        self.quorums = QuorumService(self.live_workers, self._changed, clock)
+        self.events = RowInbox()
+        self.metrics = RowInbox()
         self.state = RunState()
         self._losses = _Losses()
         # Machines arrive in any order, so the local one may end up in any group.
         groups = self.groups or 1
-        even = grouping.spread([0] * groups, self.start)
+        even = grouping.spread([0] * groups, start)
         self._barriers = [
-            StartBarrier(workers, self.gather_seconds * fleet_scale(workers), self.clock())
-            for workers in ([self.start] * groups if self.by_machine else even)
+            StartBarrier(workers, gather_seconds * fleet_scale(workers), clock())
+            for workers in ([start] * groups if by_machine else even)
         ]
-        seconds = self.machines_seconds
+        seconds = machines_seconds
         if seconds is None:
-            seconds = self.gather_seconds if self.by_machine else 0.0
-        self._machines_deadline = self.clock() + seconds
+            seconds = gather_seconds if by_machine else 0.0
+        self._machines_deadline = clock() + seconds
 
     @property
     def expected_local(self) -> int:

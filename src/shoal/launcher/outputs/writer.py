@@ -7,7 +7,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from shoal._support.fs import atomic_write
@@ -33,7 +32,6 @@ from shoal.launcher.rundir import explain_os_error, log_file, remove_created
 MAX_BUFFERED_ROWS = 10_000
 
 
-@dataclass
 class RunOutputs:
     """The only writer of ``events.jsonl``, ``run.json`` and ``summary.json``.
 
@@ -47,15 +45,21 @@ class RunOutputs:
         UsageError: ``events.jsonl`` cannot be opened.
     """
 
-    config: LaunchConfig
-    console: RunConsole
-    created: Sequence[Path]
-    check_lease: Callable[[], None]
+    def __init__(
+        self,
+        config: LaunchConfig,
+        console: RunConsole,
+        created: Sequence[Path],
+        check_lease: Callable[[], None],
+    ) -> None:
+        self.config = config
+        self.console = console
+        self.created = created
+        self.check_lease = check_lease
 
-    def __post_init__(self) -> None:
-        self._run_dir = self.config.run_dir
+        self._run_dir = config.run_dir
         self._warned: set[str] = set()
-        self.print = self.console.print
+        self.print = console.print
         path = self._run_dir / "events.jsonl"
         self._journal = BufferedJournal(path, self.print)
         with explain_os_error(f"{path} cannot be written", "Choose another --run-dir."):

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TextIO
@@ -63,19 +63,25 @@ def run_on_ray(
             return run_node(config, stream, on_finish=on_finish, workers=workers)
 
 
-@dataclass
 class RayWorkerGroup(WorkerGroup[RayProcess]):
     """A ``WorkerGroup`` with one actor per worker."""
 
     spans_nodes = True
 
-    config: LaunchConfig
-    pool: ActorPool
-    threads: int
-    run: Endpoint
-    outputs: RunOutputs
+    def __init__(
+        self,
+        config: LaunchConfig,
+        pool: ActorPool,
+        threads: int,
+        run: Endpoint,
+        outputs: RunOutputs,
+    ) -> None:
+        self.config = config
+        self.pool = pool
+        self.threads = threads
+        self.run = run
+        self.outputs = outputs
 
-    def __post_init__(self) -> None:
         self._capacity: int | None = None
         self.processes: dict[str, RayProcess] = {}
         self._nodes: dict[str, str] = {}

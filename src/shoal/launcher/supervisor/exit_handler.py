@@ -7,7 +7,6 @@ import re
 import signal
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from shoal._support.fs import last_line
@@ -111,19 +110,25 @@ class RunShutdown:
         return self._forced_exit_code
 
 
-@dataclass
 class ExitHandler:
     """Logs each worker's exit and then schedules a restart, shrinks the fleet or stops the run."""
 
-    config: LaunchConfig
-    registry: WorkerRegistry
-    outputs: RunOutputs
-    shutdown: RunShutdown
-    workers: WorkerGroup[Any]
+    def __init__(
+        self,
+        config: LaunchConfig,
+        registry: WorkerRegistry,
+        outputs: RunOutputs,
+        shutdown: RunShutdown,
+        workers: WorkerGroup[Any],
+    ) -> None:
+        self.config = config
+        self.registry = registry
+        self.outputs = outputs
+        self.shutdown = shutdown
+        self.workers = workers
 
-    def __post_init__(self) -> None:
         self._survivors = SurvivorFailureTracker()
-        self._policy = RestartPolicy(self.config.max_restarts)
+        self._policy = RestartPolicy(config.max_restarts)
         self._repeated_errors = RepeatedErrorDetector()
         self._restart_times: list[float] = []
         self._max_commits = -1.0

@@ -9,7 +9,7 @@ import math
 import signal
 import sys
 from collections.abc import Sequence
-from dataclasses import InitVar, dataclass
+from dataclasses import dataclass
 from typing import Any
 
 from shoal.distributed.control.event_script import ScriptedEvent
@@ -102,7 +102,6 @@ class EventScriptPlayer:
         self.registry.set_report_triggers(min(steps, default=None), min(samples, default=None))
 
 
-@dataclass
 class FleetKeeper:
     """Acts on the registry in each pass of the supervisor's loop. It knows nothing of leases or storage.
 
@@ -112,23 +111,28 @@ class FleetKeeper:
         valid_at: The last time at which the lease let the workers run, on the monotonic clock.
     """
 
-    config: LaunchConfig
-    registry: WorkerRegistry
-    outputs: RunOutputs
-    workers: WorkerGroup[Any]
-    local: LocalWorkerGroup
-    address: InitVar[str]
-    valid_at: float
+    def __init__(
+        self,
+        config: LaunchConfig,
+        registry: WorkerRegistry,
+        outputs: RunOutputs,
+        workers: WorkerGroup[Any],
+        local: LocalWorkerGroup,
+        address: str,
+        valid_at: float,
+    ) -> None:
+        self.config = config
+        self.registry = registry
+        self.outputs = outputs
+        self.workers = workers
+        self.local = local
+        self.valid_at = valid_at
 
-    def __post_init__(self, address: str) -> None:
-        config = self.config
         self.shutdown = RunShutdown()
-        self.exits = ExitHandler(config, self.registry, self.outputs, self.shutdown, self.workers)
+        self.exits = ExitHandler(config, registry, outputs, self.shutdown, workers)
         self.script = ScriptChangeWatcher(config.train_script)
         self.has_logged_finish = False
-        self._player = EventScriptPlayer(
-            config.events, self.registry, self.workers, address, self.outputs
-        )
+        self._player = EventScriptPlayer(config.events, registry, workers, address, outputs)
         self._watchdog = HangWatchdog(config.hang_seconds, GRACE_FACTOR * config.hang_seconds)
         self._local_slots = config.start
         self._lapsed_at = -math.inf  # the last pass in which the workers could not run

@@ -9,7 +9,7 @@ import platform
 import signal
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -45,7 +45,6 @@ REJOIN_FRACTION = 0.5
 WorkerFactory = Callable[[Endpoint, RunOutputs], WorkerGroup[Any]]
 
 
-@dataclass(eq=False, repr=False)
 class Supervisor:
     """Takes the run's lease in place of ``previous``, and supervises the run. Use it once.
 
@@ -57,15 +56,22 @@ class Supervisor:
         LeaseLost: Another launcher was faster.
     """
 
-    config: LaunchConfig
-    machine: Machine
-    storage: RunStorage
-    previous: StoredLease
-    token: str
-    supervisor_state: Mapping[str, Any] | None = None
+    def __init__(
+        self,
+        config: LaunchConfig,
+        machine: Machine,
+        storage: RunStorage,
+        previous: StoredLease,
+        token: str,
+        supervisor_state: Mapping[str, Any] | None = None,
+    ) -> None:
+        self.config = config
+        self.machine = machine
+        self.storage = storage
+        self.previous = previous
+        self.token = token
+        self.supervisor_state = supervisor_state
 
-    def __post_init__(self) -> None:
-        config = self.config
         event_script.check(config.events, config.start, config.minimum, config.maximum)
         require_open_files(
             max(event_script.worker_counts(config.events, config.start, config.minimum))
@@ -81,36 +87,34 @@ class Supervisor:
             patience_seconds=config.patience_seconds,
             machine_groups={"": config.machine_group},
             timing=FleetTiming(config.worker_timeouts, config.hang_seconds),
-            wake=self.machine.signals.wake,
+            wake=machine.signals.wake,
         )
         self.registry.quorums.join_seconds = config.join_timeout_seconds
         self._handlers = ControlHandlers(
             self.registry, self._status, self._join_config, self._count_valid_seconds
         )
-        self._has_survivors = self.supervisor_state is not None
-        if self.supervisor_state is not None:
-            self.registry.adopt(self.supervisor_state["table"], self.machine.workers.processes)
-            self._handlers.setup.inherit(self.supervisor_state["setup"])
-            self.registry.state.awaits_checkpoints = self.storage.is_mirrored
+        self._has_survivors = supervisor_state is not None
+        if supervisor_state is not None:
+            self.registry.adopt(supervisor_state["table"], machine.workers.processes)
+            self._handlers.setup.inherit(supervisor_state["setup"])
+            self.registry.state.awaits_checkpoints = storage.is_mirrored
         self._started_at = time.monotonic()
         self._progress = RunStatusTracker(config.groups)
         self.summary: tuple[Path | None, dict[str, object] | None] = (None, None)
         reachable = config.reachable
-        self._server = ControlServer(config.bind, config.port, self.token, self._handlers)
+        self._server = ControlServer(config.bind, config.port, token, self._handlers)
         record = LeaseRecord(
             seconds=config.lease_seconds,
             address=join_address(reachable, self._server.port),
-            token=self.token,
+            token=token,
             is_takeover=config.takeover,
         )
         self._handlers.launch = record.launch
-        self.endpoint = Endpoint(
-            record.address, self.token, self.storage.find_lease_path(record.launch)
-        )
+        self.endpoint = Endpoint(record.address, token, storage.find_lease_path(record.launch))
         with contextlib.ExitStack() as undo:
             undo.callback(self._server.close)
             listen(reachable).close()
-            self._lease = HeldLease(self.storage.lease, record, self.previous)
+            self._lease = HeldLease(storage.lease, record, previous)
             undo.pop_all()
 
     def run(self, on_finish: Callable[[Path], None] | None, workers: WorkerFactory | None) -> int:

@@ -7,7 +7,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 from shoal.data.coverage import Coverage
@@ -28,7 +27,6 @@ _RESULT_SECONDS = 10.0
 _NO_COPY: Reply = {}
 
 
-@dataclass(eq=False, repr=False)
 class ControlHandlers:
     """Each method ``on_NAME`` is a route. See :func:`shoal.distributed.control.http.json_routes`.
 
@@ -47,14 +45,20 @@ class ControlHandlers:
         standby_polled_at: When an agent that could take over has last polled.
     """
 
-    registry: WorkerRegistry
-    status: Callable[[], Reply]
-    join_config: Callable[[], Reply]
-    count_valid_seconds: Callable[[], float] = lambda: math.inf
+    def __init__(
+        self,
+        registry: WorkerRegistry,
+        status: Callable[[], Reply],
+        join_config: Callable[[], Reply],
+        count_valid_seconds: Callable[[], float] = lambda: math.inf,
+    ) -> None:
+        self.registry = registry
+        self.status = status
+        self.join_config = join_config
+        self.count_valid_seconds = count_valid_seconds
 
-    def __post_init__(self) -> None:
-        self._store = self.registry.store
-        self.setup = SetupExchange(self.registry)
+        self._store = registry.store
+        self.setup = SetupExchange(registry)
         self.launch = ""
         self.standby_polled_at = -math.inf
         self._exit_code: int | None = None

@@ -102,7 +102,6 @@ class EngineFactory:
 _POLL_SECONDS = 0.5
 
 
-@dataclass
 class StudyRunner:
     """Run the searches of an initialized study directory.
 
@@ -111,22 +110,30 @@ class StudyRunner:
         stopped: Polled often. When it returns True, the runner saves a checkpoint and exits.
     """
 
-    directory: StudyDirectory
-    spec: StudySpec
-    name: str
-    device: torch.device = CPU
-    factory: SearchBackend | None = None
-    stopped: Callable[[], bool] = lambda: False
+    def __init__(
+        self,
+        directory: StudyDirectory,
+        spec: StudySpec,
+        name: str,
+        device: torch.device = CPU,
+        factory: SearchBackend | None = None,
+        stopped: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self.directory = directory
+        self.spec = spec
+        self.name = name
+        self.device = device
+        self.factory = factory
+        self.stopped = stopped
 
-    def __post_init__(self) -> None:
-        if self.factory is None and self.spec.script is not None:
+        if self.factory is None and spec.script is not None:
             from shoal.study.scripts.engine import start_engine
 
-            self.factory = start_engine(self.spec.script, self.spec.goals[0], self.device)
-        self._backend = self.factory or EngineFactory(self.directory, self.spec, self.device)
-        self._claims = ClaimStore(self.directory.claims, runner=self.name)
-        self._seeds = confirm_seeds(self.directory)
-        self._finished = FinishedSearches(self.directory, self.spec)
+            self.factory = start_engine(spec.script, spec.goals[0], device)
+        self._backend = self.factory or EngineFactory(directory, spec, device)
+        self._claims = ClaimStore(directory.claims, runner=name)
+        self._seeds = confirm_seeds(directory)
+        self._finished = FinishedSearches(directory, spec)
 
     def work(self) -> bool:
         """Run searches. Return True when the study is finished, or False when stopped.

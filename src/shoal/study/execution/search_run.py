@@ -161,7 +161,6 @@ class _TrialRun:
     is_running: bool = False
 
 
-@dataclass(kw_only=True)
 class SearchRun:
     """Run or resume a claimed search.
 
@@ -172,21 +171,36 @@ class SearchRun:
         void: Maps (trials, curves, horizon or None if short) to the void goal values.
     """
 
-    key: SearchKey
-    claim: SearchClaim
-    trials: Callable[[int], Trial]
-    scheduler: TrialScheduler
-    engine: Engine
-    evaluator: SearchEvaluator
-    rows: StudyWriter
-    directory: StudyDirectory
-    stopped: Callable[[], bool]
-    stored: PreviousSearch | None = None
-    void: Callable[[Sequence[Trial], Sequence[Curve], int | None], Sequence[float]] | None = None
+    def __init__(
+        self,
+        *,
+        key: SearchKey,
+        claim: SearchClaim,
+        trials: Callable[[int], Trial],
+        scheduler: TrialScheduler,
+        engine: Engine,
+        evaluator: SearchEvaluator,
+        rows: StudyWriter,
+        directory: StudyDirectory,
+        stopped: Callable[[], bool],
+        stored: PreviousSearch | None = None,
+        void: Callable[[Sequence[Trial], Sequence[Curve], int | None], Sequence[float]]
+        | None = None,
+    ) -> None:
+        self.key = key
+        self.claim = claim
+        self.trials = trials
+        self.scheduler = scheduler
+        self.engine = engine
+        self.evaluator = evaluator
+        self.rows = rows
+        self.directory = directory
+        self.stopped = stopped
+        self.stored = stored
+        self.void = void
 
-    def __post_init__(self) -> None:
         self._runs: dict[int, _TrialRun] = {}
-        self._place = self.directory.search(self.key)
+        self._place = directory.search(key)
         self._began = self._saved_at = time.monotonic()
         self._seconds_before = 0.0
         self._save_seconds = 0.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -24,7 +24,6 @@ _NEAR_GAP = 1.2
 _NEAR_SHARE = 0.15
 
 
-@dataclass(eq=False)
 class ScriptTrial:
     """One training of a script, with its metric at the steps that matter for a goal.
 
@@ -33,23 +32,31 @@ class ScriptTrial:
         reported: The names of all metrics so far.
     """
 
-    server: TrialServer
-    script: StudiedScript
-    goal: Goal
-    global_batch: int
-    lr_factor: float
-    seed: int
+    def __init__(
+        self,
+        server: TrialServer,
+        script: StudiedScript,
+        goal: Goal,
+        global_batch: int,
+        lr_factor: float,
+        seed: int,
+    ) -> None:
+        self.server = server
+        self.script = script
+        self.goal = goal
+        self.global_batch = global_batch
+        self.lr_factor = lr_factor
+        self.seed = seed
 
-    def __post_init__(self) -> None:
-        overrides = self.script.build_overrides(self.global_batch, self.lr_factor)
+        overrides = script.build_overrides(global_batch, lr_factor)
         self._request = TrialRequest(
-            directory=self.script.directory,
-            command=(self.script.path, *self.script.arguments),
-            start_seed=self.seed,
-            overrides=replace(overrides, seed=self.seed, is_trial=True),
-            metric=self.goal.metric,
+            directory=script.directory,
+            command=(script.path, *script.arguments),
+            start_seed=seed,
+            overrides=replace(overrides, seed=seed, is_trial=True),
+            metric=goal.metric,
         )
-        self._schedule_steps = self.script.count_schedule_steps(self.global_batch)
+        self._schedule_steps = script.count_schedule_steps(global_batch)
         self._process: TrialProcess | None = None
         self.step = 0
         self.values: list[tuple[int, float]] = []

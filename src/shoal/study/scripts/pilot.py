@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -87,7 +87,6 @@ def inspect_script(
     return script, facts
 
 
-@dataclass
 class Pilot:
     """Trains single trials, and keeps their results in ``journal`` for a resume.
 
@@ -96,17 +95,24 @@ class Pilot:
         check: Called between evaluations. It may raise to interrupt the pilot.
     """
 
-    server: TrialServer
-    script: StudiedScript
-    journal: Path
-    log: Callable[[str], object]
-    check: Callable[[], object]
+    def __init__(
+        self,
+        server: TrialServer,
+        script: StudiedScript,
+        journal: Path,
+        log: Callable[[str], object],
+        check: Callable[[], object],
+    ) -> None:
+        self.server = server
+        self.script = script
+        self.journal = journal
+        self.log = log
+        self.check = check
 
-    def __post_init__(self) -> None:
         self._fingerprint = self.script.fingerprint()
         # The steps of the script's own run, if its rates change in the course of it.
         self._own_steps: int | None = None
-        rows = read(self.journal) if self.journal.exists() else []
+        rows = read(journal) if journal.exists() else []
         self._results = {row["key"]: row for row in rows}
 
     def record_schedule(self, goal: Goal, global_batch: int, steps: int | None) -> None:

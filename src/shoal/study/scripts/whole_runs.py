@@ -48,7 +48,6 @@ class WholeRun:
     schedule: dict[str, Any] | None = None
 
 
-@dataclass
 class WholeRuns:
     """Trains a script, and keeps the results in ``journal`` for a resume.
 
@@ -57,16 +56,22 @@ class WholeRuns:
         check: Receives the steps done and planned, between parts of a run. It may raise to interrupt.
     """
 
-    server: TrialServer
-    script: StudiedScript
-    journal: Path
-    metric: str
-    check: Callable[[int, int], object] = lambda step, steps: None
+    def __init__(
+        self,
+        server: TrialServer,
+        script: StudiedScript,
+        journal: Path,
+        metric: str,
+        check: Callable[[int, int], object] = lambda step, steps: None,
+    ) -> None:
+        self.server = server
+        self.script = script
+        self.journal = journal
+        self.metric = metric
+        self.check = check
 
-    def __post_init__(self) -> None:
-        script = self.script
-        self._identity = (script.fingerprint(), script.path, script.arguments, self.metric)
-        rows: list[Any] = read(self.journal) if self.journal.exists() else []
+        self._identity = (script.fingerprint(), script.path, script.arguments, metric)
+        rows: list[Any] = read(journal) if journal.exists() else []
         self._runs = {row.pop("key"): WholeRun(**row) for row in rows}
 
     def train_own(

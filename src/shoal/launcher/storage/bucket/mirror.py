@@ -25,7 +25,6 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import InitVar, dataclass, field
 from functools import partial
 from pathlib import Path, PurePosixPath
 from urllib.parse import quote
@@ -209,18 +208,19 @@ def find_durable_checkpoint(
     return None
 
 
-@dataclass
 class _UploadTask:
     """One kind of upload, which a thread repeats every ``seconds``. ``error`` is that of its last pass."""
 
-    upload: Callable[[], None]
-    seconds: float
-    due: float = 0.0
-    error: str = ""
-    lock: threading.RLock = field(default_factory=threading.RLock)
+    def __init__(
+        self, upload: Callable[[], None], seconds: float, due: float = 0.0, error: str = ""
+    ) -> None:
+        self.upload = upload
+        self.seconds = seconds
+        self.due = due
+        self.error = error
+        self.lock = threading.RLock()
 
 
-@dataclass
 class RunUploader:
     """Uploads what is new in ``directory``, from threads. ``objects`` is what the bucket has.
 
@@ -235,14 +235,21 @@ class RunUploader:
         damaged: The keys of checkpoint files that must be uploaded although they exist.
     """
 
-    bucket: Bucket
-    directory: Path
-    objects: InitVar[Mapping[str, StoredObject]]
-    check_lease: Callable[[], None]
-    is_wanted: Callable[[str], bool]
-    on_error: Callable[[str], None]
+    def __init__(
+        self,
+        bucket: Bucket,
+        directory: Path,
+        objects: Mapping[str, StoredObject],
+        check_lease: Callable[[], None],
+        is_wanted: Callable[[str], bool],
+        on_error: Callable[[str], None],
+    ) -> None:
+        self.bucket = bucket
+        self.directory = directory
+        self.check_lease = check_lease
+        self.is_wanted = is_wanted
+        self.on_error = on_error
 
-    def __post_init__(self, objects: Mapping[str, StoredObject]) -> None:
         self.damaged = set[str]()
         # The size and modification time of each file when it equaled its object, and when that was.
         self._sent: dict[str, tuple[int, int]] = {}

@@ -13,7 +13,6 @@ import secrets
 import shutil
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 from shoal._support.bucket import Bucket, BucketError
@@ -54,19 +53,24 @@ def claim_directory(url: str) -> Iterator[Path]:
             return
 
 
-@dataclass
 class BucketStorage(RunStorage):
     """The ``RunStorage`` of a bucket. A flush keeps trying for ``patience_seconds``."""
 
     is_mirrored = True
 
-    bucket: Bucket
-    directory: Path
-    patience_seconds: float
-    print_line: Callable[[str], None]
+    def __init__(
+        self,
+        bucket: Bucket,
+        directory: Path,
+        patience_seconds: float,
+        print_line: Callable[[str], None],
+    ) -> None:
+        self.bucket = bucket
+        self.directory = directory
+        self.patience_seconds = patience_seconds
+        self.print_line = print_line
 
-    def __post_init__(self) -> None:
-        self.lease = BucketLease(self.bucket)
+        self.lease = BucketLease(bucket)
         self._launch = ""
         self._held: HeldLease | None = None
         self._uploader: mirror.RunUploader | None = None
