@@ -29,4 +29,20 @@ if TYPE_CHECKING:
     from shoal.fleet.step.batch_policy import Capped, Constant, Proportional
     from shoal.scaling import schedules
 
-__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]
+_EXPORTS = {
+    "shoal": ["data", "scaling", "sync"],
+    "shoal.distributed.virtual": ["VirtualEvent", "VirtualWorld"],
+    "shoal.errors": [
+        "DivergedError",
+        "ExchangeFailed",
+        "ResumableStop",
+        "ShoalError",
+        "UsageError",
+    ],
+    "shoal.fleet.default_group": ["init_process_group"],
+    "shoal.fleet.fleet": ["Fleet"],
+    "shoal.fleet.init": ["init"],
+    "shoal.fleet.step.batch_policy": ["Capped", "Constant", "Proportional"],
+    "shoal.scaling": ["schedules"],
+}
+__getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

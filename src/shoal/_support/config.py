@@ -7,7 +7,7 @@ import difflib
 import reprlib
 import tomllib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from pathlib import Path
+from importlib.resources.abc import Traversable
 from typing import Any, TypeVar, cast
 
 from shoal.errors import UsageError
@@ -26,7 +26,7 @@ _TYPE_NAMES: Mapping[type, str] = {
 }
 
 
-def read_toml(path: Path, what: str) -> dict[str, object]:
+def read_toml(path: Traversable, what: str) -> dict[str, object]:
     """Parse a TOML file. ``what`` describes it in errors, e.g. ``"the study's TOML file"``.
 
     Raises:
@@ -49,7 +49,7 @@ def parse_toml(text: str, source: str) -> dict[str, object]:
     return document
 
 
-def read_utf8(path: Path, what: str) -> str:
+def read_utf8(path: Traversable, what: str) -> str:
     """Read a UTF-8 file without its byte order mark, or raise a ``UsageError`` naming the path."""
     try:
         data = path.read_bytes()

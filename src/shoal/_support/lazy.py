@@ -1,26 +1,21 @@
 """Import a package's public names on first use."""
 
-import ast
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from importlib.util import find_spec
-from pathlib import Path
 
 
 def export_lazily(
-    package: str,
+    package: str, exports: Mapping[str, Sequence[str]]
 ) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
     """Return ``__getattr__``, ``__dir__`` and ``__all__`` for a package.
 
-    Its public names are those that its ``__init__.py`` imports under ``if TYPE_CHECKING:``. Type checkers
-    and the running program thus read the same list.
+    ``exports`` lists its public names under the modules that they come from. For type checkers, the
+    package imports the same names under ``if TYPE_CHECKING:``. A test compares the two lists.
     """
     namespace = vars(sys.modules[package])
-    body = ast.parse(Path(namespace["__file__"]).read_bytes()).body
-    block = next(node for node in body if isinstance(node, ast.If))
-    imports = [node for node in block.body if isinstance(node, ast.ImportFrom)]
-    sources = {alias.name: str(node.module) for node in imports for alias in node.names}
+    sources = {name: module for module, names in exports.items() for name in names}
 
     def get(name: str) -> object:
         source = sources.get(name, package)

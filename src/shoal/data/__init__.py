@@ -17,7 +17,16 @@ if TYPE_CHECKING:
     from shoal.data.shares import MicroBatch, share, shares
     from shoal.data.spans import epoch_end, epoch_of, offset_of, step_span, steps_left
 
-__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]
+_EXPORTS = {
+    "shoal.data.draws": ["Draws"],
+    "shoal.data.fashion_mnist": ["FashionMnist", "fetch_fashion_mnist", "load_fashion_mnist"],
+    "shoal.data.image_tasks": ["Digits", "ImageTask", "image_task", "load_digits"],
+    "shoal.data.order": ["Order", "order"],
+    "shoal.data.randomness": ["sample_generator", "sample_seed"],
+    "shoal.data.shares": ["MicroBatch", "share", "shares"],
+    "shoal.data.spans": ["epoch_end", "epoch_of", "offset_of", "step_span", "steps_left"],
+}
+__getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]
 
 
 class _Package(ModuleType):

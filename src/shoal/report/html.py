@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
+from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -62,18 +63,16 @@ def require_packages() -> None:
         ) from error
 
 
-def render_page(template: str | Path, /, **context: object) -> str:
+def render_page(template: str | Traversable, /, **context: object) -> str:
     """Render a template that extends ``base.html.j2``, escaping all values.
 
-    ``template`` is a name in ``templates/`` or the path of a file elsewhere.
+    ``template`` is a name in ``templates/`` or a file elsewhere.
     """
     require_packages()
     import jinja2
 
-    folder = Path(__file__).parent / "templates"
-    path = folder / template
     environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader([path.parent, folder]),
+        loader=jinja2.PackageLoader("shoal.report"),
         autoescape=True,
         trim_blocks=True,
         lstrip_blocks=True,
@@ -84,13 +83,19 @@ def render_page(template: str | Path, /, **context: object) -> str:
         version = importlib.metadata.version("shoal")
     except importlib.metadata.PackageNotFoundError:
         version = ""
-    return environment.get_template(path.name).render(
-        version=version, written=time.strftime("%Y-%m-%d %H:%M"), **context
-    )
+    if isinstance(template, str):
+        page = environment.get_template(template)
+    else:
+        page = environment.from_string(template.read_text(encoding="utf-8"))
+    return page.render(version=version, written=time.strftime("%Y-%m-%d %H:%M"), **context)
 
 
 def write_page(
-    directory: Path, template: str | Path, /, figures: Iterable[PageFigure] = (), **context: object
+    directory: Path,
+    template: str | Traversable,
+    /,
+    figures: Iterable[PageFigure] = (),
+    **context: object,
 ) -> Path:
     """Write ``report.html`` and return its path. Each file is replaced atomically.
 

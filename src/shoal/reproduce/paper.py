@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from fnmatch import fnmatchcase
-from pathlib import Path
+from importlib import resources
 from typing import Any, Literal, TypeAlias
 
 from shoal._support.config import read_toml
@@ -195,7 +195,7 @@ def load_paper(name: str) -> Paper:
     A top-level ``settings`` table applies to all experiments, and fills the fields of ``choices``.
     ``settings_file`` names a file with one more table of settings for each experiment.
     """
-    folder = Path(__file__).parent / name.replace("-", "_")
+    folder = resources.files("shoal.reproduce") / name.replace("-", "_")
     paper: dict[str, Any] = read_toml(folder / "paper.toml", "the reproduction")
     shared = paper.pop("settings", {})
     file = paper.pop("settings_file", None)

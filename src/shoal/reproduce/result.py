@@ -8,6 +8,7 @@ import os
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from importlib import resources
 from pathlib import Path
 from typing import Any
 
@@ -105,7 +106,7 @@ class ReproductionResult:
         verdicts = [claim.verdict for claim in self.claims]
         shown, not_shown, not_run = (verdicts.count(verdict) for verdict in ClaimVerdict)
         page = render_page(
-            Path(__file__).with_name("page.html.j2"),
+            resources.files("shoal.reproduce") / "page.html.j2",
             name=self.paper.title,
             lead=self.paper.title,
             rest=f"{shown} claims shown, {not_shown} not shown, {not_run} not run.",

@@ -22,4 +22,20 @@ if TYPE_CHECKING:
     from shoal.scaling.square_root import SquareRoot
     from shoal.scaling.unscaled import Unscaled
 
-__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]
+_EXPORTS = {
+    "shoal.scaling": ["schedules"],
+    "shoal.scaling.adascale": ["AdaScale"],
+    "shoal.scaling.base": ["At", "GradientNoise", "Rule", "optimizer_kind"],
+    "shoal.scaling.dynamic": ["Dynamic", "noise_matched_steps"],
+    "shoal.scaling.learning_rate": ["LearningRate", "StepRate"],
+    "shoal.scaling.legw": ["Legw"],
+    "shoal.scaling.linear": ["Linear"],
+    "shoal.scaling.measured": ["Measured"],
+    "shoal.scaling.momentum": ["buffer_step", "velocity_step"],
+    "shoal.scaling.noise_matched": ["NoiseMatched"],
+    "shoal.scaling.registry": ["RULES", "ShippedRule", "by_name", "check_optimizer", "check_range"],
+    "shoal.scaling.schedules": ["Schedule"],
+    "shoal.scaling.square_root": ["SquareRoot"],
+    "shoal.scaling.unscaled": ["Unscaled"],
+}
+__getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

@@ -21,4 +21,17 @@ if TYPE_CHECKING:
     from shoal.study.workloads.metrics import SetMetric
     from shoal.study.workloads.workload import Workload, classification_error, cross_entropy
 
-__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]
+_EXPORTS = {
+    "shoal.study.grid": ["Grid"],
+    "shoal.study.run": ["run_study"],
+    "shoal.study.spec": ["StudySpec"],
+    "shoal.study.spec_file": ["load_spec"],
+    "shoal.study.trials.curve_spec": ["CurveSpec"],
+    "shoal.study.trials.records": ["Budget", "Goal"],
+    "shoal.study.trials.space": ["Discrete", "Integer", "Linear", "Log", "ReverseLog", "Space"],
+    "shoal.study.workloads.ghost_norm": ["GhostBatchNorm", "ghost_batch_norm"],
+    "shoal.study.workloads.load": ["load_workload"],
+    "shoal.study.workloads.metrics": ["SetMetric"],
+    "shoal.study.workloads.workload": ["Workload", "classification_error", "cross_entropy"],
+}
+__getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

@@ -29,4 +29,34 @@ if TYPE_CHECKING:
     from shoal.sync.stacked import Stacked
     from shoal.sync.states import remap_rows, reseat
 
-__getattr__, __dir__, __all__ = export_lazily(__name__)  # pyright: ignore[reportUnsupportedDunderAll]
+_EXPORTS = {
+    "shoal.sync.allreduce": ["AllReduce"],
+    "shoal.sync.base": [
+        "Event",
+        "Exchange",
+        "Outcome",
+        "Pull",
+        "RuleCapabilities",
+        "Signals",
+        "SyncRule",
+    ],
+    "shoal.sync.bmuf": ["BMUF"],
+    "shoal.sync.diloco": ["DiLoCo"],
+    "shoal.sync.downpour": ["Downpour"],
+    "shoal.sync.eamsgd": ["EAMSGD"],
+    "shoal.sync.easgd": ["EASGD"],
+    "shoal.sync.independent": ["Independent"],
+    "shoal.sync.leader": ["Leader"],
+    "shoal.sync.leader_gated": ["LeaderGated"],
+    "shoal.sync.local_sgd": ["LocalSGD"],
+    "shoal.sync.lookahead": ["Lookahead"],
+    "shoal.sync.powersgd": ["PowerSGD"],
+    "shoal.sync.pulling": ["pull_scalings"],
+    "shoal.sync.registry": ["RULES", "ShippedRule", "by_name"],
+    "shoal.sync.sgp": ["SGP"],
+    "shoal.sync.slowmo": ["SlowMo"],
+    "shoal.sync.sparse_loco": ["SparseLoCo"],
+    "shoal.sync.stacked": ["Stacked"],
+    "shoal.sync.states": ["remap_rows", "reseat"],
+}
+__getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

@@ -10,7 +10,7 @@ import enum
 import tomllib
 from collections.abc import Iterable
 from dataclasses import dataclass
-from pathlib import Path
+from importlib import resources
 from typing import Any
 
 from shoal.errors import UsageError
@@ -61,7 +61,9 @@ def _read_conflict(feature: str, others: list[str], **text: Any) -> Conflict:
     return Conflict(Feature[feature], tuple(Feature[name] for name in others), **text)
 
 
-_TABLE = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+_TABLE = tomllib.loads(
+    resources.files("shoal.sync").joinpath("conflicts.toml").read_text(encoding="utf-8")
+)
 CONFLICTS = tuple(_read_conflict(**row) for row in _TABLE["conflict"])
 _F = Feature
 _TRIGGERS = {"fixed": (), "total-count": (_F.TOTAL_COUNT,), "background": (_F.BACKGROUND,)}

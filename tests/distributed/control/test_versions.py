@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,7 @@ from shoal.distributed.control.client import SOURCE, version_conflict, versions
 
 
 def digest_of(package: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    monkeypatch.setattr(client, "__file__", str(package / "distributed" / "control" / "client.py"))
+    monkeypatch.setattr(client, "resources", SimpleNamespace(files=lambda _: package))
     return client.source_digest()
 
 

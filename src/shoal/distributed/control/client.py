@@ -11,8 +11,9 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
-from importlib import metadata
+from collections.abc import Callable, Iterator, Mapping
+from importlib import metadata, resources
+from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any
 
@@ -64,13 +65,22 @@ def _version(package: str) -> str | None:
         return None
 
 
+def _read_sources(entry: Traversable, path: str) -> Iterator[tuple[str, bytes]]:
+    """Yield the path and content of each Python file under ``entry``, which may be in a zip file."""
+    if entry.is_dir():
+        for child in sorted(entry.iterdir(), key=lambda child: child.name):
+            yield from _read_sources(child, f"{path}/{child.name}")
+    elif path.endswith(".py"):
+        yield path, entry.read_bytes()
+
+
 def source_digest() -> str:
     """Hash the current source of the packages that define the protocol between workers."""
-    package = Path(__file__).parents[2]
+    package = resources.files("shoal")
     digest = hashlib.blake2b(digest_size=4)
     for name in _PROTOCOL_PACKAGES:
-        for path in sorted((package / name).rglob("*.py")):
-            digest.update(path.relative_to(package).as_posix().encode() + path.read_bytes())
+        for path, source in _read_sources(package / name, name):
+            digest.update(path.encode() + source)
     return digest.hexdigest()
 
 

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
+from importlib import resources
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -111,7 +112,8 @@ def _apply_entry(recipe: Recipe, entry: Mapping[str, Any]) -> Recipe:
 @cache
 def read_catalog() -> Mapping[str, Recipe]:
     """Return the built-in recipes by name."""
-    entries: dict[str, Any] = read_toml(Path(__file__).with_name("catalog.toml"), "the catalog")
+    file = resources.files("shoal.study.recipes") / "catalog.toml"
+    entries: dict[str, Any] = read_toml(file, "the catalog")
     recipes: dict[str, Recipe] = {}
     for name, entry in entries.items():
         parent = recipes[entry["extends"]] if "extends" in entry else Recipe()

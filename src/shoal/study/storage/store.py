@@ -24,6 +24,7 @@ import tempfile
 import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypeAlias, TypeVar, cast
 
@@ -49,7 +50,7 @@ _UNFINISHED = re.compile(r"\.(?:manifest\.(\d+)\.json|views\.sql)\.\d+\.[0-9a-f]
 
 def read_resource(name: str) -> str:
     """Return the text of a data file of this package."""
-    return Path(__file__).with_name(name).read_text(encoding="utf-8")
+    return resources.files("shoal.study.storage").joinpath(name).read_text(encoding="utf-8")
 
 
 COLUMNS: dict[str, Any] = tomllib.loads(read_resource("columns.toml"))

@@ -24,6 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
+from importlib import resources
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, TypeVar, cast
@@ -167,7 +168,8 @@ class _CodeWalker:
 
 @cache
 def _load_v1() -> dict[str, Any]:
-    return json.loads(Path(__file__).with_name("fingerprint_v1.json").read_text())
+    file = resources.files("shoal.study.workloads") / "fingerprint_v1.json"
+    return json.loads(file.read_text(encoding="utf-8"))
 
 
 def _component_of(code: object) -> _Component | None:
