@@ -479,7 +479,7 @@ def test_an_undo_does_not_bring_back_what_a_scaler_set_for_one_fused_step():
     model, optimizer = build()
     with shoal.init(model, optimizer) as fleet:
         optimizer.grad_scale = torch.tensor(8.0)
-        fleet._loop.copy_for_undo()
+        fleet._session.rollback.copy_all()
         del optimizer.grad_scale
-        fleet._loop.undo_repeat()
+        fleet._session.rollback.undo_repeat()
     assert not hasattr(optimizer, "grad_scale")

@@ -11,7 +11,7 @@ import torch
 import shoal
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.integrations.framework_names import TESTED_VERSIONS
-from shoal.integrations.packing import pack, unpack
+from shoal.fleet.state.packing import pack, unpack
 
 
 @pytest.mark.parametrize("extra", ["accelerate", "lightning", "transformers"])

@@ -25,6 +25,7 @@ from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.checks.variables import REGISTERED_NAME, ScriptVariables
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.parts import Origin
 from shoal.fleet.state.plain_values import KEPT, ValueState
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.combined import split
@@ -129,10 +130,10 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
     # An adapter's state has logs, timers and paths. Accelerate steps a scheduler once per worker, so
     # schedulers are compared by the rates that they set.
     registered = {
-        name: each.state_dict()
-        for name, each in session.replica.user_objects().items()
-        if name not in ("trainer", REGISTERED_NAME) and not isinstance(each, SchedulerState)
-        if not getattr(each, "runs_hooks", False)
+        part.name: part.save()
+        for part in session.replica.parts.list_shared(Origin.SCRIPT)
+        if part.name != REGISTERED_NAME and not part.runs_hooks
+        if not isinstance(part.source, SchedulerState)
     }
     if PLAIN_LOOP in registered:
         # A retry starts from the gradients and counts of its backward pass. Wrong ones change the weights.

@@ -37,6 +37,7 @@ from shoal.fleet.sources.fingerprint import DataCheck
 from shoal.fleet.sources.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
 from shoal.fleet.sources.source import BatchSource, EpochBatches, ShardSource
 from shoal.fleet.state import bucket_files
+from shoal.fleet.state.functions import FunctionState
 from shoal.fleet.state.plain_values import make_stateful
 from shoal.fleet.state.weights import write_weights
 from shoal.fleet.step.batch_policy import BatchPolicy
@@ -48,6 +49,8 @@ if TYPE_CHECKING:
     from shoal.fleet.rounds.score import LossSum
 
 Collate = Callable[[list[Any]], Any]
+NO_OBJECT: Any = ...
+"""The default of an argument for which None is a value."""
 _OPEN_FLEETS: set[Fleet] = set()
 
 
@@ -633,10 +636,7 @@ class Fleet:
             self._variables.begin_step(
                 source.reader.settings, begins_batches=self._loop.step is None
             )
-        step = self._loop.begin_step(source)
-        if self._variables is not None and step is not None:
-            self._variables.copy_small_values()
-        return step
+        return self._loop.begin_step(source)
 
     def on_state_loaded(self, callback: Callable[[], object]) -> None:
         """Call ``callback()`` when the run starts and whenever a peer's state replaces this worker's."""
@@ -843,29 +843,59 @@ class Fleet:
 
     # State
 
-    def register(self, name: str, obj: Any) -> Any:
-        """Include an object or a value in checkpoints and in the state that other workers receive.
+    def register(
+        self,
+        name: str,
+        obj: Any = NO_OBJECT,
+        *,
+        save: Callable[[], Any] | None = None,
+        load: Callable[[Any], object] | None = None,
+        per_rank: bool = False,
+    ) -> Any:
+        """Add a part to the run's state, which reaches checkpoints, joiners and retried steps.
+
+        Pass either an object, or the functions ``save`` and ``load``. Register before the training loop. If
+        the run's state has arrived already, the part is loaded in this call. See [State and
+        checkpoints](state.md).
 
         Without this call, shoal carries torch schedulers that the script's variables lead to, numbers in
         plain attributes of the model and the optimizer, and ``train()`` or ``eval()`` mode. Register any
-        other scheduler, and two of one class on one optimizer. The warning about other variables only
-        samples large containers, and ignores libraries' objects that have no ``state_dict``.
+        other scheduler, and two of one class on one optimizer.
 
         Under all-reduce, workers compare their state after 1, 2, 4, ... steps, then every 256, and after a
-        join. A trained parameter that differs is an error, and a registered object causes a warning. To
-        exempt one, give it the attribute ``differs_by_worker = True``.
+        join. A trained parameter that differs is an error, and a shared part causes a warning. To exempt
+        an object, give it the attribute ``differs_by_worker = True``.
 
         Args:
+            name: identifies the part in checkpoints.
             obj: has ``state_dict`` and ``load_state_dict``, or is a dict, list, deque, tensor, NumPy array,
                 random generator, namespace or dataclass, which is restored in place with the tensors and
                 containers in it. It may also be a number, a string, a tuple or None.
+            save: returns anything that ``torch.save`` can store. With peers it is called before every
+                step, so it must not write files or communicate.
+            load: gets a copy of such a result. A tensor that was on a GPU is on this worker's.
+            per_rank: whether each rank has its own value, such as a best score that only rank 0 knows. A
+                peer keeps a copy from every step boundary, and checkpoints hold every rank's. A worker that
+                takes over a rank gets that rank's value. A rank that never existed keeps its initial one.
 
         Returns:
-            ``obj``, or for the last four kinds an object whose ``value`` the script reads and assigns.
+            ``obj``, or for a number, a string, a tuple or None an object whose ``value`` the script reads
+            and assigns.
+
+        Raises:
+            UsageError: the name is taken, or the state cannot be stored.
         """
-        kept, stateful = make_stateful(name, obj)
-        self._replica.register(name, stateful)
-        return kept
+        if save is None and load is None and obj is not NO_OBJECT:
+            kept, stateful = make_stateful(name, obj)
+            self._replica.register(name, stateful, per_rank=per_rank)
+            return kept
+        if obj is not NO_OBJECT or not (callable(save) and callable(load)):
+            raise UsageError(
+                f"Cannot register {name!r}: pass either an object, or two functions as save= and load=."
+            )
+        functions = FunctionState(name, save, load, self._model, self._session.device)
+        self._replica.register(name, functions, per_rank=per_rank)
+        return None
 
     def save(self, path: str | os.PathLike[str], *, which: Which | None = None) -> None:
         """Atomically write the model as one safetensors file. Only the primary writes.

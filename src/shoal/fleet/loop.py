@@ -1,18 +1,7 @@
 """The one training loop: epochs, steps, and the ways in which they end.
 
-**Undoing repeated code.** A joiner, a resumed run and a retried step run code whose effect is already in
-the state, such as the top of an epoch's body. Two mechanisms take that effect back:
-
-- :meth:`TrainingLoop.copy_for_undo` copies the model, the optimizer's moments and the registered objects,
-  and :meth:`TrainingLoop.undo_repeat` restores them. The copy is as large as the state, so it is taken only
-  just before code that is known to repeat, and stays in this process. A committed step outdates it.
-- ``LearningRates.hold`` and ``rewind`` cover the groups' settings and the schedulers, which that copy leaves
-  out. They are small, so every aborted step holds them, and so does the end of every epoch's batches. That
-  record travels with the state: only with it can a joiner or a resumed run return to the rates from *before*
-  its peers ran the rest of the loop body. The next epoch outdates it.
-
-One copy cannot serve both. It would either copy the model in every epoch and into every checkpoint, or step
-a scheduler twice after a join. Where both apply, the state is restored first, and the rates afterwards.
+A joiner, a resumed run and a retried step run code whose effect is already in the state, such as the top of an
+epoch's body. The loop decides when :mod:`shoal.fleet.state.rollback` takes that effect back.
 """
 
 from __future__ import annotations
@@ -68,7 +57,7 @@ class FinalResults:
             session.write_checkpoint(wait=True)
             self._is_checkpointed = session.checkpoints.newest_step() == session.progress.step
         else:
-            self._objects_at_stop = copy_to_host(session.replica.user_state())
+            self._objects_at_stop = copy_to_host(session.replica.save_script_parts())
 
     def hold(self) -> None:
         """Keep the final state for ``close``: the script may change the model before then."""
@@ -163,8 +152,7 @@ class TrainingLoop:
         self._evaluations_per_epoch = 0
         self.results = FinalResults(strategy)
         self._generators = GlobalGenerators(self.session.progress, self.session.device)
-        # The step and the state before code at the top of an epoch that runs a second time.
-        self._before_repeat: tuple[int, dict[str, Any]] | None = None
+        self._rollback = self.session.rollback
         self._has_body = False
         self._is_checked = False
         self.session.on_step.append(self._check_storable)
@@ -208,7 +196,7 @@ class TrainingLoop:
         may_repeat = has_body and (session.last_step is None or earlier_limits == progress.limits)
         while self._is_member(total) and progress.completed_epochs < total and not progress.stopped:
             epoch = session.epochs.enter()
-            if may_repeat and self._before_repeat is None:
+            if may_repeat and not self._rollback.is_pending:
                 self._prepare_to_undo(epoch)
             may_repeat = has_body and session.last_step is None
             self._generators.start_epoch(epoch)
@@ -238,10 +226,9 @@ class TrainingLoop:
         replica = session.replica
         has_trained = progress.offset or progress.epoch > epoch
         if has_trained or replica.begun_epoch == epoch or replica.expected_kind == "train":
-            self.copy_for_undo()
-            # A joiner's or a resumed run's rates have arranged that already.
-            if session.last_step is not None or session.epochs.is_behind:
-                self._rates.hold(epoch)
+            # A joiner's or a resumed run's rates have arranged their rewind already.
+            has_own_rates = session.last_step is not None or session.epochs.is_behind
+            self._rollback.copy_all(with_rates_of=epoch if has_own_rates else None)
 
     def _prepare_to_undo_if_behind(self) -> None:
         """A healed worker still has to run the rest of its body, and the top of the peers' epoch."""
@@ -254,13 +241,7 @@ class TrainingLoop:
     def undo_rest_of_step(self) -> None:
         """After an aborted step, copy the state, to restore it when the script asks for the next batch."""
         if self.step is not None and self.step.state is StepState.ENDED:
-            self.copy_for_undo()
-
-    def copy_for_undo(self) -> None:
-        """Copy the state for :meth:`undo_repeat`, which precedes the next step at the latest."""
-        session = self.session
-        with session.recorder.busy():
-            self._before_repeat = session.progress.step, session.replica.save_script_state()
+            self._rollback.copy_all()
 
     def restart(self) -> bool:
         """Prepare a new loop after Ctrl-C, an error or ``break``, and return whether there was one.
@@ -277,7 +258,7 @@ class TrainingLoop:
         self.restarts += 1
         self._forget_epoch()
         self.results.drop()
-        self._before_repeat = None
+        self._rollback.discard()
         session.world.rejoin()
         session.restart()
         return True
@@ -323,7 +304,7 @@ class TrainingLoop:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
             self.step = None
             session.in_step = False
-            self.undo_repeat()
+            self._rollback.undo_repeat()
             self._rates.place = "between_steps"
             strategy.end_step(checkpoint=True)
             if self.wants_checkpoint:
@@ -340,6 +321,7 @@ class TrainingLoop:
                 self.step = TrainingStep(strategy, plan, self._generators)
                 session.enter_step()
                 self._rates.place = "in_step"
+                self._rollback.begin_step(may_be_retried=not session.is_alone)
                 return self.step
             self._generators.start_update()
             strategy.commit_step()
@@ -352,7 +334,7 @@ class TrainingLoop:
         if not self._is_member(math.inf):
             self._warn_about_break()
             return False
-        self.undo_repeat()
+        self._rollback.undo_repeat()
         if session.epochs.current is not None:
             session.replica.begun_epoch = session.epochs.current
         self._generators.start_batches(session.epochs.current)
@@ -364,14 +346,6 @@ class TrainingLoop:
         self._evaluations_per_epoch = evaluations
         self._in_epoch = True
         return True
-
-    def undo_repeat(self) -> None:
-        """Restore the copied state, unless a step has been committed since."""
-        held = self._before_repeat
-        self._before_repeat = None
-        if held is not None and held[0] == self.session.progress.step:
-            with self.session.recorder.busy():
-                self.session.replica.restore_script_state(held[1])
 
     def _end_epoch(self) -> None:
         session = self.session

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
 
 import torch
 
-from shoal._support.tensors import states_equal
 from shoal._support.trees import list_tensors
 from shoal.distributed.base import Position, Tree
 from shoal.distributed.transfer.serialization import copy_to_host
@@ -19,6 +18,7 @@ from shoal.errors import UsageError
 from shoal.fleet.state.attributes import ChangedAttributes
 from shoal.fleet.state.frozen import copy_snapshot, list_frozen
 from shoal.fleet.state.model import ModelState, check_unchanged
+from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.fleet.state.progress import FORMAT, EvaluationState, TrainingProgress
 from shoal.fleet.state.staging import StagingBuffers, StagingFile, open_staging_file
@@ -35,18 +35,8 @@ logger = logging.getLogger(__name__)
 
 PLAIN_LOOP = "plain loop"
 """The registered name of a plain loop's gradients and loss scale."""
-
-
-class Stateful(Protocol):
-    """An object that :meth:`Fleet.register` accepts."""
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return tensors, numbers, strings and None, nested in lists, tuples and dicts."""
-        ...
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> object:
-        """Load the result of :meth:`state_dict`."""
-        ...
+_ATTRIBUTES = "shoal.attributes"
+_RATES = "shoal.rates"
 
 
 class CheckpointSource(Protocol):
@@ -74,7 +64,7 @@ class Replica:
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
         given_seed: The seed that the run must have. With None, the worker that starts the run decides.
-        on_unequal: By registered name, what to call with each entry that differs between workers.
+        parts: Everything but the progress, the model and the optimizer.
     """
 
     def __init__(
@@ -97,10 +87,9 @@ class Replica:
         self.given_seed: int | None = None
         self._batching: dict[str, Any] | None = None
         self._peers_batching: dict[str, Any] | None = None
-        self._registered: dict[str, Stateful] = {}
-        self._unclaimed: dict[str, Any] = {}
-        self.on_unequal: dict[str, Callable[[str], None]] = {}
         self.attributes = ChangedAttributes()
+        self.parts = PartList()
+        self._add_model_parts()
         self.announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
         self._model = ModelState(
@@ -109,11 +98,27 @@ class Replica:
         executor.managed_optimizer.names = name_parameters(self._model.module)
         # Where replicas differ, shows the output model in the user's module after training.
         self.overlay = WeightOverlay(self._model.module)
-        self._is_training = False
+        self.is_training = False
         self._staging: StagingBuffers | StagingFile | None = None
         self._staging_directory = checkpoints.directory if checkpoints else None
         # State that arrived before the training loop began, and the model's version counters then.
         self._early_state: tuple[dict[str, Any], list[int]] | None = None
+
+    def _add_model_parts(self) -> None:
+        attributes = self.attributes
+        self.parts.add(
+            Part(
+                _ATTRIBUTES, attributes.state_dict, attributes.load_state_dict, origin=Origin.MODEL
+            )
+        )
+        # The rates undo repeated code themselves.
+        load_rates = self.executor.rates.load_state_dict
+        self.parts.add(
+            Part(_RATES, self._save_rates, load_rates, origin=Origin.MODEL, is_undone=False)
+        )
+
+    def _save_rates(self) -> dict[str, Any]:
+        return self.executor.rates.state_dict(self.progress.completed_epochs)
 
     @contextmanager
     def announcing(self, kind: str) -> Iterator[None]:
@@ -138,44 +143,42 @@ class Replica:
         """Whether the fleet has resumed from a checkpoint and not stepped since."""
         return self._fleet_resumed_at == self.progress.step > 0
 
-    def register(self, name: str, obj: Stateful) -> None:
-        """Include the state of ``obj`` in snapshots under ``name``.
+    def register(self, name: str, obj: Stateful, *, per_rank: bool = False, **options: Any) -> None:
+        """Add the part of an object. ``options`` are fields of :class:`Part`.
 
         Raises:
             UsageError: The name is taken, or the object has no serializable state.
         """
-        if name in self._registered:
-            raise UsageError(f"Cannot register {name!r}: the name is taken. Choose another.")
+        self.parts.check_name(name)
         if not (hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")):
             raise UsageError(
                 f"Cannot register {name!r}: {type(obj).__name__} has no state_dict() and "
-                "load_state_dict(). Add both methods, or wrap it in an object that has them."
+                f"load_state_dict(). Pass two functions instead: fleet.register({name!r}, save=..., "
+                "load=...)."
             )
         if is_scheduler(obj) and hasattr(unwrap_scheduler(obj), "optimizer"):
-            self.executor.rates.track(name, obj)
+            # The rates copy a scheduler of the fleet's optimizer together with its groups.
+            options["is_copied_each_step"] = not self.executor.rates.track(name, obj)
             obj = SchedulerState(obj)
-        if not getattr(obj, "runs_hooks", False):
-            copy_to_host(obj.state_dict(), f"register({name!r})", copy=lambda tensor: tensor)
-        self._registered[name] = obj
-        if isinstance(obj, torch.nn.Module):
-            self.executor.registered_buffers.modules.append(obj)
-        if name in self._unclaimed:
-            obj.load_state_dict(self._unclaimed.pop(name))
-        if self._is_training:
-            self._watch_attributes(name, obj)
+        if name.startswith("shoal."):
+            options |= {"origin": Origin.PROTOCOL, "is_undone": False}
+        ownership = Ownership.RANK if per_rank else Ownership.SHARED
+        part = Part.from_object(name, obj, ownership=ownership, **options)
+        if not part.runs_hooks:
+            copy_to_host(part.save(), f"register({name!r})", copy=lambda tensor: tensor)
+        self.parts.add(part)
+        if self.is_training:
+            self._watch_attributes(part)
 
-    def has_unclaimed(self, name: str) -> bool:
-        """Whether the run's state has an object of this name that has not been registered here."""
-        return name in self._unclaimed
-
-    def _watch_attributes(self, name: str, obj: Stateful) -> None:
-        is_exempt = getattr(obj, "differs_by_worker", False) or getattr(obj, "runs_hooks", False)
+    def _watch_attributes(self, part: Part) -> None:
+        obj = part.source
+        is_exempt = part.runs_hooks or not (part.is_shared and part.is_compared)
         if isinstance(obj, InPlaceState):
             obj.begin_training()
-        elif not (name.startswith("shoal.") or is_exempt):
-            state = obj.state_dict()
+        elif obj is not None and part.origin is Origin.SCRIPT and not is_exempt:
+            state = part.save()
             saved = state if isinstance(state, Mapping) else ()
-            self.attributes.watch(f"extra.{name}", obj, saved=saved)
+            self.attributes.watch(f"extra.{part.name}", obj, saved=saved)
 
     def position(self) -> Position:
         """Return how far this state has advanced, for choosing a worker to heal from."""
@@ -211,18 +214,18 @@ class Replica:
             state = self._model.module.state_dict()
             model = [value for key, value in state.items() if key not in frozen]
             optimizer = self.executor.managed_optimizer.state_dict()
-            tensors = list_tensors([model, optimizer, self.user_state(without="runs_hooks")])
+            tensors = list_tensors([model, optimizer, self._save_without_hooks()])
             staging = open_staging_file(tensors, self._staging_directory) or StagingBuffers(tensors)
             self._staging = staging
         return staging.is_ready
 
     def _list_frozen(self) -> list[str]:
         plain = torch.nn.Module.state_dict  # Another one may have other keys.
-        objects: Any = self._registered.items()
-        names = (
-            list_frozen(m, n) for n, m in objects if getattr(type(m), "state_dict", None) is plain
-        )
-        return sum(names, list_frozen(self._model.module))
+        names = list_frozen(self._model.module)
+        for part in self.parts.list_shared(Origin.SCRIPT):
+            if isinstance(part.source, torch.nn.Module) and type(part.source).state_dict is plain:
+                names += list_frozen(part.source, part.name)
+        return names
 
     def release_staging(self) -> None:
         self._staging = None
@@ -235,11 +238,12 @@ class Replica:
         Args:
             share_frozen: for a checkpoint: refer to large frozen parameters instead of copying them.
         """
-        extra = {name: obj.state_dict() for name, obj in self._registered.items()}
+        extra = save_parts(self.parts.list_shared(Origin.PROTOCOL, Origin.SCRIPT))
         # Checkpoints leave the non-persistent buffers out, as state_dict does.
         model = self._model.save(with_nonpersistent=not share_frozen)
         if self.progress.step:
             self.executor.rates.finder.search(is_thorough=True)
+        extra |= save_parts(self.parts.list_shared(Origin.MODEL))
         tree = {
             "format": FORMAT,
             "coming": self.announced_kind,
@@ -248,13 +252,12 @@ class Replica:
             "evaluation": self.evaluation.state_dict(),
             **model,
             "frozen": self._list_frozen(),
-            "attributes": self.attributes.state_dict(),
             "begun_epoch": self.begun_epoch,
-            **self.executor.managed_optimizer.save(self.progress.completed_epochs),
+            **self.executor.managed_optimizer.save(),
             **self.executor.save(),
             "settings": self.settings,
             "batching": self._batching,
-            "extra": {**self._unclaimed, **extra},
+            "extra": {**self.parts.unclaimed, **extra},
         }
         if self._early_state is not None:
             # The run's frozen parameters are restored only when training begins.
@@ -275,29 +278,12 @@ class Replica:
         """
         self._load(tree, from_peer=True)
 
-    def user_objects(self) -> dict[str, Stateful]:
-        """Return the registered objects other than shoal's own."""
-        return {
-            name: obj for name, obj in self._registered.items() if not name.startswith("shoal.")
-        }
+    def save_script_parts(self) -> dict[str, Any]:
+        """Return the states of the script's shared parts, without a copy."""
+        return save_parts(self.parts.list_shared(Origin.SCRIPT))
 
-    def user_state(self, *, without: str = "") -> dict[str, Any]:
-        """Return the state of the objects that the script has registered, without a copy.
-
-        Args:
-            without: leave out the objects that set this attribute. ``runs_hooks`` marks those that run
-                a framework's checkpoint hooks, and ``differs_by_worker`` those that are not compared.
-        """
-        objects = self.user_objects().items()
-        return {
-            n: o.state_dict() for n, o in objects if not (without and getattr(o, without, False))
-        }
-
-    def list_carried(self) -> list[Any]:
-        """Return the registered objects, and those that they name in ``carried_objects()``."""
-        objects: list[Any] = list(self._registered.values())
-        named = (getattr(each, "carried_objects", list)() for each in objects)
-        return [*objects, *(each for group in named for each in group)]
+    def _save_without_hooks(self) -> dict[str, Any]:
+        return save_parts(p for p in self.parts.list_shared(Origin.SCRIPT) if not p.runs_hooks)
 
     def check_storable(self) -> None:
         """Find out now, without a copy, whether :meth:`snapshot` will fail later.
@@ -310,7 +296,7 @@ class Replica:
         state = {
             "model": model,
             "optimizer": optimizer,
-            "registered": self.user_state(without="runs_hooks"),
+            "registered": self._save_without_hooks(),
         }
         copy_to_host(state, copy=lambda tensor: tensor)
         if names := [name for name, v in model.items() if hasattr(v, "__tensor_flatten__")]:
@@ -321,32 +307,31 @@ class Replica:
                 type(model[names[0]]).__name__,
             )
 
-    def save_script_state(self) -> dict[str, Any]:
-        """Copy all that the script can change, except the rates, which rewind themselves."""
-        state = {
+    def save_model_and_moments(self) -> dict[str, Any]:
+        """Return what the script can change in the model and the optimizer's state, without a copy."""
+        return {
             **self._model.save_weights(),
             "optimizer": self.executor.managed_optimizer.state_dict(),
-            "extra": self.user_state(),
-            "attributes": self.attributes.state_dict(),
             "trainable": self._model.list_trainable() if self._model.has_trainable_of_run else None,
         }
-        return copy_to_host(state)
 
-    def restore_script_state(self, state: Mapping[str, Any]) -> None:
-        """Undo the script's changes since :meth:`save_script_state`."""
+    def restore_model_and_moments(self, state: Mapping[str, Any]) -> None:
+        """Load a copy of :meth:`save_model_and_moments`. The groups' settings stay."""
         self._model.undo(state)
         managed = self.executor.managed_optimizer
         managed.load_state_dict(state["optimizer"] | _select_groups(managed.state_dict()), [])
         if state["trainable"] is not None:
             self._model.set_trainable(state["trainable"])
-        self.load_user_state(state["extra"])
-        self.attributes.load_state_dict(state["attributes"])
 
-    def load_user_state(self, state: Mapping[str, Any]) -> None:
-        """Load the objects whose state differs. Loading twice changes some, as in Megatron."""
-        for name, obj in self.user_objects().items():
-            if name in state and not states_equal(obj.state_dict(), state[name]):
-                obj.load_state_dict(state[name])
+    def load_changed_parts(self, states: Mapping[str, Any]) -> None:
+        """Load some parts into a worker that is training, and leave those alone that are equal."""
+        parts = [part for part in self.parts if part.name in states]
+        for part in parts:
+            if part.origin is not Origin.MODEL:
+                part.load_if_different(states[part.name])
+        for part in parts:
+            if part.origin is Origin.MODEL:
+                part.load(states[part.name])
 
     @property
     def has_loop_state(self) -> bool:
@@ -354,18 +339,17 @@ class Replica:
         return bool(
             self._model.list_trainable() != self._model.initially_trainable
             or self.executor.rates.is_user_owned
-            or self.user_objects()
+            or self.parts.list_shared(Origin.SCRIPT)
             or self.executor.managed_optimizer.added_groups()
         )
 
     def loop_state(self, *, with_weights: bool) -> dict[str, Any]:
         """Copy what the user's loop can change, for a worker whose replica may differ from this one."""
-        state = self.executor.managed_optimizer.save(self.progress.completed_epochs)
+        state = self.executor.managed_optimizer.save()
         if not with_weights:
             state["optimizer"] = _select_groups(state["optimizer"])
         state |= {
-            "attributes": self.attributes.state_dict(),
-            "extra": self.user_state(),
+            "extra": save_parts(self.parts.list_shared(Origin.SCRIPT, Origin.MODEL)),
             "trainable": self._model.list_trainable(),
             "parameters": self.executor.reducer.parameters if with_weights else [],
         }
@@ -381,9 +365,7 @@ class Replica:
         parameters = self.executor.reducer.parameters
         for parameter, value in zip(parameters, state["parameters"], strict=False):
             parameter.copy_(value)
-        self.load_user_state(state["extra"])
-        self.attributes.load_state_dict(state["attributes"])
-        managed.rates.load_state_dict(state["rates"], state["base_lrs"])
+        self.load_changed_parts(state["extra"])
 
     def begin_training(self) -> None:
         """Undo setup code that ran over the state of a resumed or joined run.
@@ -391,19 +373,19 @@ class Replica:
         Reading ``fleet.is_primary`` already loads the run's state. A script that then loads
         pretrained weights or freezes layers would reset this worker to the start of the run.
         """
-        if self._is_training:
+        if self.is_training:
             return
-        early, self._early_state, self._is_training = self._early_state, None, True
+        early, self._early_state, self.is_training = self._early_state, None, True
         self.attributes.watch_model(self._model.module)
-        for name, obj in self._registered.items():
-            self._watch_attributes(name, obj)
+        for part in self.parts:
+            self._watch_attributes(part)
         if early is None:
             self._model.note_initial_state()
             return
         state, versions = early
         self.executor.rates.undo_setup()
         self._model.resume_trainable(state)
-        self.load_user_state({k: v for k, v in state["extra"].items() if k == PLAIN_LOOP})
+        self.load_changed_parts({k: v for k, v in state["extra"].items() if k == PLAIN_LOOP})
         if self._model.undo_setup(state, versions):
             logger.warning(
                 "Ignored the weights that the script set before training, because the run continues "
@@ -450,10 +432,10 @@ class Replica:
             executor.reducer.layout = {i: tuple(s) for i, s in state["bucket_layout"].items()}
         else:
             executor.reducer.reset_layout(also=list(state.get("bucket_layout", ())))
-        if self._is_training and from_peer:
+        if self.is_training and from_peer:
             self._model.initially_trainable = state["initially_trainable"]
             self._model.set_trainable(state["trainable"])
-        elif self._is_training:
+        elif self.is_training:
             self._model.resume_trainable(state)
         elif progress.step:
             self._early_state = state, self._model.list_versions()
@@ -468,21 +450,16 @@ class Replica:
         self._healed_for = (str(state.get("coming", "")), progress.lineage)
         self._fleet_resumed_at = progress.step if state.get("resumed") else -1
         self.evaluation.load_state_dict(state["evaluation"])
-        self._unclaimed = dict(state["extra"])
-        for name, obj in self._registered.items():
-            if name in self._unclaimed:
-                obj.load_state_dict(self._unclaimed.pop(name))
-        self.attributes.load_state_dict(state.get("attributes", {}))
-        executor.rates.load_state_dict(state.get("rates"), state["base_lrs"])
+        self.parts.load(_read_parts(state))
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
 
     def _warn_about_copies(self, initial: Mapping[str, Any]) -> None:
         """DDP replaces the weights when it wraps the model, so a later copy has rank 0's there."""
         script = self.executor.rates.script
-        carried = (each for each in self.list_carried() if isinstance(each, torch.nn.Module))
+        carried = (each for each in self.parts.list_objects() if isinstance(each, torch.nn.Module))
         ignored = [
-            *list_tensors(self.user_state(without="runs_hooks")),
+            *list_tensors(self._save_without_hooks()),
             *(p for m in carried for p in m.parameters()),
         ]
         if name := find_copied_parameter(
@@ -534,6 +511,15 @@ class Replica:
         else:
             step = self.progress.step
             logger.warning("The base lr changes from %s to %s at step %d.", saved, own, step)
+
+
+def _read_parts(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the parts' states. Up to 0.4, the attributes and the rates had entries of their own."""
+    released = {
+        _ATTRIBUTES: state.get("attributes", {}),
+        _RATES: {**(state.get("rates") or {}), "base": state["base_lrs"]},
+    }
+    return {**released, **state["extra"]}
 
 
 def _select_groups(optimizer: Mapping[str, Any]) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.progress import StopPoint, TrainingProgress
+from shoal.fleet.state.rollback import Rollback
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
@@ -190,6 +191,7 @@ class WorkerSession:
         self.settings = settings
         self.progress = replica.progress
         self.executor = replica.executor
+        self.rollback = Rollback(replica, recorder.busy)
         self.lifecycle = Lifecycle.ACTIVE
         self.membership: Membership | None = None
         self.epochs = EpochTracker(self.progress)

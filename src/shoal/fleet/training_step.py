@@ -166,8 +166,11 @@ class TrainingStep:
                 f"Call commit() once, after backward() for each of the step's {len(self)} micro-batches."
             )
         self.state = StepState.ENDED
-        if not (is_committed := self._strategy.commit_step()):
-            self._session.executor.rates.hold(self._session.progress.completed_epochs)
+        is_committed = self._strategy.commit_step()
+        if is_committed:
+            self._session.rollback.commit_step()
+        else:
+            self._session.rollback.fail_step()
         return is_committed
 
     def abort(self) -> None:
@@ -185,3 +188,4 @@ class TrainingStep:
             )
         self.state = StepState.ENDED
         self._strategy.abort_step()
+        self._session.rollback.end_step()

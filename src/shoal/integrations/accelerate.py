@@ -44,12 +44,12 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.state.packing import PackedState, capture_files, extracted
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
-from shoal.integrations.packing import PackedState, capture_files, extracted
 
 __all__ = ["Accelerator"]
 

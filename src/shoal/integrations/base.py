@@ -33,11 +33,11 @@ from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.init import init
-from shoal.fleet.replica import Stateful
+from shoal.fleet.state.packing import pack, unpack
+from shoal.fleet.state.parts import Stateful
 from shoal.fleet.step.batch_policy import Constant, batch_policy
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
-from shoal.integrations.packing import pack, unpack
 from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
 
@@ -316,7 +316,9 @@ class TrainerRun:
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             if self.updates is not None:
                 self.fleet._session.executor.reducer.release()
-                self.fleet.register("trainer.updates", self.updates)
+                self.fleet._replica.register(
+                    "trainer.updates", self.updates, is_copied_each_step=False
+                )
             self.use_loader(self.loader)
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
             self.fleet.register("trainer", self)

@@ -14,8 +14,8 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from shoal._support.bucket import URL_VARIABLE
+from shoal.fleet.state.packing import capture_files, extracted
 from shoal.integrations.base import keeping_weights, overriding
-from shoal.integrations.packing import capture_files, extracted
 
 # The fields of TrainerState that follow from this worker's rank and arguments.
 _OWN_FIELDS = (

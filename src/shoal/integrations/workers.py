@@ -18,10 +18,10 @@ from shoal.distributed.transfer.serialization import decode, encode
 from shoal.fleet.default_group.peers import FleetPeers
 from shoal.fleet.evaluation.evaluator import run_rounds
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.state.weights import WeightOverlay
 from shoal.fleet.step.schedulers import SchedulerState
-from shoal.integrations.packing import pack, unpack
 
 
 class Workers:

@@ -30,6 +30,7 @@ from shoal._support import trees
 from shoal._support.tensors import byte_view, is_dense
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.parts import Origin, save_parts
 from shoal.fleet.state.plain_values import KEPT
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.state.weights import list_nonpersistent, list_pruned, unwrap_compiled
@@ -222,19 +223,21 @@ class ReplicaCheck:
         assert session.membership is not None
         owner, _, entry = name.partition(".")
         subject = kind, owner if kind == "registered state" else ""
-        if handle := session.replica.on_unequal.get(subject[1]):
+        handlers = {part.name: part.on_unequal for part in session.replica.parts}
+        if handle := handlers.get(subject[1]):
             handle(entry)
             return
         if subject not in self._reported and session.membership.ranks[0] == 0:
             logger.warning(
                 "The %s %r differs between %s and %s at step %d. Joiners, idle workers and checkpoints "
                 "get one worker's value. If it affects training, update it in the same way on every "
-                "worker, for example from the result of fleet.all_reduce().",
+                "worker, for example from the result of fleet.all_reduce().%s",
                 kind,
                 name,
                 first,
                 other,
                 session.progress.step,
+                " If each rank has its own, register it with per_rank=True." if subject[1] else "",
             )
         self._reported.add(subject)
 
@@ -250,7 +253,8 @@ class ReplicaCheck:
             optimizer = session.executor.managed_optimizer.state_by_name()
             for name, value in trees.walk(optimizer, _list_parts):
                 entries["optimizer state", name] = value
-        shared = session.replica.user_state(without="differs_by_worker")
+        parts = session.replica.parts.list_shared(Origin.SCRIPT)
+        shared = save_parts(part for part in parts if part.is_compared)
         for name, value in trees.walk(shared, _list_parts):
             entries["registered state", name] = value
         return {k: v for k, v in entries.items() if is_dense(v) or not isinstance(v, Tensor)}

@@ -68,8 +68,6 @@ _ENTRIES = 1024
 _DEPTH = 8
 _WHOLE_ELEMENTS = 4096
 _SAMPLED_ELEMENTS = 256
-# The largest tensor or list that is copied before every step.
-_COPIED_ELEMENTS = 2**16
 
 Summary = dict[tuple[Any, ...], Any]
 
@@ -230,17 +228,7 @@ class ScriptVariables:
         self._variables = {variable.key: variable for variable in reversed(found)} | kept
         self._has_started = True
         if is_first and self._carries:
-            self._session.executor.registered_buffers.modules += self._list_other_modules()
-            self._session.replica.register(REGISTERED_NAME, self)
-            self._session.replica.on_unequal[REGISTERED_NAME] = self._stop_carrying
-
-    def _list_other_modules(self) -> list[nn.Module]:
-        """Return the modules in variables, such as a loss or a teacher, that share nothing with the model."""
-        scopes: dict[Scope, dict[str, Any]] = {}
-        values = (self._read(v.home, v.path, scopes)[1] for v in self._variables.values())
-        modules = {id(value): value for value in values if issubclass(type(value), nn.Module)}
-        carried = self._find_carried()
-        return [m for m in modules.values() if carried.isdisjoint(map(id, m.modules()))]
+            self._session.replica.register(REGISTERED_NAME, self, on_unequal=self._stop_carrying)
 
     def _list_module_attributes(self, module: nn.Module) -> dict[str, Any]:
         """Return those that neither ``state_dict`` nor ``ChangedAttributes`` is certain to hold."""
@@ -286,7 +274,7 @@ class ScriptVariables:
         unsaved = {id(t) for module in modules for t in list_unsaved_tensors(module)}
         objects = [each for each in objects if id(each) not in unsaved]
         known = {*map(id, objects)}
-        roots = [*executor.rates.list_objects(), *self._session.replica.list_carried()]
+        roots = [*executor.rates.list_objects(), *self._session.replica.parts.list_objects()]
         # A state dict does not hold what a schedule's function refers to, such as the script's trainer.
         objects += self._stack.reach(roots, 5, known, enters_code=False)
         objects += self._stack.reach([*self._data, *GLOBAL_GENERATORS], 1, known)
@@ -486,7 +474,7 @@ class ScriptVariables:
             if variable.use is Use.RESTORED:
                 continue
             if isinstance(variable.home, nn.Module):
-                is_declared = any(each is variable.home for each in replica.list_carried())
+                is_declared = any(each is variable.home for each in replica.parts.list_objects())
                 if is_declared or replica.attributes.carries(owner, variable.path[-1]):
                     continue
             is_carried = self._carries and variable.key not in self._unequal
@@ -579,47 +567,6 @@ class ScriptVariables:
             setattr(owner, variable.path[-1], value)
         elif value is not own and isinstance(variable.home, Scope):
             self._stack.assign(variable.home, variable.path[0], value)
-
-    def copy_small_values(self) -> None:
-        """Arrange that a failed step restores the carried numbers, lists of them and small tensors.
-
-        Code before the backward pass changes them before the step's outcome is known.
-        """
-        if not self._carries or self._session.is_alone:
-            return
-        step = self._session.progress.step
-        scopes: dict[Scope, dict[str, Any]] = {}
-        in_loop = {k: {"value": _copy(v)} for k, _, v in self._in_loop.read() if _is_small(v)}
-        copies = [
-            (v, _copy(value))
-            for v in self._variables.values()
-            if v.use in (Use.STATE, Use.DISPLAY) or (v.use is None and v.kind in (int, float))
-            if _is_small(value := self._read(v.home, v.path, scopes)[1])
-        ]
-
-        def restore() -> None:
-            if self._session.progress.step == step:  # A healed worker has its peers' values.
-                # This classifies those that have changed for the first time.
-                list(self._list_changed())
-                for variable, value in copies:
-                    if variable.use in (Use.STATE, Use.DISPLAY):
-                        self._load(variable, {"value": value})
-                self._in_loop.assign(in_loop)
-
-        self._session.executor.restore_variables = restore
-
-
-def _is_small(value: Any) -> bool:
-    if type(value) in (list, deque):  # a history
-        return len(value) <= _COPIED_ELEMENTS and (not value or _is_number(value[-1]))
-    is_tensor = type(value) is Tensor and is_dense(value) and not value.requires_grad
-    return isinstance(value, int | float) or (is_tensor and value.numel() <= _COPIED_ELEMENTS)
-
-
-def _copy(value: Any) -> Any:
-    if isinstance(value, list | deque):
-        return list(value)
-    return value.clone() if isinstance(value, Tensor) else value
 
 
 def _can_store(variable: _Variable, value: Any) -> bool:

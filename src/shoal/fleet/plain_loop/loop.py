@@ -145,7 +145,7 @@ class PlainLoop:
         self._executor.managed_optimizer.allows_step = self._allows_step
 
     def _follow_state(self) -> None:
-        if self._session.replica.has_unclaimed(PLAIN_LOOP):
+        if PLAIN_LOOP in self._session.replica.parts.unclaimed:
             self._activate()
 
     def _activate(self) -> None:
@@ -157,7 +157,7 @@ class PlainLoop:
             _refuse('with precision="fp16"', "or use the script's own autocast and GradScaler")
         self.is_active = True
         self._executor.reducer.keeps_gradients = True
-        self._session.replica.register(PLAIN_LOOP, self)
+        self._session.replica.register(PLAIN_LOOP, self, is_copied_each_step=False)
         for optimizer in split(self._executor.optimizer):
             self._undo.append(PLAIN_STEP.set(optimizer, "step", self._wrap_step(optimizer)))
 
@@ -275,7 +275,7 @@ class PlainLoop:
                     "trained. Skip a batch on all workers or on none, as under DDP."
                 )
         if self._will_be_undone:
-            self._loop.undo_repeat()
+            self._session.rollback.undo_repeat()
             self._executor.rates.rewind(self._session.progress.completed_epochs)
         if step.state is StepState.REDUCED and not self._commit(step) and not self._will_be_undone:
             self._warn_about_repeat("after loss.backward()")
@@ -315,11 +315,10 @@ class PlainLoop:
         if step is not None and step.state is StepState.REDUCED:
             if step.commit():
                 self.counts.extra_batches += len(step) - 1
-                executor.rates.drop_hold()
             else:
                 if not (executor.reducer.is_released or self._will_be_undone):
                     self._warn_about_repeat("before its second backward pass or its closure")
-                self._loop.undo_repeat()
+                self._session.rollback.undo_repeat()
                 self._loop.undo_rest_of_step()
         if self._open_step is None:
             executor.reducer.release()
@@ -356,8 +355,7 @@ class PlainLoop:
     def _copy_state(self, gradients: list[Tensor | None]) -> None:
         """Copy the state with the gradients before this batch, and leave the script ``gradients``."""
         self._executor.reducer.put_back()
-        self._loop.copy_for_undo()
-        self._executor.rates.hold(self._session.progress.completed_epochs)
+        self._session.rollback.copy_all(with_rates_of=self._session.progress.completed_epochs)
         self._set_gradients(gradients)
 
     def _set_gradients(self, gradients: list[Tensor | None]) -> None:
@@ -440,8 +438,7 @@ class PlainLoop:
             executor.reducer.add_kept()
             return
         if step.state is StepState.REDUCED:
-            executor.restore_buffers()
-            executor.restore_variables()
+            executor.undo_forward()
         self._prepare_undo(executor.reducer.clone_gradients())
 
     def note_scaler(self, scaler: GradScaler, loss: Any) -> None:

@@ -72,7 +72,7 @@ class ValueState:
 
     @staticmethod
     def encode(value: Any) -> Any:
-        if hasattr(value, "load_state_dict"):
+        if has_method(value, "load_state_dict"):
             numbers = {key: v for key, v in vars(value).items() if isinstance(v, int | float)}
             return {"state": value.state_dict(), "numbers": numbers}
         if isinstance(value, torch.Generator):
@@ -112,7 +112,7 @@ class ValueState:
         kept = set(self._list_kept(own))
         layout = state.get(KEPT, {})
         kept &= set(layout.get("paths", kept))
-        if hasattr(own, "load_state_dict"):
+        if has_method(own, "load_state_dict"):
             own.load_state_dict(saved["state"])
             vars(own).update(saved["numbers"])
         elif isinstance(own, torch.Generator):
@@ -194,6 +194,11 @@ class InPlaceState:
             )
 
 
+def has_method(value: object, name: str) -> bool:
+    """Ask a dict only for its class's methods, since a configuration may offer any key as an attribute."""
+    return callable(getattr(type(value) if isinstance(value, dict) else value, name, None))
+
+
 def is_record(kind: type) -> bool:
     """Whether instances are namespaces or dataclasses."""
     is_kind = issubclass(kind, Namespace | SimpleNamespace) or dataclasses.is_dataclass(kind)
@@ -202,7 +207,7 @@ def is_record(kind: type) -> bool:
 
 def make_stateful(name: str, obj: Any) -> tuple[Any, Any]:
     """Return the object that the script keeps, and one with its ``state_dict``, if it can have one."""
-    if hasattr(obj, "state_dict"):
+    if has_method(obj, "state_dict"):
         return obj, obj
     if obj is None or isinstance(obj, int | float | str | tuple | np.generic):
         state = {"value": obj}

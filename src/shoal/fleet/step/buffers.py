@@ -27,7 +27,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
@@ -313,44 +312,6 @@ class ModelBuffers:
                     )
             buffers.append(buffer.detach())
         return buffers
-
-
-class RegisteredBuffers:
-    """Rolls back the persistent buffers of registered modules when a step is aborted.
-
-    A forward pass changes them before the step's outcome is known, as in a loss with a running center
-    or a teacher with BatchNorm. Parameters are not copied, since they change after the update.
-    """
-
-    def __init__(self) -> None:
-        self.modules: list[nn.Module] = []
-        self._saved: list[tuple[nn.Module, str, Tensor]] = []
-
-    def begin(self) -> None:
-        """Start a step from the current values."""
-        self._saved = [
-            (module, name, buffer.detach().clone())
-            for root in self.modules
-            for module in root.modules()
-            for name, buffer in own_buffers(module).items()
-            if buffer is not None
-            and buffer.layout is torch.strided
-            and not (is_lazy(buffer) or buffer.is_meta)
-            and name not in non_persistent_names(module)
-        ]
-
-    def abort(self) -> None:
-        """Restore the values that the step started with, unless a buffer has been reshaped."""
-        for module, name, saved in self._saved:
-            buffer = own_buffers(module).get(name)
-            if buffer is not None and (buffer.shape, buffer.dtype) == (saved.shape, saved.dtype):
-                # A buffer that was assigned under inference_mode can be written only there.
-                with torch.inference_mode(buffer.is_inference()):
-                    _copy_changed([buffer.detach()], [saved.to(buffer.device)])
-
-    def end(self) -> None:
-        """Release the copies."""
-        self._saved = []
 
 
 def put_bytes(buffer: Tensor, value: Tensor) -> None:

@@ -30,7 +30,7 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError, ExchangeFailed, UsageError
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import unwrap_compiled
-from shoal.fleet.step.buffers import ModelBuffers, RegisteredBuffers, RunningStatistics
+from shoal.fleet.step.buffers import ModelBuffers, RunningStatistics
 from shoal.fleet.step.checksum import (
     CHECKSUM_SLOTS,
     DATA_MISMATCH,
@@ -156,6 +156,7 @@ class StepExecutor:
         factors: Those of the schedule and the scaling rule in the last commit.
         on_unfrozen: Called before an update with the parameters that were frozen at first and now have a
             gradient.
+        on_roll_back: Undoes the script's part of a step. It is told whether the step will be retried.
         on_launch: Called after a step's last backward pass, before anything waits for peers.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
             afterwards.
@@ -186,8 +187,7 @@ class StepExecutor:
         self.rate: LearningRate[Any] | None = None
         self.norm = RunningStatistics(model)
         self.buffers = ModelBuffers(model, self.norm)
-        self.registered_buffers = RegisteredBuffers()
-        self.restore_variables: Callable[[], None] = lambda: None
+        self.on_roll_back: Callable[[bool], None] = lambda is_retried: None
         self.collectives: StepCollectives | None = None
         self.reducer = GradientReducer(
             model,
@@ -289,7 +289,6 @@ class StepExecutor:
             self.norm.begin()
         if self.buffers.slots:
             self.buffers.begin()
-        self.registered_buffers.begin()
         if self._norm_sync is not None:
             self._norm_sync.begin(plan.membership.workers)
         if self.collectives is not None:
@@ -419,11 +418,11 @@ class StepExecutor:
             global_batch=at.global_batch + samples,
         )
 
-    def restore_buffers(self) -> None:
-        """Undo what the step's forward passes did to the buffers."""
-        self.registered_buffers.abort()
+    def undo_forward(self, *, is_retried: bool = True) -> None:
+        """Undo what the script has done in the step so far, such as updating running statistics."""
         self.norm.abort()
         self.buffers.abort()
+        self.on_roll_back(is_retried)
 
     def clip(self, max_norm: float, norm_type: float) -> Tensor | None:
         """Clip the global gradient and return its norm, or None if the step will not commit."""
@@ -457,7 +456,6 @@ class StepExecutor:
             self._release_transferred_state()
             return self._commit()
         self._roll_back()
-        self.restore_variables()
         if self._attempt.data_differs:
             raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
         if sums and sums[_NONFINITE]:
@@ -707,13 +705,12 @@ class StepExecutor:
         state = self.rule.init(self._attempt.at) if self.rule_state is None else self.rule_state
         return self.rate.before_step(state, self._attempt.at)
 
-    def _roll_back(self) -> None:
-        self.restore_buffers()
+    def _roll_back(self, *, is_retried: bool = True) -> None:
+        self.undo_forward(is_retried=is_retried)
         self.reducer.put_back()
         self._end_step()
 
     def _end_step(self) -> None:
-        self.registered_buffers.end()
         self._attempt.release()
         if not (isinstance(self._meter, StepPairMeter) and self._meter.has_first):
             self._meter = None

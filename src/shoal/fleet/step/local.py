@@ -116,7 +116,7 @@ class LocalStepExecutor(StepExecutor):
         if can_commit:
             return self._commit()
         skipped = self._skip() if self.reduce is None else None
-        self._roll_back()
+        self._roll_back(is_retried=skipped is None)
         return skipped
 
     @property

@@ -142,11 +142,10 @@ class ManagedOptimizer:
         sizes = sizes or [len(group["params"]) for group in self._optimizer.param_groups]
         return f"{'+'.join(map(optimizer_kind, self._parts))} {sizes}"
 
-    def save(self, epoch: int) -> dict[str, Any]:
-        """Return its entries of a replica's state. ``epoch`` is as for the rates' ``state_dict``."""
+    def save(self) -> dict[str, Any]:
+        """Return its entries of a replica's state. The rates are a part of their own."""
         return {
             "optimizer_kind": self.describe(),
-            "rates": self.rates.state_dict(epoch),
             "optimizer": self.state_dict(),
             "added_groups": self.added_groups(),
             "base_lrs": list(self.base_lrs),

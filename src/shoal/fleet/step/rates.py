@@ -6,8 +6,8 @@ owns ``param_groups``, which holds the product only during ``optimizer.step()``.
 
 A joiner, a resumed run and a retried step repeat code whose effect is already in the state, such as a
 ``scheduler.step()`` before or after an epoch's batches. The rates are therefore *rewound* to their state
-inside the loop over the batches when such a worker gets there. :mod:`shoal.fleet.loop` explains how that
-relates to undoing the rest of the state.
+inside the loop over the batches when such a worker gets there. :mod:`shoal.fleet.state.rollback` explains
+how that relates to undoing the rest of the state.
 """
 
 from __future__ import annotations
@@ -91,13 +91,15 @@ class LearningRates:
             self.clock = SchedulerClock(schedulers, reference_batch)
             self.finder.named = {f"shoal.{i}": scheduler for i, scheduler in enumerate(schedulers)}
 
-    def track(self, name: str, scheduler: Any) -> None:
-        """Take note of a registered scheduler, unless it belongs to another optimizer."""
+    def track(self, name: str, scheduler: Any) -> bool:
+        """Take note of a registered scheduler. Return False if it belongs to another optimizer."""
         scheduler = unwrap_scheduler(scheduler)
-        if getattr(scheduler, "optimizer", None) in self.finder.handles:
-            self.finder.named[name] = scheduler
-            self.finder.has_searched = False
-            self._hand_over()
+        if getattr(scheduler, "optimizer", None) not in self.finder.handles:
+            return False
+        self.finder.named[name] = scheduler
+        self.finder.has_searched = False
+        self._hand_over()
+        return True
 
     @property
     def base(self) -> list[float]:
@@ -205,11 +207,17 @@ class LearningRates:
 
     # Rewinding
 
-    def hold(self, epoch: int) -> None:
-        """Arrange to undo what the rest of the loop body does to the rates. A step's first hold counts."""
-        if self.place != "in_step" or self._rewind_to is None:
+    def hold(self, epoch: int, *, searches: bool = True) -> None:
+        """Arrange to undo what the rest of the loop body does to the rates. A step's first hold counts.
+
+        Args:
+            searches: whether to look for new schedulers, which is too slow for every step.
+        """
+        if self.place == "in_step" and self._rewind_to is not None:
+            return
+        if searches or not self.finder.has_searched:
             self.finder.search(is_thorough=True)
-            self._rewind_to = epoch, self._capture()
+        self._rewind_to = epoch, self._capture(searches=searches)
 
     def drop_hold(self) -> None:
         self._rewind_to = None
@@ -244,14 +252,14 @@ class LearningRates:
             self.finder.search(is_thorough=True)
         now = self._capture()
         in_loop = self._after_batches if self.place == "outside" else (epoch, now)
-        return {"now": now, "in_loop": self._rewind_to or in_loop}
+        return {"now": now, "in_loop": self._rewind_to or in_loop, "base": list(self.base)}
 
-    def load_state_dict(self, state: Mapping[str, Any] | None, saved_base: Sequence[float]) -> None:
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Load a state after the optimizer's. If :attr:`base` differs, the rates change in proportion."""
         ratios = [
-            new / old if old else 1.0 for new, old in zip(self.base, saved_base, strict=False)
+            new / old if old else 1.0 for new, old in zip(self.base, state["base"], strict=False)
         ]
-        if state is None:  # an older checkpoint
+        if "now" not in state:  # an older checkpoint
             self._restore({"is_user_owned": False})
             return
         state = self._rescale(state, ratios)
@@ -270,9 +278,9 @@ class LearningRates:
                 _multiply_rates(saved, [ratios[i] for i in captured["scheduled_groups"][name]])
         return state
 
-    def _capture(self) -> dict[str, Any]:
+    def _capture(self, *, searches: bool = True) -> dict[str, Any]:
         self._detect_writes()
-        if self.is_user_owned:
+        if self.is_user_owned and searches:
             self.finder.search()
         schedulers = dict(sorted(self.finder.by_name().items()))
         indices = {id(group): i for i, group in enumerate(self._optimizer.param_groups)}

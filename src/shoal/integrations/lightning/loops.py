@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
+from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse
 from shoal.integrations.lightning.metrics import merge_logged, report_logged, synchronizing
@@ -29,7 +30,6 @@ from shoal.integrations.lightning.package import (
     is_overridden,
 )
 from shoal.integrations.lightning.validation import BatchFetcher
-from shoal.integrations.packing import pack, unpack
 
 _MANUAL_ADVICE = (
     "shoal takes one backward pass and then one optimizer step for each batch. Any other order needs "

@@ -12,6 +12,7 @@ from typing import Any
 from lightning_utilities.core.rank_zero import rank_zero_only
 
 from shoal.fleet.evaluation.metrics import MetricMerger
+from shoal.fleet.state.packing import pack, unpack
 from shoal.integrations.base import TrainerRun, overriding, refuse
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
@@ -20,7 +21,6 @@ from shoal.integrations.lightning.package import (
     is_overridden,
     loggers,
 )
-from shoal.integrations.packing import pack, unpack
 
 
 class TrainerState:

@@ -19,7 +19,7 @@ from shoal._support.patches import Patch
 from shoal.distributed.control.metric_names import name_metric
 from shoal.errors import UsageError
 from shoal.fleet.evaluation.trackers import to_scalars
-from shoal.fleet.fleet import Fleet
+from shoal.fleet.fleet import NO_OBJECT, Fleet
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.weights import load_model_state
@@ -153,10 +153,10 @@ class TrialFleet(Fleet):
         weights = [p.detach() for p in self._model.parameters() if p.is_floating_point()]
         return [float(torch.linalg.vector_norm(p, dtype=torch.float64)) for p in weights]
 
-    def register(self, name: str, obj: Any) -> Any:
+    def register(self, name: str, obj: Any = NO_OBJECT, **options: Any) -> Any:
         if name == "trainer":  # an adapter's TrainerRun
             self._trainer = getattr(obj, "framework_trainer", None)
-        return super().register(name, obj)
+        return super().register(name, obj, **options)
 
     def stop(self) -> None:
         """Early stopping ends only the script's own run."""

@@ -1,7 +1,7 @@
-"""Turn what a framework's checkpoint holds into the tensors and plain values of a fleet's state.
+"""Turn what a script's or a framework's checkpoint holds into the tensors and plain values of a fleet's state.
 
-The frameworks pickle their checkpoints, so a script may put any object into one. Only such objects are
-pickled here, without their tensors.
+``torch.save`` pickles a checkpoint, so a script may put any object into one. Only such objects are pickled
+here, without their tensors.
 """
 
 from __future__ import annotations
@@ -23,15 +23,24 @@ from torch import Tensor
 _TAG = "shoal.packed"
 
 
-def pack(value: Any, weights: Mapping[str, Any] | None = None) -> Any:
-    """Return ``value`` as a state, without copying its tensors. Those in ``weights`` become their names."""
+def pack(
+    value: Any, weights: Mapping[str, Any] | None = None, *, marks_devices: bool = False
+) -> Any:
+    """Return ``value`` as a state, without copying its tensors. Those in ``weights`` become their names.
+
+    Args:
+        marks_devices: whether to note the tensors that are not on the CPU, for :func:`unpack`.
+    """
     names = {_locate(one): name for name, one in (weights or {}).items() if _is_dense(one)}
 
     def visit(value: Any) -> Any:
         kind = type(value)
         if _is_dense(value):
             name = names.get(_locate(value))
-            return value.detach() if name is None else {_TAG: "weight", "name": name}
+            packed = value.detach() if name is None else {_TAG: "weight", "name": name}
+            if marks_devices and not value.is_cpu:
+                return {_TAG: "on device", "tensor": packed}
+            return packed
         if value is None or kind in (bool, int, float, str, bytes):
             return value
         if kind in (list, tuple):
@@ -58,20 +67,24 @@ def pack(value: Any, weights: Mapping[str, Any] | None = None) -> Any:
     return visit(value)
 
 
-def unpack(state: Any, weights: Mapping[str, Any] | None = None) -> Any:
-    """Invert :func:`pack`. The result shares no tensor with the arguments."""
+def unpack(
+    state: Any, weights: Mapping[str, Any] | None = None, device: torch.device | None = None
+) -> Any:
+    """Invert :func:`pack`, with marked tensors on ``device``. The result shares none with the arguments."""
     if isinstance(state, Tensor):
         return state.clone()
     if isinstance(state, list | tuple):
-        return type(state)(unpack(item, weights) for item in state)
+        return type(state)(unpack(item, weights, device) for item in state)
     if not isinstance(state, dict):
         return state
     if state.get(_TAG) == "packed":
         return copy.deepcopy(state["state"])
-    parts = {key: unpack(item, weights) for key, item in state.items()}
+    parts = {key: unpack(item, weights, device) for key, item in state.items()}
     match parts.get(_TAG):
         case "weight":
-            return (weights or {})[parts["name"]].to("cpu", copy=True)
+            return (weights or {})[parts["name"]].detach().to("cpu", copy=True)
+        case "on device":
+            return parts["tensor"].to(device)
         case "ordered":
             vars(ordered := OrderedDict(parts["items"])).update(parts["attributes"])
             return ordered

@@ -1,0 +1,53 @@
+"""The part of a script that hands over its own save and load functions."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from shoal.errors import UsageError
+from shoal.fleet.state.packing import pack, unpack
+
+
+class FunctionState:
+    """Gives ``state_dict`` and ``load_state_dict`` to two functions.
+
+    A script's checkpoint code often saves the model too. Its parameters are stored as their names, so
+    that they are neither copied twice nor loaded over the run's.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        save: Callable[[], Any],
+        load: Callable[[Any], object],
+        model: nn.Module,
+        device: torch.device,
+    ) -> None:
+        self._name = name
+        self.save = save
+        self.load = load
+        self._parameters = dict(model.named_parameters())
+        self._device = device
+
+    def state_dict(self) -> dict[str, Any]:
+        value = self.save()
+        try:
+            return {"value": pack(value, self._parameters, marks_devices=True)}
+        except (pickle.PicklingError, TypeError, AttributeError) as error:
+            raise UsageError(
+                f"Cannot store the result of the save function of {self._name!r}: {error}. Return "
+                "only what torch.save() can write."
+            ) from error
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        if state_dict.keys() != {"value"}:
+            raise UsageError(
+                f"The run's state of {self._name!r} is that of a registered object, but the script now "
+                "passes save= and load=. Register the object, or choose another name."
+            )
+        self.load(unpack(state_dict["value"], self._parameters, self._device))

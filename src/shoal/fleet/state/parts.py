@@ -1,0 +1,174 @@
+"""The list of parts: all of a run's state other than its progress, model and optimizer.
+
+A part is a save and a load function. Checkpoints, joins and retried steps all go through this one list.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from shoal._support.tensors import states_equal
+from shoal.errors import UsageError
+
+
+class Stateful(Protocol):
+    """An object that :meth:`Fleet.register` accepts."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return tensors, numbers, strings and None, nested in lists, tuples and dicts."""
+        ...
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> object:
+        """Load the result of :meth:`state_dict`."""
+        ...
+
+
+class Ownership(enum.Enum):
+    """Whose value a new worker gets."""
+
+    SHARED = enum.auto()
+    """Any worker's, since all have the same."""
+    RANK = enum.auto()
+    """That of the last worker with its rank. See :mod:`shoal.fleet.state.rank_state`."""
+    RANK_IF_DIFFERENT = enum.auto()
+    """As ``RANK``, but only for the keys of a dict in which ranks differ. A shared part has the others."""
+
+
+class Origin(enum.Enum):
+    """Who has put a part on the list."""
+
+    SCRIPT = enum.auto()
+    """The script or an adapter."""
+    MODEL = enum.auto()
+    """shoal, for what the model's and the optimizer's ``state_dict`` omit. Such parts are loaded last."""
+    PROTOCOL = enum.auto()
+    """shoal, for its own bookkeeping, which the script cannot change."""
+
+
+@dataclass(frozen=True, eq=False)
+class Part:
+    """One entry of the run's state.
+
+    Attributes:
+        save: returns tensors and plain values in lists, tuples and dicts. It need not copy them.
+        load: loads such a state into the objects that exist, so that aliases stay true.
+        is_compared: whether the replica check expects a shared part to be equal on all workers.
+        is_undone: whether :class:`~shoal.fleet.state.rollback.Rollback` restores it after repeated code.
+        is_copied_each_step: whether that includes what a failed step did before its backward pass.
+        runs_hooks: whether ``save`` runs a framework's checkpoint hooks, and is called only when it must be.
+        list_objects: returns the script's objects that it covers.
+        on_unequal: replaces the replica check's warning. It gets the entry that differs.
+        source: the registered object, if there is one.
+    """
+
+    name: str
+    save: Callable[[], Any]
+    load: Callable[[Any], object]
+    ownership: Ownership = Ownership.SHARED
+    origin: Origin = Origin.SCRIPT
+    is_compared: bool = True
+    is_undone: bool = True
+    is_copied_each_step: bool = True
+    runs_hooks: bool = False
+    list_objects: Callable[[], Iterable[object]] = tuple
+    on_unequal: Callable[[str], None] | None = None
+    source: object = None
+
+    @classmethod
+    def from_object(cls, name: str, obj: Any, **options: Any) -> Part:
+        """Make the part of a :class:`Stateful`. It may set ``differs_by_worker`` and ``carried_objects``."""
+        runs_hooks = bool(_read_option(obj, "runs_hooks", False))
+        list_carried = _read_option(obj, "carried_objects", tuple)
+        defaults: dict[str, Any] = {
+            "is_compared": not _read_option(obj, "differs_by_worker", False),
+            "is_copied_each_step": not runs_hooks,
+            "runs_hooks": runs_hooks,
+            "list_objects": lambda: [obj, *list_carried()],
+            "source": obj,
+        }
+        # The methods are looked up at each call, because a script may replace them.
+        return cls(
+            name,
+            save=lambda: obj.state_dict(),
+            load=lambda state: obj.load_state_dict(state),
+            **(defaults | options),
+        )
+
+    @property
+    def is_shared(self) -> bool:
+        return self.ownership is Ownership.SHARED
+
+    def load_if_different(self, state: Any) -> None:
+        """Load a state unless it is the present one. Loading twice changes some objects, as in Megatron."""
+        if not states_equal(self.save(), state):
+            self.load(state)
+
+
+def _read_option(obj: object, name: str, default: Any) -> Any:
+    """Read an optional attribute. A dict that offers its items as attributes raises KeyError."""
+    try:
+        value = getattr(obj, name, default)
+    except KeyError:
+        return default
+    return default if value is None else value
+
+
+class PartList:
+    """The parts, in the order in which they were added.
+
+    Attributes:
+        unclaimed: the run's states of parts that this worker has not added yet. They are passed on.
+        on_added: called with each new part, after it has loaded the shared state.
+    """
+
+    def __init__(self) -> None:
+        self._parts: dict[str, Part] = {}
+        self.unclaimed: dict[str, Any] = {}
+        self.on_added: list[Callable[[Part], None]] = []
+
+    def __iter__(self) -> Iterator[Part]:
+        return iter(list(self._parts.values()))
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._parts
+
+    def check_name(self, name: str) -> None:
+        if not isinstance(name, str):
+            raise UsageError(
+                f"Expected a name as the first argument of register(), got {type(name).__name__}. "
+                'For example: fleet.register("ema", ema).'
+            )
+        if name in self._parts:
+            raise UsageError(f"Cannot register {name!r}: the name is taken. Choose another.")
+
+    def add(self, part: Part) -> None:
+        """Add a part, and give it the run's state if that has arrived already."""
+        self.check_name(part.name)
+        self._parts[part.name] = part
+        if part.name in self.unclaimed:
+            part.load(self.unclaimed.pop(part.name))
+        for callback in self.on_added:
+            callback(part)
+
+    def list_shared(self, *origins: Origin) -> list[Part]:
+        """Return the shared parts of each origin in turn."""
+        return [p for origin in origins for p in self if p.is_shared and p.origin is origin]
+
+    def list_objects(self) -> list[object]:
+        """Return the script's objects that the parts cover."""
+        return [each for part in self for each in part.list_objects()]
+
+    def load(self, states: Mapping[str, Any]) -> None:
+        """Load a checkpoint's or a peer's states, and keep those that have no part yet."""
+        self.unclaimed = dict(states)
+        for part in sorted(self, key=lambda part: part.origin is Origin.MODEL):
+            if part.name in self.unclaimed:
+                part.load(self.unclaimed.pop(part.name))
+
+
+def save_parts(parts: Iterable[Part]) -> dict[str, Any]:
+    """Return the states by name, without a copy."""
+    return {part.name: part.save() for part in parts}

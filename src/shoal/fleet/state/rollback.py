@@ -1,0 +1,249 @@
+"""Undo code that runs twice: a failed step, and code that a joiner or a resumed run repeats.
+
+A copy of everything before every step would be too slow, so there are two copies of the same parts:
+
+- :meth:`Rollback.begin_step` copies what is cheap: the parts' numbers and small tensors, and the buffers of
+  registered modules. If the step fails, :meth:`Rollback.undo_step` restores them at once. That takes back
+  what the script did before it could know, such as a counter or a running center in a loss.
+- :meth:`Rollback.copy_all` copies the model, the optimizer's moments and all parts. It is called only before
+  code that is known to repeat, such as the rest of a failed step's loop body, and
+  :meth:`Rollback.undo_repeat` restores them afterwards. A committed step outdates that copy.
+
+The learning rates are copied with both, but keep the copy themselves, because it travels with the state. A
+joiner needs the rates from *before* its peers ran the rest of an epoch's body. They are restored last.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from shoal._support.tensors import is_dense
+from shoal._support.torch_internals import non_persistent_names, own_buffers, version_of
+from shoal.distributed.transfer.serialization import copy_to_host
+from shoal.fleet.replica import Replica
+from shoal.fleet.state.parts import Origin, Part, save_parts
+
+_log = logging.getLogger(__name__)
+
+_MAX_CLONED_ELEMENTS = 2**16
+_MAX_ENTRIES = 2**12
+# A list of plain values is copied in one call, so this many of them count as one entry.
+_VALUES_PER_ENTRY = 16
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes})
+_REVIEW_EVERY_STEPS = 256
+
+
+class _TooLarge(Exception):
+    """A state has too many entries to be copied before every step."""
+
+
+@dataclass
+class _QuickCopy:
+    """A part's state, which shares its large tensors with the part.
+
+    Attributes:
+        versions: those tensors, each with its count of in-place changes.
+    """
+
+    state: Any = None
+    entries: int = 0
+    versions: list[tuple[Tensor, int]] = field(default_factory=list)
+
+    @classmethod
+    def from_state(cls, state: Any) -> _QuickCopy:
+        """Raise ``_TooLarge`` if ``state`` has too many entries."""
+        copy = cls()
+        copy.state = copy._visit(state)
+        return copy
+
+    def _visit(self, value: Any) -> Any:
+        self.entries += 1
+        if type(value) in _PLAIN:
+            return value
+        if is_dense(value):
+            if value.numel() <= _MAX_CLONED_ELEMENTS or value.is_inference():
+                return value.detach().clone()
+            self.versions.append((value, version_of(value)))
+            return value.detach()
+        if isinstance(value, Mapping):
+            self._count(0, expected=len(value))
+            return {key: self._visit(item) for key, item in value.items()}
+        if not isinstance(value, list | tuple):
+            return value
+        kind = tuple if isinstance(value, tuple) else list
+        self._count(len(value) // _VALUES_PER_ENTRY)
+        if _PLAIN.issuperset(map(type, value)):
+            return kind(value)
+        self._count(0, expected=len(value))
+        return kind(map(self._visit, value))
+
+    def _count(self, entries: int, expected: int = 0) -> None:
+        self.entries += entries
+        if self.entries + expected > _MAX_ENTRIES:
+            raise _TooLarge
+
+    @property
+    def is_intact(self) -> bool:
+        return all(version_of(tensor) == version for tensor, version in self.versions)
+
+
+class _BufferCopy:
+    """The persistent buffers of a registered module, which a forward pass may change at any size."""
+
+    def __init__(self, root: nn.Module) -> None:
+        self._saved = [
+            (module, name, buffer.detach().clone())
+            for module in root.modules()
+            for name, buffer in own_buffers(module).items()
+            if is_dense(buffer) and name not in non_persistent_names(module)
+        ]
+
+    def restore(self) -> None:
+        """Restore all but the buffers that have been reshaped."""
+        for module, name, saved in self._saved:
+            buffer = own_buffers(module).get(name)
+            if buffer is None or (buffer.shape, buffer.dtype) != (saved.shape, saved.dtype):
+                continue
+            # A constant buffer may be an expanded view, which cannot be written.
+            if not torch.equal(buffer, saved.to(buffer.device)):
+                # A buffer that was assigned under inference_mode can be written only there.
+                with torch.inference_mode(buffer.is_inference()):
+                    buffer.detach().copy_(saved)
+
+
+class Rollback:
+    """Copies and restores one worker's state.
+
+    Args:
+        long_operation: encloses the work on a copy of everything.
+    """
+
+    def __init__(
+        self, replica: Replica, long_operation: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._replica = replica
+        self._progress = replica.progress
+        self._rates = replica.executor.rates
+        self._long_operation = long_operation
+        self._steps = 0
+        self._buffers: list[_BufferCopy] = []
+        self._copies: list[tuple[Part, _QuickCopy]] = []
+        # The parts that were empty or too large when they were last looked at.
+        self._empty: set[str] = set()
+        self._large: set[str] = set()
+        self._reported: set[str] = set()
+        # The step that the copy of everything was taken at, and that copy.
+        self._whole: tuple[int, dict[str, Any]] | None = None
+        replica.executor.on_roll_back = self.undo_step
+
+    # Before every step
+
+    def begin_step(self, *, may_be_retried: bool) -> None:
+        """Copy what the script may change before the step's outcome is known.
+
+        Args:
+            may_be_retried: whether a peer can fail the step. If not, only buffers are ever restored.
+        """
+        self._steps += 1
+        if self._steps & (self._steps - 1) == 0 or self._steps % _REVIEW_EVERY_STEPS == 0:
+            self._empty.clear()
+            self._large.clear()
+        self.end_step()
+        for part in self._replica.parts:
+            if isinstance(part.source, nn.Module):  # Its parameters change after the update.
+                self._buffers.append(_BufferCopy(part.source))
+            elif may_be_retried and part.is_undone and part.is_copied_each_step:
+                self._copy_quickly(part)
+        if may_be_retried and self._rates.is_user_owned:
+            self._rates.hold(self._progress.completed_epochs, searches=False)
+
+    def _copy_quickly(self, part: Part) -> None:
+        if part.name in self._empty or part.name in self._large:
+            return
+        state = part.save()
+        if part.origin is Origin.MODEL and not state:  # Looking costs a pass over all modules.
+            self._empty.add(part.name)
+        try:
+            self._copies.append((part, _QuickCopy.from_state(state)))
+        except _TooLarge:
+            self._large.add(part.name)
+
+    def undo_step(self, is_retried: bool) -> None:
+        """Restore the copy of :meth:`begin_step`. A step that is skipped keeps all but the buffers."""
+        for buffers in self._buffers:
+            buffers.restore()
+        if not (is_retried and self._copies):
+            return
+        for name in self._large:
+            self._warn_about_repeat(name, "has too many entries to be copied before every step")
+        for part, copy in self._copies:
+            if not copy.is_intact:
+                self._warn_about_repeat(part.name, "has a large tensor that the step has changed")
+            # A part may keep what it loads, and a plain loop's step is undone twice.
+            part.load_if_different(_QuickCopy.from_state(copy.state).state)
+
+    def _warn_about_repeat(self, name: str, reason: str) -> None:
+        if name not in self._reported:
+            self._reported.add(name)
+            _log.warning(
+                "Step %d is retried, and the registered %r %s. What the step did to it before the backward "
+                "pass happens twice. Change it after the update instead.",
+                self._progress.step,
+                name,
+                reason,
+            )
+
+    def end_step(self) -> None:
+        """Release the copy of :meth:`begin_step`."""
+        self._buffers = []
+        self._copies = []
+
+    def commit_step(self) -> None:
+        """Keep what the script has done in a step."""
+        self.end_step()
+        self._rates.drop_hold()
+
+    def fail_step(self) -> None:
+        """Arrange that the rest of the loop body does not step a scheduler for an aborted step."""
+        self.end_step()
+        self._rates.hold(self._progress.completed_epochs)
+
+    # Before code that repeats
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the code that runs now will be undone."""
+        return self._whole is not None and self._whole[0] == self._progress.step
+
+    def copy_all(self, *, with_rates_of: int | None = None) -> None:
+        """Copy the state for :meth:`undo_repeat`, which precedes the next step at the latest.
+
+        Args:
+            with_rates_of: the epoch whose rates are rewound too, unless that is arranged already.
+        """
+        parts = [part for part in self._replica.parts if part.is_undone]
+        with self._long_operation():
+            state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
+            self._whole = self._progress.step, copy_to_host(state)
+        if with_rates_of is not None:
+            self._rates.hold(with_rates_of)
+
+    def undo_repeat(self) -> None:
+        """Restore the copy of :meth:`copy_all`, unless a step has been committed since."""
+        whole = self._whole if self.is_pending else None
+        self.discard()
+        if whole is None:
+            return
+        with self._long_operation():
+            self._replica.restore_model_and_moments(whole[1])
+            self._replica.load_changed_parts(whole[1]["parts"])
+
+    def discard(self) -> None:
+        self._whole = None
