@@ -10,8 +10,8 @@ import torch
 
 import shoal
 from shoal.distributed.transfer.serialization import copy_to_host
-from shoal.integrations.framework_names import TESTED_VERSIONS
 from shoal.fleet.state.packing import pack, unpack
+from shoal.integrations.framework_names import TESTED_VERSIONS
 
 
 @pytest.mark.parametrize("extra", ["accelerate", "lightning", "transformers"])

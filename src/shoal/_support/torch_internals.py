@@ -94,6 +94,7 @@ fused_adamw = _find("torch._fused_adamw_")
 has_native_bf16: Callable[[], bool] = _find("torch.cpu._is_avx512_bf16_supported", bool)
 create_work_from_future = _find("torch._C._distributed_c10d._create_work_from_future")
 count_storage_users = _find("torch._C._storage_Use_Count")
+default_store = _find("torch.distributed.distributed_c10d._get_default_store")
 native = _find("torch._C")
 """The extension module, whose ``PyTorchFileWriter`` is what ``torch.save`` opens."""
 

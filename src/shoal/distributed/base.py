@@ -179,7 +179,11 @@ class SyncPoint:
 
 @alias_released_methods
 class World(Protocol):
-    """Membership and collectives for one process and one run."""
+    """Membership and collectives for one process and one run.
+
+    A world with peers may have a ``rank_store``, a :class:`shoal.distributed.rank_store.RankStore`. Without
+    one, state that belongs to a rank ends with its worker.
+    """
 
     @property
     def flag_slots(self) -> int:

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from shoal._support.torch_internals import c10d, default_store
 from shoal.distributed.base import (
     Membership,
     PendingWork,
@@ -35,6 +36,7 @@ from shoal.distributed.base import (
 from shoal.distributed.control.failover import handle_signal
 from shoal.distributed.election import elect
 from shoal.distributed.gather import all_gather_bytes
+from shoal.distributed.static_rank_store import StaticRankStore
 from shoal.distributed.transfer.serialization import (
     ChunkReader,
     EncodedState,
@@ -79,6 +81,7 @@ class StaticWorld(UnsupervisedWorld):
         self._size = dist.get_world_size(group)
         self._owns_group = False
         self._membership: Membership | None = None
+        self.rank_store: StaticRankStore | None = None
         self._closed = False
         self._stop_flag = 0.0
 
@@ -127,6 +130,8 @@ class StaticWorld(UnsupervisedWorld):
             names = tuple(f"rank{rank}" for rank in range(self._size))
             members = Membership(names=names, ranks=(self._rank,))
             self._membership = replace(members, token=self._synchronize_state(members))
+            store = c10d.PrefixStore(f"shoal/ranks/{self._membership.token}", default_store())
+            self.rank_store = StaticRankStore(store, self._rank, self._size)
         return self._membership
 
     def all_reduce(self, tensor: Tensor) -> Work:

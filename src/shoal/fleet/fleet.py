@@ -923,8 +923,11 @@ class Fleet:
         """
         if self._plain.is_in_batch:
             self._loop.wants_checkpoint = self._is_writer
-        elif self._session.checkpoints is not None and self._is_writer:
-            self._session.write_checkpoint(wait=True)
+        elif self._session.checkpoints is not None:
+            is_writer = self._is_writer
+            self._session.publish_rank_state()
+            if is_writer:
+                self._session.write_checkpoint(wait=True)
 
     def close(self) -> None:
         """Leave the run, remove shoal's hooks and release its resources. Also runs at exit.

@@ -1,7 +1,7 @@
 """The one training loop: epochs, steps, and the ways in which they end.
 
 A joiner, a resumed run and a retried step run code whose effect is already in the state, such as the top of an
-epoch's body. The loop decides when :mod:`shoal.fleet.state.rollback` takes that effect back.
+epoch's body. The loop decides when :mod:`shoal.fleet.rollback` takes that effect back.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from typing import Any
 from shoal.distributed.single import SingleWorld
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ResumableStop, ShoalError, UsageError
+from shoal.fleet.rank_state import RANKS
 from shoal.fleet.session import Lifecycle
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.generators import GlobalGenerators
+from shoal.fleet.state.parts import save_parts
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.state.weights import write_final_weights
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
@@ -57,12 +59,15 @@ class FinalResults:
             session.write_checkpoint(wait=True)
             self._is_checkpointed = session.checkpoints.newest_step() == session.progress.step
         else:
-            self._objects_at_stop = copy_to_host(session.replica.save_script_parts())
+            session.rank_state.collect_for_checkpoint()
+            ranks = save_parts(part for part in session.replica.parts if part.name == RANKS)
+            self._objects_at_stop = copy_to_host(session.replica.save_script_parts() | ranks)
 
     def hold(self) -> None:
         """Keep the final state for ``close``: the script may change the model before then."""
         session = self._session
         self.is_pending = True
+        session.rank_state.hand_over(has_survivors=session.has_left and session.world.survivors > 0)
         if session.lifecycle is not Lifecycle.LEAVE_AT_NEXT_CALL and session.is_writer:
             try:
                 self.claim()
@@ -70,7 +75,9 @@ class FinalResults:
                 # Python would ignore the error, since a `break` only discards the generator.
                 _log.error("%s", stop)
                 os._exit(stop.exit_code)
-            self._state_at_leave = session.checkpoints and session.replica.snapshot()
+            self._state_at_leave = session.checkpoints and session.take_checkpoint(
+                share_frozen=False
+            )
         session.report("user")
 
     def claim(self) -> None:
@@ -98,7 +105,7 @@ class FinalResults:
                     {"kind": "finish", "step": progress.step, "samples": progress.cursor}
                 )
             if self._objects_at_stop:
-                state = state or session.replica.snapshot(share_frozen=True)
+                state = state or session.take_checkpoint()
                 extra: Any = state["extra"]
                 extra.update(self._objects_at_stop)
             if not self._is_checkpointed:
@@ -292,6 +299,12 @@ class TrainingLoop:
 
     def begin_step(self, source: BatchSource) -> TrainingStep | None:
         """End the last step and open the next one in which this worker has samples."""
+        try:
+            return self._begin_step(source)
+        finally:
+            self.session.rank_state.note_script_runs()
+
+    def _begin_step(self, source: BatchSource) -> TrainingStep | None:
         session = self.session
         strategy = self.strategy
         if session.pending_error:
@@ -361,6 +374,7 @@ class TrainingLoop:
         session.end_batches()
         is_stopped = progress.stopped is StopPoint.IN_EPOCH
         if self._has_body and is_stopped and progress.epoch == session.epochs.current:
+            session.publish_rank_state()
             self.results.checkpoint_stopped_epoch()
         session.recorder.phase("user")
         has_own_loop = session.epochs.current is None
@@ -436,6 +450,7 @@ class TrainingLoop:
                 self._leave(LeavePoint.IN_STEP)
                 return
             strategy.end_step(checkpoint=False)
+            session.rank_state.note_script_runs()
             if session.stop_requested or session.progress.stopped:
                 if not (session.is_epoch_over or session.progress.stopped):
                     strategy.stop(StopPoint.IN_EPOCH)
@@ -483,6 +498,7 @@ class TrainingLoop:
         if not session.has_left:
             session.lifecycle = Lifecycle.FINISHED
             self.strategy.finalize()
+        session.rank_state.hand_over(has_survivors=session.has_left and session.world.survivors > 0)
         if session.is_writer and not self.results.is_pending:
             self.results.claim()
         self.results.write()

@@ -6,7 +6,6 @@ import enum
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec
 
 import torch
@@ -17,13 +16,14 @@ from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop, UsageError
+from shoal.fleet.rank_state import Place, RankState
 from shoal.fleet.records.recorder import RunRecorder, describe, resize_on_resume
 from shoal.fleet.replica import Replica
+from shoal.fleet.rollback import Rollback
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.progress import StopPoint, TrainingProgress
-from shoal.fleet.state.rollback import Rollback
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan
@@ -192,6 +192,7 @@ class WorkerSession:
         self.progress = replica.progress
         self.executor = replica.executor
         self.rollback = Rollback(replica, recorder.busy)
+        self.rank_state = RankState(replica, self.rollback, world, is_in_lockstep=rounds is None)
         self.lifecycle = Lifecycle.ACTIVE
         self.membership: Membership | None = None
         self.epochs = EpochTracker(self.progress)
@@ -340,6 +341,7 @@ class WorkerSession:
         """Enclose the world's call that starts a collective. :meth:`set_membership` must follow."""
         if self.pending_error and not self.is_alone:
             self.raise_pending_error()
+        self.rank_state.begin_collective(kind)
         if self.world.left and not self.has_left:
             self.exit(checkpoint=is_boundary or not self._may_have_swapped_weights)
         commits = self.progress.commits
@@ -367,6 +369,7 @@ class WorkerSession:
         self.in_collective = False
         self.recorder.changes += self.world.take_changes()
         progress.workers = membership.workers
+        self.rank_state.follow(membership, is_loaded=progress.lineage != lineage)
         if commits < 0 <= self.replica.resumed_from:
             self.recorder.event({"kind": "resume", "step": progress.step})
             self.recorder.changes += resize_on_resume(workers_before, membership.workers)
@@ -426,8 +429,7 @@ class WorkerSession:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
         self.in_collective = True
         if self.checkpoints is not None:
-            snapshot = partial(self.replica.snapshot, share_frozen=True)
-            self.checkpoints.write_once(snapshot, self.progress.step)
+            self.checkpoints.write_once(self.take_checkpoint, self.progress.step)
 
     def enter_collective(self) -> None:
         """Start waiting for peers. The watchdog does not treat a waiting worker as hung."""
@@ -497,6 +499,7 @@ class WorkerSession:
         assert self.membership is not None
         self.lifecycle = Lifecycle.LEFT
         is_last = self.world.survivors == 0
+        self.rank_state.hand_over(has_survivors=not is_last)
         if checkpoint and is_last and self.membership.ranks[0] == 0:
             self.write_checkpoint(wait=True)
         self.on_exit()
@@ -602,8 +605,19 @@ class WorkerSession:
     def write_checkpoint(self, *, wait: bool, state: dict[str, Any] | None = None) -> None:
         """Write ``state``, by default the replica's current one."""
         if self.checkpoints is not None:
-            snapshot = partial(self.replica.snapshot, share_frozen=True)
-            self.checkpoints.write(lambda: state or snapshot(), self.progress.step, wait=wait)
+            step = self.progress.step
+            self.checkpoints.write(lambda: state or self.take_checkpoint(), step, wait=wait)
+
+    def take_checkpoint(self, *, share_frozen: bool = True) -> dict[str, Any]:
+        """Copy the replica's state, with that of every rank at this worker's last step boundary."""
+        self.rank_state.collect_for_checkpoint()
+        return self.replica.snapshot(share_frozen=share_frozen)
+
+    def publish_rank_state(self) -> None:
+        """Make this place in the script a boundary for the state of this worker's rank."""
+        place = self.executor.rates.place
+        places = {"in_step": Place.IN_STEP, "between_steps": Place.STEP_END}
+        self.rank_state.publish(places.get(place, Place.AFTER_BATCHES))
 
 
 def _sum_parameters(model: torch.nn.Module) -> list[int]:

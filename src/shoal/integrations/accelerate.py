@@ -381,7 +381,7 @@ class Accelerator(FleetAccelerator):
         self, run: TrainerRun, updates: ManualUpdates, step: TrainingStep
     ) -> Iterator[Any]:
         """Commit after the loop's body, since any number of optimizer steps may come before that."""
-        updates.begin(step, [PackedState(obj) for obj in self._prepared.custom])
+        updates.begin(step)
         reference_steps = 1 if self._max_steps else run.preview_advance(self._step_batches)
         for index, batch in enumerate(step.micro_batches):
             self.sync_gradients = index == len(step) - 1

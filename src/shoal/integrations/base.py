@@ -309,16 +309,13 @@ class TrainerRun:
             conflict = self.manual_update_conflict
             name = f"{conflict} with several optimizers, or with one that needs a closure"
             refuse({name: (conflict, "Remove it, or use one ordinary optimizer.")})
-            self.updates = ManualUpdates(model, optimizers, self._schedulers, scaler)
+            self.updates = ManualUpdates(model, optimizers, scaler)
             optimizer = self.updates.fleet_optimizer
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
         with self._closing_on_error():
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             if self.updates is not None:
-                self.fleet._session.executor.reducer.release()
-                self.fleet._replica.register(
-                    "trainer.updates", self.updates, is_copied_each_step=False
-                )
+                self.updates.attach(self.fleet._session)
             self.use_loader(self.loader)
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
             self.fleet.register("trainer", self)

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from shoal.fleet.plain_loop.loop import average_gradients, list_gradients, load_gradients
-from shoal.fleet.step.schedulers import SchedulerState
+from shoal.fleet.session import WorkerSession
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.workers import Workers
 
@@ -42,33 +42,30 @@ class ManualUpdates:
     Its state holds the optimizers, and the gradients, which a script may accumulate over several steps.
     """
 
-    differs_by_worker = (
-        True  # The replica check compares the weights, which follow from this state.
-    )
+    # The replica check compares the weights, which follow from this state.
+    differs_by_worker = True
 
     def __init__(
-        self,
-        model: nn.Module,
-        optimizers: Sequence[Optimizer],
-        schedulers: Sequence[Any],
-        scaler: Any = None,
+        self, model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any = None
     ) -> None:
         self.fleet_optimizer = NoUpdate(model)
         self._parameters = list(model.parameters())
         self._model = model
         self._optimizers = optimizers
         self._parts: list[Any] = [*optimizers, *([] if scaler is None else [scaler])]
-        self._schedulers = [SchedulerState(scheduler) for scheduler in schedulers]
-        self._before: tuple[Any, ...] | None = None
         self._loss: Tensor | None = None
 
-    def begin(self, step: TrainingStep, others: Sequence[Any] = ()) -> None:
-        """Copy what a lost peer would make this worker undo, including the state of ``others``."""
+    def attach(self, session: WorkerSession) -> None:
+        """Take the place of the fleet's own gradients and optimizer state."""
+        self._rollback = session.rollback
+        session.executor.reducer.release()
+        session.replica.register("trainer.updates", self, is_copied_each_step=False)
+
+    def begin(self, step: TrainingStep) -> None:
+        """Copy what a lost peer would make this worker undo."""
         self._loss = None
         if step.plan.membership.workers > 1:
-            weights = [parameter.detach() for parameter in self._parameters]
-            parts = [*self._schedulers, *others, self]
-            self._before = parts, *copy.deepcopy((weights, [part.state_dict() for part in parts]))
+            self._rollback.copy_before_updates()
 
     def record_loss(self, loss: Tensor) -> None:
         """Add the loss of a backward pass to the one that the fleet reports for this batch."""
@@ -88,21 +85,14 @@ class ManualUpdates:
 
     def commit(self, step: TrainingStep) -> bool:
         """Return whether the step was committed. If not, the state is that of :meth:`begin`."""
-        before, self._before = self._before, None
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         if groups:
             self.fleet_optimizer.param_groups[0]["lr"] = float(groups[0].get("lr") or 0.0)
         if step.state is StepState.ACCUMULATING:
             self.end_batch(step)
-        if step.commit():
-            return True
-        if before is not None:
-            parts, weights, states = before
-            for parameter, value in zip(self._parameters, weights, strict=True):
-                parameter.detach().copy_(value)
-            for part, state in zip(parts, states, strict=True):
-                part.load_state_dict(state)
-        return False
+        is_committed = step.commit()
+        self._rollback.undo_repeat()
+        return is_committed
 
     def state_dict(self) -> dict[str, Any]:
         gradients = list_gradients(self._parameters)

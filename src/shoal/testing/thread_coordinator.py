@@ -15,6 +15,7 @@ from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Change, Position, StateHolder
 from shoal.distributed.control.quorum import QuorumRule
 from shoal.distributed.elastic.membership import changes_between
+from shoal.distributed.rank_store import RankStore
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,6 +77,7 @@ class ThreadCoordinator:
         self.members: tuple[int, ...] = ()
         self.token = ""
         self.gone: dict[int, str] = {}
+        self.rank_stores: dict[int, RankStore] = {}
         self._started = 0
         self._workers = workers
         self._rule = QuorumRule()

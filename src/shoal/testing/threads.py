@@ -32,6 +32,7 @@ from torch import Tensor
 
 from shoal.data.randomness import GlobalRandomState
 from shoal.distributed.base import Membership, UnsupervisedWorld, alias_released_methods
+from shoal.distributed.rank_store import RankRecord, RankStore, Stamp
 from shoal.errors import ExchangeFailed
 from shoal.testing.thread_coordinator import Mismatch, Over, ThreadCoordinator, ThreadScript
 
@@ -113,6 +114,7 @@ class ThreadWorld(UnsupervisedWorld):
         self._failed = False
         self._closed = False
         self.events: list[dict[str, object]] = []
+        self.rank_store = _ThreadRankStore(meeting, number)
 
     @property
     def exchange(self) -> int:
@@ -191,6 +193,39 @@ class ThreadWorld(UnsupervisedWorld):
             self._closed = True
             with self._coordinator.turn:
                 self._coordinator.leave(self.number, "kill")
+
+
+class _ThreadRankStore(RankStore):
+    """The records of a thread that has ended stay readable, as if a peer had kept them."""
+
+    def __init__(self, coordinator: ThreadCoordinator, number: int) -> None:
+        super().__init__()
+        self._coordinator = coordinator
+        self._number = number
+        coordinator.rank_stores[number] = self
+
+    def set_reached(self, stamp: Stamp | None) -> None:
+        super().set_reached(stamp)
+        if self.is_in_use:
+            with self._coordinator.turn:
+                self._coordinator.turn.notify_all()
+
+    def discard_after(self, commits: int) -> None:
+        for store in self._coordinator.rank_stores.values():
+            RankStore.discard_after(store, commits)
+
+    def collect(self, stamp: Stamp | None, patience_seconds: float) -> list[RankRecord]:
+        coordinator = self._coordinator
+        stores = coordinator.rank_stores
+        for store in stores.values():
+            store.is_in_use = True
+
+        def have_reached() -> bool:
+            live = (n for n in coordinator.members if n not in coordinator.gone)
+            return all(stores[n].has_reached(stamp) for n in live)
+
+        coordinator.wait(have_reached, f"worker {self._number} waits for the ranks' states")
+        return [record for store in stores.values() for record in store.list_records()]
 
 
 class _Sum:

@@ -143,7 +143,7 @@ class Connection:
         self._headers[security.PROOF_HEADER] = proof
         if compression.HEADER.lower() in headers:
             receive = partial(self._wait, partial(self.socket.recv, _SEND_BYTES))
-            self._stream = compression.CompressedStream(receive, self._send)
+            self._stream = compression.CompressedStream(receive, self.send)
 
     def request(
         self,
@@ -157,7 +157,7 @@ class Connection:
         pieces = [memoryview(piece) for piece in body]
         fields = {**self._headers, **(headers or {}), "Content-Length": sum(map(len, pieces))}
         lines = "".join(f"{name}: {value}\r\n" for name, value in fields.items())
-        write = self._send if self._stream is None else self._stream.write
+        write = self.send if self._stream is None else self._stream.write
         for piece in (f"{method} {path} HTTP/1.1\r\n{lines}\r\n".encode(), *pieces):
             write(piece)
         if self._stream is not None:
@@ -221,7 +221,8 @@ class Connection:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _send(self, data: bytes | memoryview) -> None:
+    def send(self, data: bytes | memoryview) -> None:
+        """Write bytes as they are, without compression."""
         unsent = memoryview(data)
         while unsent:
             unsent = unsent[self._wait(partial(self.socket.send, unsent[:_SEND_BYTES])) :]

@@ -40,6 +40,7 @@ from shoal.distributed.elastic.process_group import (
     form_group,
 )
 from shoal.distributed.elastic.quorum import QuorumClient, QuorumRequest
+from shoal.distributed.elastic.rank_store import PeerRankStore
 from shoal.distributed.elastic.state_server import (
     StateServer,
     await_exchanges,
@@ -92,7 +93,10 @@ class Rendezvous:
         self._has_own_minimum = min_workers > getattr(link, "min_workers", 0)
         self.is_below_minimum = False
         self.coordinator = QuorumClient(link, timing)
-        self.server = StateServer(link.advertise, link.token, timing.transfer_idle_seconds)
+        self.rank_store = PeerRankStore(link.advertise, link.token)
+        self.server = StateServer(
+            link.advertise, link.token, timing.transfer_idle_seconds, self.rank_store.routes
+        )
         self.resources = GroupResources(link.advertise, self.server.port, device)
         self._address = join_address(link.advertise, self.server.port)
         self._connectivity = ConnectivityCheck(link.name, self._address, link.token, timing)
@@ -415,6 +419,7 @@ class Rendezvous:
         self._members = dict(pending.members)
         members, rank = tuple(self._members.values()), list(self._members).index(self.link.name)
         self.peers = members[rank + 1 :] + members[:rank]
+        self.rank_store.follow(rank, self.peers)
         self.joins_seen = pending.joins_seen
         return bool(pending.election.sources)
 
@@ -492,6 +497,7 @@ class Rendezvous:
     def close(self) -> None:
         self.coordinator.close()
         self.disconnect()
+        self.rank_store.close()
         self.server.close()
 
 

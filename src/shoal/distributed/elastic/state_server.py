@@ -9,6 +9,7 @@ Every route needs the run's token::
     GET /opening/TOKEN/N  the first reduction of the exchange after those N
     GET /reach/HOST:PORT  whether this worker reaches that state server
     POST /set, /add, /get the rendezvous store of :mod:`.store`
+    /ranks/...            the copies of the ranks' own state, in :mod:`.rank_store`
 """
 
 from __future__ import annotations
@@ -24,7 +25,14 @@ from typing import Any
 
 from shoal.distributed.base import Tree
 from shoal.distributed.control.connection import request
-from shoal.distributed.control.http import HttpError, HttpRequest, HttpServer, json_routes, listen
+from shoal.distributed.control.http import (
+    HttpError,
+    HttpRequest,
+    HttpServer,
+    Route,
+    json_routes,
+    listen,
+)
 from shoal.distributed.elastic import threads
 from shoal.distributed.elastic.store import StoreRoutes
 from shoal.distributed.transfer.client import FetchedSnapshot, fetch, relay
@@ -58,7 +66,13 @@ class _Exchange:
 class StateServer:
     """Serves a worker's status and one state snapshot at a time."""
 
-    def __init__(self, host: str, token: str, idle_seconds: float):
+    def __init__(
+        self,
+        host: str,
+        token: str,
+        idle_seconds: float,
+        other_routes: Mapping[str, Route] | None = None,
+    ):
         self._host, self.token = host, token
         self.idle_seconds = idle_seconds
         self._changed = threading.Condition()
@@ -77,6 +91,7 @@ class StateServer:
             "GET /opening/": self._get_first_reduction,
             "GET /reach/": self._get_reach,
             **json_routes(StoreRoutes()),
+            **(other_routes or {}),
         }
         self._server = HttpServer(listen(host), token, routes, name="shoal-state")
         self.port = self._server.port

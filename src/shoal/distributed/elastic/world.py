@@ -60,6 +60,7 @@ class ElasticWorld:
     Attributes:
         advertise: The address at which peers reach this worker.
         secret: The token that authenticates peers.
+        rank_store: Keeps the copies of the ranks' own state.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class ElasticWorld:
         self._rendezvous = Rendezvous(
             link, timing, device, min_workers, lambda: self.wants_to_leave
         )
+        self.rank_store = self._rendezvous.rank_store
         self._guard = EvaluationGuard(link.name, self._rendezvous.server)
         self._monitor = PeerMonitor(link.token, timing, self._on_silent_peer)
         self._protocol = ReconfigurationProtocol(link.name, self._rendezvous)

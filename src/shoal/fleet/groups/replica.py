@@ -9,6 +9,7 @@ from typing import Any
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import GroupSegment
 from shoal.distributed.base import Tree
+from shoal.fleet.rank_state import RANKS
 from shoal.fleet.replica import Replica
 
 GROUP_STATE = "shoal.groups"
@@ -79,6 +80,8 @@ class GroupReplica(Replica):
             "progress": progress,
             "evaluation": self.evaluation.state_dict(),
             "coming": "",
+            # Each group has ranks of its own.
+            "extra": {name: state for name, state in tree["extra"].items() if name != RANKS},
         }
         self._load({**tree, **own}, from_peer=True)
 

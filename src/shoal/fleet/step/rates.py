@@ -6,7 +6,7 @@ owns ``param_groups``, which holds the product only during ``optimizer.step()``.
 
 A joiner, a resumed run and a retried step repeat code whose effect is already in the state, such as a
 ``scheduler.step()`` before or after an epoch's batches. The rates are therefore *rewound* to their state
-inside the loop over the batches when such a worker gets there. :mod:`shoal.fleet.state.rollback` explains
+inside the loop over the batches when such a worker gets there. :mod:`shoal.fleet.rollback` explains
 how that relates to undoing the rest of the state.
 """
 

@@ -27,10 +27,11 @@ from dataclasses import replace
 from functools import partial
 
 from shoal.data.reading import InterleavedStep
-from shoal.distributed.base import Membership
+from shoal.distributed.base import Membership, Tree
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.checks import consistency
 from shoal.fleet.checks.replica_check import ReplicaCheck
+from shoal.fleet.rank_state import Place
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.step.checksum import checksums_agree, encode_checksum
@@ -99,9 +100,7 @@ class AllReduceStrategy(SyncStrategy):
                     replica.evaluation.add_round(messages)
                 else:
                     stale = [m.kind == MessageKind.STALE for m in messages]
-                    consistency.update_stale_workers(
-                        session, stale, replica.snapshot, replica.restore
-                    )
+                    consistency.update_stale_workers(session, stale, replica.snapshot, self._load)
                     if any(m.payload for m in messages):
                         self._check.compare([m.payload for m in messages])
                     self.progress.catch_up_due = False
@@ -110,6 +109,10 @@ class AllReduceStrategy(SyncStrategy):
             except ExchangeFailed:
                 flags = None
             session.end_collective(flags)
+
+    def _load(self, tree: dict[str, Tree]) -> None:
+        self.session.replica.restore(tree)
+        self.session.rank_state.follow_catch_up()
 
     def _begin_catch_up(self) -> None:
         self.session.begin("catch_up")
@@ -258,6 +261,7 @@ class AllReduceStrategy(SyncStrategy):
     def end_step(self, *, checkpoint: bool) -> None:
         self._catch_up()
         session = self.session
+        session.rank_state.publish(Place.STEP_END)
         if session.is_epoch_over and not session.is_alone:
             self._check.end_batches()
         if checkpoint and session.is_checkpoint_due:

@@ -41,6 +41,7 @@ from shoal.distributed.control.failover import check_supervisor
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
 from shoal.fleet.checks import consistency
+from shoal.fleet.rank_state import Place
 from shoal.fleet.rounds.accounts import SampleAccounts
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_round, log_totals
@@ -283,6 +284,7 @@ class PeriodicStrategy(SyncStrategy):
 
     def end_step(self, *, checkpoint: bool) -> None:
         self._catch_up()
+        self.session.rank_state.publish(Place.STEP_END)
         is_due = self._checkpoint_due
         self._checkpoint_due = False
         if is_due and checkpoint:

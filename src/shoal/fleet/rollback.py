@@ -235,6 +235,15 @@ class Rollback:
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)
 
+    def copy_before_updates(self) -> None:
+        """As :meth:`copy_all`, before every step of a script that makes its own updates.
+
+        To be fast enough for that, the copy stays on the device and runs no checkpoint hooks.
+        """
+        parts = [part for part in self._replica.parts if part.is_undone and not part.runs_hooks]
+        state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
+        self._whole = self._progress.step, copy_to_host(state, copy=Tensor.clone)
+
     def undo_repeat(self) -> None:
         """Restore the copy of :meth:`copy_all`, unless a step has been committed since."""
         whole = self._whole if self.is_pending else None

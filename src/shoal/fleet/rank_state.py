@@ -1,0 +1,341 @@
+"""State that belongs to a rank: a best score on rank 0, a generator, a position in a shard.
+
+Invariant: the worker that has rank r holds rank r's state. Whenever its rank changes, or it is new, it loads
+the last record that any worker published under that rank. So:
+
+- A replacement gets its predecessor's state.
+- After a shrink, the workers that move down take over the lower ranks' states. Rank 0's always lives on. The
+  states of the ranks that no longer exist are kept unchanged, also in checkpoints, until the fleet grows.
+- A rank that has never existed starts with the values of the script's set-up.
+- A resume at another size is a shrink or a growth.
+
+If a worker dies, its keeper has the record of its last step boundary, and what it did after that is lost. If
+the run has committed a step or ended an epoch since, that causes a warning. See
+:mod:`shoal.distributed.rank_store`.
+
+A framework's state and carried variables do not say which of their values belong to a rank. Such a part is
+shared, and also published here. Records from the same place in the run are compared, and a key in which any
+two ranks have differed belongs to the rank from then on.
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import logging
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from itertools import groupby
+from typing import Any
+
+import torch
+
+from shoal._support.trees import read_bytes
+from shoal.distributed.base import Membership, World
+from shoal.distributed.rank_store import RankRecord, RankStore, Stamp, take_records
+from shoal.distributed.transfer.serialization import (
+    allocate_tensors,
+    flatten_state,
+    unflatten_state,
+)
+from shoal.fleet.replica import Replica
+from shoal.fleet.rollback import Rollback
+from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
+
+_log = logging.getLogger(__name__)
+
+RANKS = "shoal.ranks"
+"""The name of the part that holds every rank's last known state."""
+# A peer may wait outside shoal, for example for the checkpoint's file. It then adds an older record.
+_CHECKPOINT_PATIENCE_SECONDS = 30.0
+
+
+class Place(enum.IntEnum):
+    """Where a worker is between two commits, in the order of the script."""
+
+    IN_STEP = 0
+    STEP_END = 1
+    AFTER_BATCHES = 2
+    COLLECTIVE = 3
+
+
+def _encode(state: Any) -> bytes:
+    """Serialize without the block checksums of a transfer, which cost more than a small state."""
+    skeleton, tensors = flatten_state(state)
+    return b"".join([json.dumps(skeleton).encode(), b"\n", *map(read_bytes, tensors.values())])
+
+
+def _decode(data: bytes) -> Any:
+    start = data.index(b"\n") + 1
+    skeleton = json.loads(data[:start])
+    tensors = allocate_tensors(skeleton)
+    for tensor in tensors.values():
+        read_bytes(tensor)[:] = data[start : start + tensor.nbytes]
+        start += tensor.nbytes
+    return unflatten_state(skeleton, tensors)
+
+
+class RankTable:
+    """The last known record of every rank. It is a shared part, so checkpoints and joiners get it.
+
+    Attributes:
+        differing: by part, the keys in which ranks have differed.
+    """
+
+    def __init__(self) -> None:
+        self.records: dict[int, RankRecord] = {}
+        self.differing: dict[str, set[str]] = {}
+
+    def update(self, records: Iterable[RankRecord], wanted: Stamp | None = None) -> None:
+        """Take each rank's first record from ``wanted`` on, or else its latest."""
+        candidates = [*self.records.values(), *(record for record in records if record.declared)]
+        candidates.sort(key=lambda record: (record.rank, record.stamp))
+        for rank, group in groupby(candidates, key=lambda record: record.rank):
+            history = list(group)
+            later = [record for record in history if wanted is not None and record.stamp >= wanted]
+            if later:
+                history = [record for record in later if record.stamp == later[0].stamp]
+            self.records[rank] = history[-1]
+
+    def compare(self, records: Iterable[RankRecord]) -> None:
+        """Note the keys that differ between ranks at one place."""
+        places: dict[str, dict[int, bytes]] = {}
+        for record in records:
+            if record.comparable_as:
+                places.setdefault(record.comparable_as, {})[record.rank] = record.compared
+        for by_rank in places.values():
+            versions = set(by_rank.values())
+            if len(versions) > 1:
+                self._compare_states([_decode(version) for version in versions])
+
+    def _compare_states(self, states: list[dict[str, dict[str, Any]]]) -> None:
+        for name in {name for state in states for name in state}:
+            parts = [state.get(name, {}) for state in states]
+            for key in {key for part in parts for key in part}:
+                if len({_encode(part[key]) if key in part else b"" for part in parts}) > 1:
+                    self.differing.setdefault(name, set()).add(key)
+
+    def read(self, record: RankRecord) -> dict[str, Any]:
+        """Return the states in a record that belong to its rank, by part."""
+        states = _decode(record.declared)
+        for name, values in _decode(record.compared).items():
+            own = {key: v for key, v in values.items() if key in self.differing.get(name, ())}
+            if own:
+                states[name] = own
+        return states
+
+    def state_dict(self) -> dict[str, Any]:
+        data = bytearray().join(record.encode() for _, record in sorted(self.records.items()))
+        return {
+            "records": torch.frombuffer(data, dtype=torch.uint8) if data else None,
+            "differing": {name: sorted(keys) for name, keys in sorted(self.differing.items())},
+        }
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        if state_dict["records"] is not None:
+            self.update(take_records(bytearray(read_bytes(state_dict["records"]))))
+        for name, keys in state_dict["differing"].items():
+            self.differing.setdefault(name, set()).update(keys)
+
+
+class RankState:
+    """One worker's end of the protocol. It does nothing until some worker has a part of its rank.
+
+    Args:
+        is_in_lockstep: whether all workers take every step together. If not, nothing waits for a peer to
+            reach a place, and values cannot be compared.
+    """
+
+    def __init__(
+        self, replica: Replica, rollback: Rollback, world: World, *, is_in_lockstep: bool
+    ) -> None:
+        self._replica = replica
+        self._progress = replica.progress
+        self._rollback = rollback
+        self._world = world
+        self._is_in_lockstep = is_in_lockstep
+        self._table = RankTable()
+        self._local_store = RankStore()
+        self._membership: Membership | None = None
+        self._collected_token: str | None = None
+        self._own_parts: list[Part] = []
+        # The rank whose state the parts hold, and those of its states that have no part here yet.
+        self._held_rank: int | None = None
+        self._unclaimed: dict[str, Any] = {}
+        self._last: RankRecord | None = None
+        self._last_kind = ""
+        self._is_unchanged = False
+        self._has_handed_over = False
+        replica.parts.on_added.append(self._add_part)
+
+    @property
+    def _store(self) -> RankStore:
+        """A world may create its store when it connects, and a custom one has none."""
+        return getattr(self._world, "rank_store", None) or self._local_store
+
+    @property
+    def _is_in_use(self) -> bool:
+        parts = self._replica.parts
+        is_known = RANKS in parts or RANKS in parts.unclaimed
+        return bool(self._own_parts) or is_known or self._store.is_in_use
+
+    def _add_part(self, part: Part) -> None:
+        is_comparable = self._is_in_lockstep and part.ownership is Ownership.RANK_IF_DIFFERENT
+        if is_comparable or part.ownership is Ownership.RANK:
+            self._own_parts.append(part)
+        if part.name in self._unclaimed:
+            part.load(self._unclaimed.pop(part.name))
+
+    def _stamp(self, place: Place) -> Stamp:
+        return Stamp(self._progress.commits, self._replica.executor.progress.step, place)
+
+    # Publishing
+
+    def note_script_runs(self) -> None:
+        """Note that the parts may change from now on."""
+        self._is_unchanged = False
+
+    def publish(self, place: Place, kind: str = "") -> None:
+        """Send this rank's state to its keeper, unless the code that has run will be undone."""
+        stamp = self._stamp(place)
+        can_publish = self._replica.is_training and not self._rollback.is_pending
+        if can_publish and self._membership is not None and (self._own_parts or self._unclaimed):
+            self._take_rank()
+            # A step begins right after the last one has ended.
+            if not (self._is_unchanged and kind == "train"):
+                self._last = self._make_record(stamp, kind)
+                self._last_kind = kind
+                self._store.publish(self._last)
+                self._is_unchanged = place is Place.STEP_END
+                self._has_handed_over = False
+        self._store.set_reached(stamp)
+
+    def _make_record(self, stamp: Stamp, kind: str) -> RankRecord:
+        assert self._held_rank is not None
+        declared = save_parts(p for p in self._own_parts if p.ownership is Ownership.RANK)
+        compared = save_parts(p for p in self._own_parts if p.ownership is not Ownership.RANK)
+        last, progress = self._last, self._progress
+        is_first_here = last is None or last.stamp < stamp or self._last_kind not in (kind, "")
+        # While a catch-up is due, some workers have not run the loop body.
+        is_comparable = is_first_here and not progress.catch_up_due
+        place = *stamp, kind, progress.completed_epochs, self._replica.begun_epoch
+        return RankRecord(
+            rank=self._held_rank,
+            stamp=stamp,
+            completed_epochs=progress.completed_epochs,
+            comparable_as="/".join(map(str, place)) if is_comparable else "",
+            declared=_encode(self._unclaimed | declared),
+            compared=_encode(compared),
+        )
+
+    def begin_collective(self, kind: str) -> None:
+        """Publish, and tell the peers that nothing more comes before :meth:`follow`."""
+        self.publish(Place.COLLECTIVE, kind)
+        self._store.set_reached(None)
+
+    def hand_over(self, *, has_survivors: bool) -> None:
+        """Give the last record to the peers that need it, before this worker ends its loop or leaves."""
+        if self._last is not None and not self._has_handed_over:
+            self._has_handed_over = True
+            self._store.hand_over(to_all=has_survivors)
+        self._store.set_reached(None)
+
+    # Collecting
+
+    def follow(self, membership: Membership, *, is_loaded: bool) -> None:
+        """Take the state of this worker's rank in a collective's membership.
+
+        Args:
+            is_loaded: whether a peer's or a checkpoint's state has just replaced the shared parts.
+        """
+        self._membership = membership
+        stamp = self._stamp(Place.COLLECTIVE)
+        self._store.set_reached(stamp)
+        if not self._is_in_use:
+            return
+        if self._collected_token != membership.token:
+            self._collected_token = membership.token
+            # The last holder of this rank may still be in code that precedes this collective.
+            records = self._collect(stamp, math.inf)
+            if self._is_in_lockstep:
+                self._store.discard_after(stamp.commits)
+                records = [record for record in records if record.stamp.commits <= stamp.commits]
+            self._table.update(records)
+        if is_loaded:
+            self._restore_own_values()
+        if not self._rollback.is_pending:  # Otherwise that would bring back the old rank's state.
+            self._take_rank()
+
+    def follow_catch_up(self) -> None:
+        """Keep this rank's own values after an idle worker has loaded a peer's shared parts."""
+        if any(part.ownership is Ownership.RANK_IF_DIFFERENT for part in self._own_parts):
+            self._collect(None, 0.0)
+            self._restore_own_values()
+
+    def collect_for_checkpoint(self) -> None:
+        """Bring the table up to the place of this worker's last :meth:`publish`."""
+        if self._is_in_use or self._store.check_use():
+            wanted = self._store.reached or self._stamp(Place.COLLECTIVE)
+            records = self._collect(wanted, _CHECKPOINT_PATIENCE_SECONDS)
+            self._table.update(records, wanted if self._is_in_lockstep else None)
+
+    def _collect(self, stamp: Stamp | None, patience_seconds: float) -> list[RankRecord]:
+        if RANKS not in self._replica.parts:
+            self._replica.parts.add(
+                Part.from_object(RANKS, self._table, origin=Origin.PROTOCOL, is_undone=False)
+            )
+            self._warn_about_custom_world()
+        records = self._store.collect(stamp if self._is_in_lockstep else None, patience_seconds)
+        self._table.compare(records)
+        return records
+
+    def _warn_about_custom_world(self) -> None:
+        membership = self._membership
+        has_peers = membership is not None and membership.workers > len(membership.ranks)
+        names = [part.name for part in self._own_parts if part.ownership is Ownership.RANK]
+        if names and has_peers and self._store is self._local_store:
+            _log.warning(
+                "%s has no rank_store, so only the checkpoint's writer keeps its own value of %s.",
+                type(self._world).__name__,
+                ", ".join(map(repr, names)),
+            )
+
+    # Loading
+
+    def _take_rank(self) -> None:
+        assert self._membership is not None
+        rank = self._membership.ranks[0]
+        if rank == self._held_rank:
+            return
+        self._held_rank = rank
+        self._is_unchanged = False
+        record = self._table.records.get(rank)
+        self._last = record and replace(record, comparable_as="")
+        self._unclaimed = {} if record is None else self._table.read(record)
+        if record is not None and self._unclaimed:
+            self._warn_if_old(record)
+        for part in self._replica.parts:
+            if part.name in self._unclaimed:
+                part.load(self._unclaimed.pop(part.name))
+
+    def _restore_own_values(self) -> None:
+        states = {} if self._last is None else self._table.read(self._last)
+        for part in self._own_parts:
+            if part.ownership is Ownership.RANK_IF_DIFFERENT and part.name in states:
+                part.load(states[part.name])
+
+    def _warn_if_old(self, record: RankRecord) -> None:
+        progress = self._progress
+        if record.stamp.step < progress.step and self._is_in_lockstep:
+            age = f"is from step {record.stamp.step}, and the run is at step {progress.step}"
+        elif record.completed_epochs < progress.completed_epochs:
+            age = f"is from before the end of epoch {record.completed_epochs}'s loop body"
+        else:
+            return
+        _log.warning(
+            "The last copy of rank %d's own state (%s) %s. This worker continues from that copy.",
+            record.rank,
+            ", ".join(sorted(self._unclaimed)),
+            age,
+        )
