@@ -112,7 +112,7 @@ def carried():
             fleet.backward(model(batch)["loss"] * weight * min(1, (global_step + 1) / 8))
             fleet.step()
             global_step += 1
-            in_epoch += 1
+            in_epoch += 1  # noqa: SIM113
             damping *= 0.99
             curriculum.advance()
             ema.weight.lerp_(model.layers[2].weight.detach(), 0.05)
