@@ -126,7 +126,7 @@ def test_a_sum_over_a_resumed_epoch_warns(tmp_path, caplog):
     assert caplog.text.count("or was resumed") == 1
 
 
-def test_a_sum_in_a_validation_function_is_not_taken_for_a_training_total(caplog):
+def test_a_function_that_calls_eval_does_not_silence_the_warning_about_totals(caplog):
     def validate(model, fleet):
         model.eval()
         return fleet.all_reduce(1)
@@ -140,8 +140,6 @@ def test_a_sum_in_a_validation_function_is_not_taken_for_a_training_total(caplog
                     fleet.backward(model(x).mean())
                     fleet.step()
                 validate(model, fleet)
-                assert "This epoch lost a worker" not in caplog.text
-                fleet.all_reduce(1)
 
     run_workers(2, worker, ThreadScript(kills={0: 1}))
     assert "This epoch lost a worker" in caplog.text

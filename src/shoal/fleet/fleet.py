@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import copy
 import logging
 import math
 import os
@@ -99,6 +100,7 @@ class Fleet:
         self._batch_index: int | None = None
         self._index_in_epoch = -1
         self._has_read_index = False
+        self._counter = BatchCounter()
         self._closed = False
         _OPEN_FLEETS.add(self)
         self._overrides = RunOverrides.from_environment()
@@ -231,10 +233,13 @@ class Fleet:
     def _epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
         if (variables := self._variables) is not None:
             variables.start(is_epoch_loop=True)
+        self._counter.begin_loop()
         with closing(self._loop.epochs(total, has_body=has_body)) as epochs:
             for epoch in epochs:
                 if variables is not None:
                     variables.begin_epoch()
+                if has_body:
+                    self._counter.begin_epoch(self._progress.step)
                 yield epoch
         if variables is not None:
             variables.report()
@@ -272,15 +277,16 @@ class Fleet:
         """Yield this worker's micro-batches of the current epoch, on the fleet's device.
 
         Together the workers train each sample once per epoch, in an order that depends only on the seed
-        and the epoch. Call :meth:`backward` and :meth:`step` for every batch, or keep a plain loop, whose
-        ``enumerate`` then follows ``index``. ``break`` makes this worker
-        leave the run; :meth:`stop` ends the run. The arguments are those of :meth:`source`.
+        and the epoch. Call :meth:`backward` and :meth:`step` for every batch, or keep a plain loop.
+        ``break`` makes this worker leave the run; :meth:`stop` ends the run. The arguments are those of
+        :meth:`source`.
 
         ``len()`` of the result is what ``len(loader)`` is under DDP: the batches per worker in a whole
         epoch, rounded up, for the present workers. After a join or a resume, fewer may be left.
         After :func:`shoal.init_process_group`, a ``DistributedSampler``'s own number of ranks counts instead.
         Its ``index`` is what ``enumerate(loader)`` gives under DDP: it continues after a join or resume,
         and repeats when a step is retried. Under a sync rule without groups it counts this loop's batches.
+        An ``enumerate`` over the result is corrected to follow ``index``, or else a warning says so.
         Other attributes, such as ``dataset``, are the loader's.
 
         Under all-reduce without groups, faster workers take more of a step's micro-batches. Shares stay
@@ -301,7 +307,7 @@ class Fleet:
         source = self.source(dataset, local_batch=local_batch, micro_batch=micro_batch, **options)
         source.require_whole_steps()
         return EpochBatches(
-            self._batches(source, BatchCounter(), _find_call()),
+            self._batches(source, _find_call()),
             dataset,
             count=lambda: source.count_batches(self._count_expected_workers(source)),
             index=self._read_index,
@@ -312,12 +318,7 @@ class Fleet:
         return self._index_in_epoch
 
     def _batches(
-        self,
-        source: BatchSource,
-        counter: BatchCounter,
-        call: tuple[CodeType, int],
-        *,
-        spans_epochs: bool = False,
+        self, source: BatchSource, call: tuple[CodeType, int], *, spans_epochs: bool = False
     ) -> Generator[Any]:
         if self._batch_index is not None:
             raise UsageError(
@@ -327,18 +328,17 @@ class Fleet:
         plain = self._plain
         balancer = self._strategy.balancer
         self._index_in_epoch = -1
+        if not spans_epochs:
+            self._counter.begin_batches(spans_epochs=False)
         try:
             while (step := self.begin_step(source)) is not None:
                 first = self._count_earlier_batches(source, step.plan.membership.workers)
                 steps = self._progress.step - self._progress.epoch_start_step
-                earlier = self._progress.step + plain.counts.extra_batches
                 for index, batch in enumerate(step.micro_batches):
                     self._batch_index = index
                     is_one_batch = plain.is_active and not plain.is_manual
                     self._index_in_epoch = steps if is_one_batch else first + index
-                    in_run = earlier + (0 if is_one_batch else index)
-                    number = in_run if spans_epochs else self._index_in_epoch
-                    if not counter.count(number if plain.is_active else None):
+                    if not self._count_batch(step, index):
                         is_carried = self._variables and self._variables.carries_counter
                         plain.is_count_lost = not (self._has_read_index or is_carried)
                     plain.begin_batch(self._index_in_epoch)
@@ -370,6 +370,26 @@ class Fleet:
                     plain.end_step()
                 self._loop.break_epoch()
             raise
+
+    def _count_batch(self, step: TrainingStep, index: int) -> bool:
+        """Tell the counter what is known about the number of a step's micro-batch ``index``."""
+        plain = self._plain
+        progress = self._progress
+        if self._session.steps_alone:  # No step is retried, and only sync points count them.
+            in_epoch = None if progress.offset else 0
+            return self._counter.count_locally(progress.step, in_epoch=in_epoch)
+        in_run = None
+        if plain.is_active:
+            in_run = progress.step + plain.counts.extra_batches + (index if plain.is_manual else 0)
+        elif plain.batches_per_step == max(step.plan.all_shares) == 1:
+            in_run = progress.step
+        return self._counter.count(
+            progress.step,
+            index,
+            in_epoch=self._index_in_epoch,
+            in_run=in_run,
+            is_plain=plain.is_active,
+        )
 
     def _count_expected_workers(self, source: BatchSource) -> int:
         """Workers read ``len()`` at different times, and may compute a schedule from it."""
@@ -415,10 +435,10 @@ class Fleet:
         return self._steps(source, _find_call())
 
     def _steps(self, source: BatchSource, call: tuple[CodeType, int]) -> Iterator[Any]:
-        counter = BatchCounter()
+        self._counter.begin_batches(spans_epochs=True)
         with closing(self._epochs(math.inf, has_body=False)) as epochs:
             for _ in epochs:
-                yield from self._batches(source, counter, call, spans_epochs=True)
+                yield from self._batches(source, call, spans_epochs=True)
 
     def backward(
         self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"
@@ -720,11 +740,13 @@ class Fleet:
         """Record the primary's ``values`` at :attr:`step_count`, in ``log_with``'s trackers and on disk.
 
         Any worker may call it at any time; values are not averaged over workers. The run directory gets
-        them in ``logged/WORKER.jsonl``.
+        them in ``logged/WORKER.jsonl``. Values from a step's loop body are written once that step is
+        committed, so a retried step is logged once.
 
-        A tracker's run continues across a new primary and a resume. Of a repeated step, TensorBoard keeps
-        the new value, and the others keep both. TensorBoard writes to ``RUN/tensorboard``. MLflow uses its
-        tracking URI or ``RUN/mlflow.db``, and the experiment ``$MLFLOW_EXPERIMENT_NAME`` or ``shoal``.
+        A tracker's run continues across a new primary and a resume. Of a step that a resume repeats,
+        TensorBoard keeps the new value, and the others keep both. TensorBoard writes to ``RUN/tensorboard``.
+        MLflow uses its tracking URI or ``RUN/mlflow.db``, and the experiment ``$MLFLOW_EXPERIMENT_NAME`` or
+        ``shoal``.
         Local files on several machines need a shared run directory. shoal does not change the libraries'
         telemetry settings.
 
@@ -734,11 +756,18 @@ class Fleet:
         if self._closed:
             raise UsageError("fleet.log() was called on a closed fleet. Log before closing it.")
         scalars = to_scalars(values)
-        if self.is_primary:
-            self._session.recorder.record_values(scalars, self._progress)
-            self._trackers.write(scalars, self.step_count)
-        else:
+        if not self.is_primary:
             self._trackers.close()  # this worker may have been the primary
+            return
+        step = self._loop.step
+        is_open = step is not None and step.state is not StepState.ENDED
+        progress = copy.copy(self._progress) if is_open else self._progress
+
+        def write() -> None:
+            self._session.recorder.record_values(scalars, progress)
+            self._trackers.write(scalars, progress.step)
+
+        self._loop.run_once_per_step(write)
 
     def gather(self, value: Any) -> list[Any]:
         """Return every worker's ``value``, in rank order, with tensors on the CPU.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -162,7 +162,11 @@ class TrainingLoop:
         self._rollback = self.session.rollback
         self._has_body = False
         self._is_checked = False
+        # What waits for a step's commit, and the number of that step.
+        self._held: list[Callable[[], None]] = []
+        self._held_step = 0
         self.session.on_step.append(self._check_storable)
+        self.session.on_step.append(lambda _: self._run_held())
         self.session.on_state_loaded.append(self._prepare_to_undo_if_behind)
         self.restarts = 0
         self.wants_checkpoint = False
@@ -250,6 +254,26 @@ class TrainingLoop:
         if self.step is not None and self.step.state is StepState.ENDED:
             self._rollback.copy_all()
 
+    def run_once_per_step(self, action: Callable[[], None]) -> None:
+        """Run ``action`` now, or at the commit of the script's step. It is dropped if that is retried."""
+        if self.step is None or self.step.is_committed:
+            action()
+        else:
+            self._held.append(action)
+
+    def _run_held(self) -> None:
+        held = self._held
+        self._held = []
+        for action in held:
+            action()
+
+    def _settle_held(self) -> None:
+        """Before a new step, drop what a failed one has left, unless the peers have committed it."""
+        if self.session.progress.step > self._held_step:
+            self._run_held()
+        self._held = []
+        self._held_step = self.session.progress.step
+
     def restart(self) -> bool:
         """Prepare a new loop after Ctrl-C, an error or ``break``, and return whether there was one.
 
@@ -326,6 +350,7 @@ class TrainingLoop:
         if not self._in_epoch and not self._start_epoch(source):
             return None
         while (plan := strategy.next_step()) is not None:
+            self._settle_held()
             session.epochs.follow_cursor()
             self._generators.follow(session.epochs.current)
             self._update_rates(plan.global_batch)
@@ -364,6 +389,7 @@ class TrainingLoop:
         session = self.session
         progress = session.progress
         self._in_epoch = False
+        self._settle_held()
         session.epochs.follow_cursor()
         self._update_rates()
         if session.checkpoints is not None:
@@ -437,6 +463,8 @@ class TrainingLoop:
             else:
                 session.disconnect()
         self._forget_epoch()
+        if step is not None and step.state is not StepState.ENDED:
+            self._run_held()  # This worker will not repeat the step.
         if step is None or session.in_collective or session.has_left or session.pending_error:
             return
         with self._logging_errors():
@@ -506,6 +534,8 @@ class TrainingLoop:
     def close(self, *, failed: bool) -> None:
         """Keep the results of a run that ended by ``break``, unless the script ``failed``."""
         session = self.session
+        if self.step is not None:
+            self._run_held()
         if not (failed or session.in_collective or session.pending_error):
             with self._logging_errors():
                 self.break_epoch()

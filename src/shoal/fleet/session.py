@@ -395,24 +395,17 @@ class WorkerSession:
     def warn_if_epoch_is_partial(self, call: str) -> None:
         """Warn, once per line, about a sum or gather after an epoch whose totals may be gone."""
         lines = self._partial_epoch_lines
-        if lines is None or self.in_step or self._is_validating:
+        if lines is None or self.in_step:
             return
         if (line := find_caller()) not in lines:
             lines.add(line)
             _log.warning(
                 "This epoch lost a worker or was resumed. If %s at %s combines totals of its training "
-                "steps, the result lacks the samples of the workers that are gone.",
+                "steps, the result lacks the samples of the workers that are gone. Totals of a "
+                "validation are not affected.",
                 call,
                 line,
             )
-
-    @property
-    def _is_validating(self) -> bool:
-        """Whether the model is in evaluation mode, inside a function that sets that and does not train."""
-        scopes = self.executor.rates.script.list_scopes()
-        words = {"eval", "train", "backward", "epochs", "batches"}
-        uses = (words & {*scope.function.co_names} for scope in scopes if scope.function)
-        return not self.executor.model.training and {"eval"} in uses
 
     def start_batches(self) -> None:
         """Note that this worker has joined an epoch's steps."""

@@ -49,6 +49,7 @@ class TrainingStep:
         self._fetched = 0
         self.backward_calls = 0
         self.state = StepState.ACCUMULATING
+        self.is_committed = False
 
     def __len__(self) -> int:
         return len(self._plan.micro_batches)
@@ -166,12 +167,12 @@ class TrainingStep:
                 f"Call commit() once, after backward() for each of the step's {len(self)} micro-batches."
             )
         self.state = StepState.ENDED
-        is_committed = self._strategy.commit_step()
-        if is_committed:
+        self.is_committed = self._strategy.commit_step()
+        if self.is_committed:
             self._session.rollback.commit_step()
         else:
             self._session.rollback.fail_step()
-        return is_committed
+        return self.is_committed
 
     def abort(self) -> None:
         """Discard the step, on all workers that share it. Its samples are drawn again.
