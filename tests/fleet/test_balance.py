@@ -36,6 +36,7 @@ class Worker:
         self.model = classifier(norm=True, dropout=0.2)
         self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=0.9)
         self.fleet = shoal.init(self.model, self.optimizer, world=world, seed=0, **options)
+        self.fleet.ignore_state("Worker.now", "worker.counts")
         self.seconds = seconds
         self.counts = Counter()
 
@@ -78,7 +79,13 @@ def make_counter():
     return lambda: state.update(calls=state["calls"] + 1)
 
 
+def make_tensor_counter():
+    calls = torch.zeros(())
+    return lambda: calls.add_(1)
+
+
 HIDDEN_STATE = {
+    "tensor": make_tensor_counter,
     "global in a function": lambda: count_globally,
     "closure": make_decay,
     "object": lambda: Annealer().cool,
@@ -155,6 +162,7 @@ class TestRuns:
     def test_the_faster_worker_takes_more_and_the_result_is_the_same(self, deterministic, caplog):
         def loop(worker):
             total = 0.0
+            worker.fleet.ignore_state("total")
             for _ in worker.fleet.epochs(2):
                 for batch in worker.fleet.batches(classes(104), local_batch=8, micro_batch=4):
                     total += len(batch[0])
@@ -217,16 +225,17 @@ class TestRuns:
         [
             ("enumerate", "may count its batches"),
             ("generator", "may count its batches"),
-            ("counter", "passes `number` from"),
-            ("dotted counter", "passes `state.number` from"),
-            ("iterator", "passes `unlabeled` from"),
+            ("counter", "changes `number`. If training does not depend on that, add fleet.ignore"),
+            ("dotted counter", "changes `state.number`"),
+            ("iterator", "changes `unlabeled`"),
             ("scheduler", "each micro-batch changes"),
             ("buffer", "each micro-batch changes"),
             ("attribute", "each micro-batch changes"),
             ("global in a function", "each micro-batch changes `CALLS`"),
-            ("closure", "each micro-batch changes `weight`"),
-            ("object", "each micro-batch changes `temperature`"),
-            ("dict", "each micro-batch changes `calls`"),
+            ("closure", "each micro-batch changes `advance.weight`"),
+            ("object", "each micro-batch changes `advance.__self__.temperature`"),
+            ("dict", "each micro-batch changes `advance.state`"),
+            ("tensor", "each micro-batch changes `advance.calls`"),
             ("sampler", "its own data"),
             ("shard", "its own data"),
             ("sync", "may communicate"),

@@ -469,7 +469,7 @@ def ddp_script(tmp_path_factory):
 )
 def test_a_ddp_script_equals_ddp_when_rank_zero_is_killed(tmp_path, ddp_script, fault, optimizer):
     code, log = launch(tmp_path, "--workers", "2:2", ddp_script, tmp_path / optimizer, fault)
-    assert code == 0 and "script's variable" not in log, log
+    assert code == 0 and "Training changes" not in log, log
     assert "w2" in log, log
     expected = torch.load(ddp_script.parent / f"{optimizer}.pt")
     torch.testing.assert_close(torch.load(tmp_path / f"{optimizer}.pt"), expected)

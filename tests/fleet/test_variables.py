@@ -1,11 +1,16 @@
 """The script's own variables: each is carried or reported, and ordinary ones cause no warning."""
 
 import argparse
+import collections
 import copy
+import dataclasses
 import gc
+import itertools
 import logging
 import math
+import random
 import re
+import sys
 import time
 import types
 import weakref
@@ -16,9 +21,10 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LambdaLR
 from torch.optim.swa_utils import AveragedModel
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
+from shoal.errors import UsageError
 from shoal.testing.threads import ThreadScript, run_workers
 
 X = torch.arange(8.0)[:, None] / 8
@@ -37,7 +43,17 @@ def warnings_of(caplog):
 
 
 def reported(caplog):
-    return sorted(re.findall(r"Training changes the script's variable '(.*?)'", caplog.text))
+    """Return the names in the messages, in their order."""
+    lists = re.findall(r"(?:Training|It also) changes (.*?)(?:, which|: probably)", caplog.text)
+    return [name for names in lists for name in names.split(", ")]
+
+
+def run_steps(fleet, model, after_step, steps=4, data=X):
+    with fleet:
+        for x in fleet.steps(data, local_batch=1, max_steps=steps):
+            fleet.backward(model(x[0] if isinstance(x, list | tuple) else x).square().mean())
+            if fleet.step():
+                after_step()
 
 
 class Meter:
@@ -96,20 +112,45 @@ def train_with_state(world=None, stop=None, **options):
     return [numbers, model.state_dict(), averaged.state_dict(), shadow, large, dict(best)]
 
 
-def test_each_variable_is_reported_once_with_the_line_to_add(tmp_path, caplog):
+def test_one_ranked_message_names_the_variables_and_a_later_one_only_new_names(tmp_path, caplog):
     train_with_state(run_dir=tmp_path)
-    names = ["arguments.seen", "averaged", "best", "large", "noise", "shadow", "updates"]
-    assert [name for name in reported(caplog) if "stopper" not in name] == names
-    assert len(reported(caplog)) == len(names) + 1
-    assert 'add `fleet.register("averaged", averaged)`' in caplog.text
-    assert 'add `updates = fleet.register("updates", updates)`' in caplog.text
+    first, later = warnings_of(caplog)
+    counters = ["updates", "arguments.seen", "stopper.calls"]
+    assert reported(caplog) == [
+        "averaged",
+        "large",
+        "shadow",
+        "noise",
+        *counters,
+        "stopper.best",
+        "best",
+    ]
+    assert '`fleet.register("averaged", averaged)`' in first
+    assert later.startswith("Training changes best, which")
 
 
-def test_two_workers_report_once_and_a_run_without_joins_or_checkpoints_never(caplog):
+def test_a_run_without_joins_or_checkpoints_is_not_reported(caplog):
     train_with_state()
     assert not warnings_of(caplog)
-    run_workers(2, train_with_state)
-    assert reported(caplog).count("updates") == 1
+
+
+def test_strict_mode_stops_with_the_message_and_ignore_prints_nothing(tmp_path, caplog):
+    with pytest.raises(UsageError, match="Training changes averaged, large"):
+        train_with_state(unregistered_state="error")
+    train_with_state(run_dir=tmp_path, unregistered_state="ignore")
+    assert not warnings_of(caplog)
+    with pytest.raises(UsageError, match=r"unregistered_state must be .* got 'strict'"):
+        start(unregistered_state="strict")
+
+
+def test_what_only_another_rank_changes_is_reported(caplog):
+    def worker(world):
+        model, _, fleet = start(world=world)
+        stopper = Stopper()
+        run_steps(fleet, model, lambda: fleet.rank == 1 and stopper.should_stop(math.inf))
+
+    run_workers(2, worker)
+    assert reported(caplog) == ["stopper.calls"]
 
 
 def test_the_option_carries_them_through_a_resume_and_lists_them(tmp_path, caplog):
@@ -132,20 +173,39 @@ def test_the_option_carries_them_to_a_joiner(script, caplog):
     assert "differs" not in caplog.text
 
 
-def test_a_variable_that_differs_between_workers_is_not_carried(caplog):
+def test_a_large_variable_that_differs_between_workers_is_named(caplog):
     def worker(world):
         model, _, fleet = start(world=world, carry_variables=True)
-        seen = []
-        with fleet:
-            for x in fleet.steps(X, local_batch=1, max_steps=4, shuffle=False):
-                fleet.backward(model(x).mean())
-                if fleet.step():
-                    seen.append(x.item())
-        return seen
+        small, large = torch.zeros(8), torch.zeros(200, 200)
+        run_steps(fleet, model, lambda: (small.add_(fleet.rank + 1), large.add_(fleet.rank + 1)))
 
-    results = run_workers(3, worker, ThreadScript(joins={2: 3}))
-    assert results[2] == []
-    assert caplog.text.count("variable 'seen' differs between workers") == 1
+    run_workers(2, worker)
+    assert "fleet.register('large', large, per_rank=True)" in caplog.text
+    assert "small differs" not in caplog.text
+
+
+def test_each_rank_resumes_with_its_own_small_variables(tmp_path):
+    def train(world, stop, **options):
+        model, _, fleet = start(world=world, carry_variables=True, **options)
+        noise = random.Random(world.number)
+        best = 0.0
+        draws = []
+        with fleet:
+            for epoch in fleet.epochs(4):
+                for x in fleet.batches(X[:4], local_batch=1):
+                    fleet.backward(model(x).mean())
+                    if fleet.step():
+                        draws.append(noise.random())
+                    if fleet.step_count == stop:
+                        fleet.stop()
+                if fleet.rank == 0 and epoch == 1:
+                    best = 0.9
+        return best, draws
+
+    run_workers(2, lambda world: train(world, 5, run_dir=tmp_path))
+    resumed = run_workers(2, lambda world: train(world, 0, run_dir=tmp_path, resume=True))
+    assert resumed == run_workers(2, lambda world: train(world, 0))
+    assert [best for best, _ in resumed] == [0.9, 0.0]
 
 
 def test_a_global_that_a_function_changes_is_reported(tmp_path, caplog, monkeypatch):
@@ -169,7 +229,6 @@ def test_a_registered_value_that_is_assigned_anew_is_reported(tmp_path, caplog):
             if fleet.step():
                 average = average.lerp(model.weight.detach(), 0.5)
     assert reported(caplog) == ["average"]
-    assert "fleet.register" not in caplog.text
 
 
 class Trainer:
@@ -194,7 +253,8 @@ class Trainer:
 
 def test_the_attributes_of_a_trainer_class_are_variables(tmp_path, caplog):
     Trainer(tmp_path).fit()
-    assert reported(caplog) == ["self.steps"]
+    assert reported(caplog)[0] == "self.steps"
+    assert "self.loss: probably temporaries" in caplog.text
 
 
 def test_a_schedules_function_does_not_hide_its_trainer(tmp_path, caplog):
@@ -216,11 +276,12 @@ def test_a_flag_and_a_trackers_step_are_reported_and_locals_stay(tmp_path, caplo
             logged += 1
             if fleet.step_count % 2 == 0:
                 phase = 1
-    assert reported(caplog) == ["logged", "phase"]
+    assert sorted(reported(caplog)) == ["logged", "phase"]
     assert writer.lookup("model") is model
 
 
-def test_ordinary_variables_are_not_reported(tmp_path, caplog):
+@pytest.mark.parametrize("declares", [False, True])
+def test_meters_and_timers_come_last_and_can_be_declared(declares, tmp_path, caplog):
     tqdm = pytest.importorskip("tqdm").tqdm
     model, optimizer, fleet = start(run_dir=tmp_path)
     scheduler = LambdaLR(optimizer, lambda step: 1 / (1 + step))
@@ -234,6 +295,10 @@ def test_ordinary_variables_are_not_reported(tmp_path, caplog):
     running, total, elapsed, window = 0.0, 0.0, 0.0, 0.0
     x, loss, epoch = X[:1], None, -1
     last = time.perf_counter()
+    names = ["losses", "history", "meter", "step_time", "running", "total", "elapsed", "window"]
+    names += ["x", "loss", "epoch", "last"]
+    if declares:
+        fleet.ignore_state(*names)
     with fleet, tqdm(total=12) as bar, (tmp_path / "log").open("w") as file:
         for epoch in fleet.epochs(3):
             total = 0.0
@@ -264,7 +329,8 @@ def test_ordinary_variables_are_not_reported(tmp_path, caplog):
             mean = sum(losses) / len(losses)
             logger.info("mean %s", mean)
     print(losses[-1], history, weights)
-    assert not warnings_of(caplog)
+    assert {name.partition(".")[0] for name in reported(caplog)} == set(() if declares else names)
+    assert declares or re.search(r"It also changes .*losses.*last", warnings_of(caplog)[0])
 
 
 def test_objects_that_a_registered_object_declares_are_not_reported(tmp_path, caplog):
@@ -284,7 +350,7 @@ def test_objects_that_a_registered_object_declares_are_not_reported(tmp_path, ca
 
 def test_looking_keeps_no_tensor_alive(tmp_path):
     model, _, fleet = start(run_dir=tmp_path, carry_variables=True)
-    large = torch.zeros(100, 100)
+    large = torch.zeros(200, 200)
     with fleet:
         for x in fleet.steps(X, local_batch=2, max_steps=4):
             fleet.backward(model(x).mean())
@@ -338,7 +404,9 @@ def test_a_modules_attributes_survive_a_resume(kind, tmp_path, caplog):
 
 def test_a_modules_attributes_that_are_not_carried_are_reported(tmp_path, caplog):
     train_module(Centered, 3, run_dir=tmp_path)
-    assert reported(caplog) == ["model.center", "model.steps"]
+    assert {*reported(caplog)} == {
+        f"model.{n}" for n in ("center", "last_output", "steps", "cached_length")
+    }
 
 
 def test_a_registered_container_keeps_its_aliases_and_spares_replaced_items(tmp_path):
@@ -409,7 +477,7 @@ class BestKeeper:
         self.weight = model.weight.detach().clone()
 
 
-def test_what_the_source_says_about_a_part_does_not_exclude_the_whole(tmp_path, caplog):
+def test_the_option_leaves_out_only_a_clock_and_what_is_carried_anyway(tmp_path, caplog):
     def train(stop, **options):
         model, optimizer, fleet = start(carry_variables=True, **options)
         deep = [[[[[[HalvingScheduler(optimizer)]]]]]]
@@ -434,7 +502,9 @@ def test_what_the_source_says_about_a_part_does_not_exclude_the_whole(tmp_path, 
 
     train(3, run_dir=tmp_path)
     torch.testing.assert_close(train(0, run_dir=tmp_path, resume=True), train(0))
-    assert "leaves out saved_at" in caplog.text
+    assert (
+        "cannot carry saved_at, which is or holds a reading of this machine's clock" in caplog.text
+    )
     assert "deep" not in caplog.text
 
 
@@ -484,11 +554,9 @@ def test_a_joiner_gets_a_count_that_each_epoch_starts_again():
     torch.testing.assert_close(joiner, first)
 
 
-def test_a_resume_inside_an_epoch_names_a_lost_count_but_no_total(tmp_path, caplog):
-    train_with_own_count(stop=10, run_dir=tmp_path)
-    assert "continues inside" not in caplog.text
-    train_with_own_count(resume=True, run_dir=tmp_path)
-    assert "inside epoch 1 without what the earlier batches added to pending. To" in caplog.text
+def test_a_count_that_each_epoch_starts_again_is_reported_before_a_total(tmp_path, caplog):
+    train_with_own_count(run_dir=tmp_path)
+    assert reported(caplog) == ["pending", "total"]
 
 
 def test_a_failed_step_restores_what_changes_before_the_backward_pass():
@@ -509,3 +577,340 @@ def test_a_failed_step_restores_what_changes_before_the_backward_pass():
         return steps, total.tolist(), int(norm.num_batches_tracked), len(history)
 
     assert run_workers(3, worker, ThreadScript(kills={0: 3}))[1] == (6, [6, 6], 6, 6)
+
+
+def test_a_plain_loops_failed_step_restores_what_its_forward_pass_has_changed():
+    def worker(world):
+        model, optimizer, fleet = start(world=world, carry_variables=True)
+        criterion = Criterion()
+        with fleet:
+            for x in fleet.steps(X, local_batch=1, max_steps=6):
+                criterion.centre = criterion.centre + 1
+                (model(x) - criterion.centre).mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+        return float(criterion.centre)
+
+    assert run_workers(3, worker, ThreadScript(kills={0: 3}))[1] == 6
+
+
+def test_undoing_a_step_spares_the_loops_own_variables_until_the_body_has_ended():
+    def worker(world):
+        model, _, fleet = start(world=world, carry_variables=True)
+        epoch = x = loss = None
+        seen = []
+        with fleet:
+            for epoch in fleet.epochs(2):
+                for x in fleet.batches(X, local_batch=1):
+                    loss = model(x).mean()
+                    fleet.backward(loss)
+                    fleet.step()
+                    seen.append(epoch + 0 * int(loss.item() + x.sum()))
+        return seen
+
+    for at in (1, 3):
+        assert run_workers(3, worker, ThreadScript(kills={0: at}))[1] == [0] * 4 + [1] * 4
+
+
+# Each place is a function that returns what the script keeps, a function that advances it, and one that
+# reads it. The functions get the kept object as an argument, so that they are no second path to it.
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    steps: int = 0
+
+
+class AttributeDict(dict):
+    __setattr__ = dict.__setitem__
+    __getattr__ = dict.__getitem__
+
+
+class Curriculum(TensorDataset):
+    level = 0
+
+
+class Criterion(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.centre = torch.zeros(())
+        self.register_buffer("cache", torch.zeros(()), persistent=False)
+
+
+class Window:
+    def __init__(self):
+        self.values = collections.deque(maxlen=3)
+
+
+def make_class():
+    class Clock:
+        ticks = 0
+
+    return Clock
+
+
+def make_closure():
+    calls = 0
+
+    def count(by=1):
+        nonlocal calls
+        calls += by
+        return calls
+
+    return count
+
+
+def make_library_holder():
+    holder = collections.UserDict()
+    holder["step"] = 0
+    return holder
+
+
+def attribute(make, name):
+    def advance(kept):
+        setattr(kept, name, getattr(kept, name) + 1)
+
+    return make, advance, lambda kept: float(getattr(kept, name))
+
+
+def add_window(kept):
+    kept.setdefault("size", Window()).values.append(len(kept["size"].values))
+
+
+def draw(generator):
+    return torch.rand(1, generator=generator).item()
+
+
+PLACES = {
+    "kept.steps": attribute(Slotted, "steps"),
+    "kept.ticks": attribute(make_class, "ticks"),
+    "kept.level": attribute(lambda: Curriculum(X), "level"),
+    "kept.centre": attribute(Criterion, "centre"),
+    "kept.cache": attribute(Criterion, "cache"),
+    "kept.calls": (make_closure, lambda kept: kept(), lambda kept: kept(0)),
+    "kept.data": (make_library_holder, lambda k: k.update(step=k["step"] + 1), lambda k: k["step"]),
+    "kept (attribute dict)": attribute(lambda: AttributeDict(step=0), "step"),
+    "kept (count)": (lambda: itertools.count(5, 2), next, next),
+    "kept (list iterator)": (lambda: iter(list(range(99))), next, next),
+    "kept (generator)": (torch.Generator, draw, draw),
+    "kept (array)": (lambda: np.zeros(3), lambda kept: kept.__iadd__(1), np.sum),
+    "kept (set)": (set, lambda kept: kept.add(len(kept)), sorted),
+    "kept (new objects)": (dict, add_window, lambda kept: repr(kept["size"].values)),
+    "kept (long list)": (lambda: [0] * 9999, lambda k: k.__setitem__(5001, k[5001] + 1), sum),
+    "kept (row of a large tensor)": (lambda: torch.zeros(9999, 64), lambda k: k.data[777].add_(1), torch.sum),
+}  # fmt: skip
+
+
+def draw_forever(items):
+    while True:
+        yield from items
+
+
+ITERATORS = {
+    "cycle": lambda: itertools.cycle([1, 2, 3]),
+    "generator": lambda: draw_forever(range(50)),
+    "loader": lambda: iter(DataLoader(X)),
+    "map": lambda: map(float, range(50)),
+}
+
+
+def train_place(place, steps, **options):
+    model, _, fleet = start(**options)
+    kept = place[0]()
+    data = kept if isinstance(kept, Curriculum) else X
+    with fleet:
+        for x in fleet.steps(data, local_batch=2, max_steps=steps):
+            fleet.backward(model(x[0]).mean())
+            if fleet.step():
+                place[1](kept)
+    return place[2](kept)
+
+
+@pytest.mark.parametrize("name", PLACES)
+def test_each_place_is_reported_and_carried(name, tmp_path, caplog):
+    expected = train_place(PLACES[name], 6, run_dir=tmp_path / "plain")
+    assert reported(caplog) == [name.partition(" ")[0]]
+    options = {"run_dir": tmp_path / "carried", "carry_variables": True}
+    train_place(PLACES[name], 3, **options)
+    assert train_place(PLACES[name], 6, resume=True, **options) == expected
+    assert "cannot carry" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+def test_an_iterator_that_cannot_be_carried_is_named(name, tmp_path, caplog):
+    place = ITERATORS[name], next, id
+    train_place(place, 3, run_dir=tmp_path / "plain")
+    assert reported(caplog) == ["kept"]
+    train_place(place, 3, run_dir=tmp_path / "carried", carry_variables=True)
+    assert "cannot carry kept, which is or holds an iterator" in caplog.text
+
+
+def test_a_global_of_a_module_that_no_variable_refers_to_is_found(tmp_path, caplog):
+    def train(steps, **options):
+        sys.modules["helper"] = types.ModuleType("helper")
+        vars(sys.modules["helper"]).update(__file__=str(tmp_path / "helper.py"), global_step=0)
+        place = attribute(None, "global_step")
+        model, _, fleet = start(**options)
+        run_steps(fleet, model, lambda: place[1](sys.modules["helper"]), steps)
+        return sys.modules["helper"].global_step
+
+    try:
+        train(3, run_dir=tmp_path / "plain")
+        options = {"run_dir": tmp_path / "carried", "carry_variables": True}
+        train(3, **options)
+        assert train(6, resume=True, **options) == 6
+    finally:
+        del sys.modules["helper"]
+    assert reported(caplog) == ["helper.global_step"]
+
+
+def test_a_loader_that_is_zipped_with_the_batches_is_reported(tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
+    with fleet:
+        for _ in fleet.epochs(1):
+            gc.collect(1)
+            for x, y in zip(fleet.batches(X, local_batch=2), DataLoader(X, 2), strict=False):
+                fleet.backward((model(x) - y).mean())
+                fleet.step()
+    assert reported(caplog) == ["zip()"]
+
+
+def test_a_best_score_that_first_changes_late_is_reported(tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
+    best = 0.0
+    with fleet:
+        for epoch in fleet.epochs(5):
+            for x in fleet.batches(X[:2], local_batch=2):
+                fleet.backward(model(x).mean())
+                fleet.step()
+            assert bool(reported(caplog)) == (best > 0)
+            best = max(best, epoch - 2.0)
+    assert reported(caplog) == ["best"]
+
+
+class Hostile:
+    calls = 0
+
+    def fail(self, *_):
+        raise RuntimeError("The search ran the script's code.")
+
+    __getattribute__ = __eq__ = __hash__ = __len__ = __iter__ = __bool__ = __repr__ = fail
+    __class__ = __dict__ = property(fail)
+
+
+class HostileList(list):
+    __len__ = __iter__ = __getitem__ = __eq__ = Hostile.fail
+
+
+@pytest.mark.parametrize("carries", [False, True])
+def test_the_search_runs_none_of_the_scripts_code(carries, tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path, carry_variables=carries)
+    holder = types.SimpleNamespace(items=HostileList([Hostile()]), last=Hostile())
+
+    def change():
+        holder.items.append(Hostile())
+        holder.last = Hostile()
+
+    run_steps(fleet, model, change)
+    assert "holder.items" in caplog.text and "holder.last" in caplog.text
+
+
+def test_one_saved_leaf_covers_one_counter(tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
+    state = types.SimpleNamespace(forgotten=0, saved=0, phase=0, centre=torch.zeros(99))
+    noise = random.Random(0)
+
+    def save():
+        copies = {"centre": state.centre.clone(), "noise": noise.getstate()}
+        return {"saved": state.saved, "version": 1, **copies}
+
+    def change():
+        state.forgotten += 1
+        state.saved += 1
+        state.phase = int(state.saved > 1)
+        state.centre = state.centre + noise.random()
+
+    fleet.register("state", save=save, load=id)
+    run_steps(fleet, model, change)
+    assert reported(caplog) == ["state.forgotten", "state.phase"]
+
+
+def test_the_lines_of_the_message_carry_the_state(tmp_path, caplog):
+    def train(steps, lines, **options):
+        model, _, fleet = start(**options)
+        stopper, criterion, shadow = Stopper(), Criterion(), {"weight": torch.zeros(1, 1)}
+        for line in lines:
+            exec(
+                line, {"fleet": fleet, "stopper": stopper, "criterion": criterion, "shadow": shadow}
+            )
+
+        def change():
+            stopper.should_stop(model.weight.item())
+            criterion.centre = criterion.centre + model.bias.item()
+            shadow["weight"] += model.weight.detach()
+
+        run_steps(fleet, model, change, steps)
+        return vars(stopper), criterion.centre, shadow
+
+    expected = train(6, [], run_dir=tmp_path / "first")
+    lines = re.findall(r"`(fleet\.register.*?)`", caplog.text)
+    caplog.clear()
+    train(3, lines, run_dir=tmp_path / "second")
+    torch.testing.assert_close(train(6, lines, run_dir=tmp_path / "second", resume=True), expected)
+    assert not warnings_of(caplog)
+
+
+class CachingAverage:
+    """Lists its tensors and the model's at the first update, which may also create its module."""
+
+    def __init__(self, model):
+        self.module = model and copy.deepcopy(model)
+        self.lists = None
+
+    @torch.no_grad()
+    def update(self, model):
+        self.module = self.module or copy.deepcopy(model)
+        self.lists = self.lists or [list(m.state_dict().values()) for m in (self.module, model)]
+        torch._foreach_lerp_(*self.lists, 0.5)
+
+
+@pytest.mark.parametrize("kind", ["built", "lazy", "registered"])
+def test_the_option_keeps_aliases(kind, tmp_path, caplog):
+    def train(steps, **options):
+        model, _, fleet = start(carry_variables=True, **options)
+        average = CachingAverage(None if kind == "lazy" else model)
+        if kind == "registered":
+            fleet.register("average", average.module)
+        names = types.SimpleNamespace(first=None, second=None)
+
+        def change():
+            average.update(model)
+            if names.first is None:
+                names.first = names.second = []
+            names.first.append(1)
+
+        run_steps(fleet, model, change, steps)
+        return average.module.state_dict(), names.second
+
+    train(3, run_dir=tmp_path)
+    torch.testing.assert_close(train(6, run_dir=tmp_path, resume=True), train(6))
+    assert "cannot carry" not in caplog.text
+
+
+def test_a_second_loop_and_its_own_variables_are_carried(tmp_path, caplog):
+    def train(stop, **options):
+        model, _, fleet = start(carry_variables=True, **options)
+        first = 0
+        with fleet:
+            for x in fleet.steps(X, local_batch=2, max_steps=2):
+                fleet.backward(model(x).mean())
+                first += fleet.step()
+            second = 0
+            for x in fleet.steps(X, local_batch=2, max_steps=stop):
+                fleet.backward(model(x).mean())
+                second += fleet.step()
+        return first, second
+
+    train(5, run_dir=tmp_path)
+    assert train(7, run_dir=tmp_path, resume=True) == (2, 5)
+    assert "lacks" not in caplog.text

@@ -22,7 +22,6 @@ from torch.utils.data import DataLoader
 from shoal._support.trees import Children, attributes_of, checksum, list_children, walk
 from shoal.check.trace import TEXT, Row
 from shoal.data.randomness import GlobalRandomState
-from shoal.fleet.checks.variables import REGISTERED_NAME, ScriptVariables
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.parts import Origin
@@ -30,6 +29,8 @@ from shoal.fleet.state.plain_values import KEPT, ValueState
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.schedulers import SchedulerState
+from shoal.fleet.variables.carried import REGISTERED_NAME
+from shoal.fleet.variables.watch import ScriptVariables
 
 _MAX_DEPTH = 8
 _FOLD_WIDTH = 4093

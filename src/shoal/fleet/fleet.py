@@ -25,7 +25,6 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.arguments import check_count, reject_unknown
-from shoal.fleet.checks.variables import ScriptVariables
 from shoal.fleet.evaluation.evaluator import Evaluator, gather_in_step, gather_values, reduce_values
 from shoal.fleet.evaluation.metrics import warn_about_local_metrics
 from shoal.fleet.evaluation.trackers import ExperimentTrackers, to_scalars
@@ -44,6 +43,7 @@ from shoal.fleet.state.weights import write_weights
 from shoal.fleet.step.batch_policy import BatchPolicy
 from shoal.fleet.strategies.base import SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
+from shoal.fleet.variables.watch import ScriptVariables, UnregisteredState
 
 if TYPE_CHECKING:
     from shoal.fleet.rounds.output_model import Which
@@ -83,6 +83,7 @@ class Fleet:
         policy: BatchPolicy,
         trackers: ExperimentTrackers,
         carry_variables: bool = False,
+        unregistered_state: UnregisteredState = "warn",
     ) -> None:
         self._strategy, self._session, self._policy = strategy, strategy.session, policy
         self._loop, self._trackers = TrainingLoop(strategy), trackers
@@ -94,8 +95,11 @@ class Fleet:
         self._data_check = DataCheck(self._progress, is_needed=not is_private)
         self._variables: ScriptVariables | None = None
         is_one_process = isinstance(self._world, SingleWorld | VirtualWorld)
-        if self._session.checkpoints is not None or not is_one_process:  # else nothing can restart
-            self._variables = ScriptVariables(self._session, carries=carry_variables)
+        can_restart = self._session.checkpoints is not None or not is_one_process
+        if can_restart or unregistered_state == "error":
+            self._variables = ScriptVariables(
+                self._session, carries=carry_variables, unregistered=unregistered_state
+            )
         # The micro-batch that `batches` has yielded, until `step` is called for it.
         self._batch_index: int | None = None
         self._index_in_epoch = -1
@@ -232,7 +236,7 @@ class Fleet:
 
     def _epochs(self, total: float, *, has_body: bool = True) -> Generator[int]:
         if (variables := self._variables) is not None:
-            variables.start(is_epoch_loop=True)
+            variables.begin_loop()
         self._counter.begin_loop()
         with closing(self._loop.epochs(total, has_body=has_body)) as epochs:
             for epoch in epochs:
@@ -242,7 +246,7 @@ class Fleet:
                     self._counter.begin_epoch(self._progress.step)
                 yield epoch
         if variables is not None:
-            variables.report()
+            variables.end_loop()
 
     def _prepare_loop(self) -> None:
         """Let a worker without peers run a loop again after Ctrl-C, an error or ``break``."""
@@ -293,8 +297,8 @@ class Fleet:
         equal if the script could notice: if it wraps this iterator, as ``enumerate`` and ``tqdm`` do, or
         changes a variable, buffer, rate or registered object in each micro-batch. They also stay equal with
         a plain loop, an adapter, a default process group, synchronized BatchNorm, a ``DistributedSampler``,
-        ``worker_data=`` or ``replayable=False``. Counters in tensors and in libraries' objects are not
-        noticed.
+        ``worker_data=`` or ``replayable=False``. Pass a running total that only serves a message to
+        :meth:`ignore_state`.
 
         In a plain loop, ``continue`` before the backward pass skips a batch, on all workers or on none. A
         script that collects batches before its backward passes gives their total size as ``local_batch``,
@@ -343,7 +347,7 @@ class Fleet:
                         plain.is_count_lost = not (self._has_read_index or is_carried)
                     plain.begin_batch(self._index_in_epoch)
                     if balancer and balancer.is_trial:
-                        balancer.examine_loop(index, call)
+                        balancer.examine_loop(index, call, self._variables)
                     yield batch
                     if plain.is_active or self._batch_index is not None:
                         plain.end_batch()
@@ -652,11 +656,30 @@ class Fleet:
             >>> fleet.step_count
             4
         """
-        if self._variables is not None:
-            self._variables.begin_step(
-                source.reader.settings, begins_batches=self._loop.step is None
+        if self._variables is None:
+            return self._loop.begin_step(source)
+        self._variables.before_step(source.reader.settings, begins_batches=self._loop.step is None)
+        step = self._loop.begin_step(source)
+        self._variables.after_step_begins(has_step=step is not None)
+        return step
+
+    def ignore_state(self, *names: str) -> None:
+        """Declare that some of the script's variables are not training state. Call it before the loop.
+
+        They are then neither reported nor carried by ``carry_variables``, and do not keep faster workers
+        from taking more of a step.
+
+        Args:
+            names: as the warning prints them, such as ``"running_loss"`` or ``"self.timer"``. A name
+                includes its attributes and items.
+        """
+        if wrong := [name for name in names if not isinstance(name, str)]:
+            raise UsageError(
+                f"fleet.ignore_state() takes names, got a {type(wrong[0]).__name__}. Pass the "
+                "variable's name as a string."
             )
-        return self._loop.begin_step(source)
+        if self._variables is not None:
+            self._variables.ignore(names)
 
     def on_state_loaded(self, callback: Callable[[], object]) -> None:
         """Call ``callback()`` when the run starts and whenever a peer's state replaces this worker's."""

@@ -68,6 +68,7 @@ def init(
     deterministic: bool = False,
     seed: int | None = None,
     carry_variables: bool = False,
+    unregistered_state: Literal["warn", "error", "ignore"] = "warn",
     run_dir: str | os.PathLike[str] | None = None,
     resume: bool | None = None,
     keep_lr: bool = True,
@@ -130,8 +131,11 @@ def init(
         seed: determines the data order and the random draws in forward and backward passes. It must be the
             same on all workers. By default a new run takes the seed that the script gave torch on rank 0,
             and a resume keeps the run's.
-        carry_variables: add the script's variables that training changes to the run's state, if they are
-            bound when the loop starts and equal on all workers. Otherwise each causes a warning.
+        carry_variables: add what training changes in the script's variables to the run's state, and name
+            what cannot be carried. :meth:`Fleet.register` does not depend on a search, so prefer that.
+        unregistered_state: what happens when training changes a variable that the run's state lacks:
+            ``"warn"`` names it, ``"error"`` raises that message as a ``UsageError``, and ``"ignore"``
+            does not look.
         run_dir: receives metrics, events and checkpoints. By default that of ``shoal run``, or none.
         resume: continue from the newest checkpoint in ``run_dir``. ``shoal run`` uses ``--resume``.
         keep_lr: on a resume, keep the run's base learning rate. False takes the optimizer's instead.
@@ -160,6 +164,10 @@ def init(
     install_excepthook()
     arguments.reject_unknown("shoal.init", unknown)
     arguments.check_model(model)
+    if unregistered_state not in ("warn", "error", "ignore"):
+        raise UsageError(
+            f'unregistered_state must be "warn", "error" or "ignore", got {unregistered_state!r}.'
+        )
     given = arguments.as_list(optimizer)
     optimizers = arguments.check_optimizers(given, model, precision)
     optimizer = combine(optimizers)
@@ -277,7 +285,13 @@ def init(
     }
     trackers = ExperimentTrackers(tracker_names, session, may_purge=group in (None, 0))
     world.attach(replica)
-    fleet = Fleet(strategy, policy=policy, trackers=trackers, carry_variables=carry_variables)
+    fleet = Fleet(
+        strategy,
+        policy=policy,
+        trackers=trackers,
+        carry_variables=carry_variables,
+        unregistered_state=unregistered_state,
+    )
     if is_launched:
         sequence.start(strategy)
     return fleet

@@ -28,7 +28,7 @@ from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import non_persistent_names, own_buffers, version_of
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.replica import Replica
-from shoal.fleet.state.parts import Origin, Part, save_parts
+from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
 
 _log = logging.getLogger(__name__)
 
@@ -228,7 +228,7 @@ class Rollback:
         Args:
             with_rates_of: the epoch whose rates are rewound too, unless that is arranged already.
         """
-        parts = [part for part in self._replica.parts if part.is_undone]
+        parts = self._list_whole_parts()
         with self._long_operation():
             state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
             self._whole = self._progress.step, copy_to_host(state)
@@ -240,9 +240,14 @@ class Rollback:
 
         To be fast enough for that, the copy stays on the device and runs no checkpoint hooks.
         """
-        parts = [part for part in self._replica.parts if part.is_undone and not part.runs_hooks]
+        parts = [part for part in self._list_whole_parts() if not part.runs_hooks]
         state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
         self._whole = self._progress.step, copy_to_host(state, copy=Tensor.clone)
+
+    def _list_whole_parts(self) -> list[Part]:
+        """Leave out the views for each rank, since a shared part has all their values."""
+        undone = (part for part in self._replica.parts if part.is_undone)
+        return [part for part in undone if part.ownership is not Ownership.RANK_IF_DIFFERENT]
 
     def undo_repeat(self) -> None:
         """Restore the copy of :meth:`copy_all`, unless a step has been committed since."""

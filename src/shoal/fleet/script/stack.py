@@ -12,12 +12,28 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import CodeType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    CodeType,
+    FrameType,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any
 
 from torch import Tensor, nn
 
+from shoal._support.patches import Patch
 from shoal._support.torch_internals import MODULE_TABLES
+
+VARIABLES = Patch(
+    "The script's variables, also those of its running functions, and its objects' attributes",
+    active="With `carry_variables=True`, at a join, a resume and a retried step",
+    purpose="Gives them the run's values.",
+)
 
 _LIBRARY_DIRECTORIES = tuple(
     f"{directory}{os.sep}" for directory in (Path(os.__file__).parent, Path(__file__).parents[2])
@@ -81,7 +97,7 @@ class ScriptStack:
 
     def defines(self, kind: type) -> bool:
         """Whether a class is the script's own."""
-        name = kind.__module__
+        name = str(type.__dict__["__module__"].__get__(kind))
         return self._owns(getattr(sys.modules.get(name), "__dict__", {"__name__": name}))
 
     def list_scopes(self) -> list[Scope]:
@@ -129,15 +145,18 @@ class ScriptStack:
         """Return the values of all the script's variables."""
         return [value for scope in self.list_scopes() for value in self.read(scope).values()]
 
-    def list_namespaces(self, values: Iterable[Any]) -> list[dict[str, Any]]:
-        """Return the globals of the script's modules that are among ``values``, or define one of them."""
-        found: dict[int, dict[str, Any]] = {}
-        for value in values:
-            kind = type(value)
-            module = value if kind is ModuleType else sys.modules.get(kind.__module__)
-            namespace = value.__globals__ if kind is FunctionType else list_attributes(module)
-            found[id(namespace)] = namespace
-        return [each for each in found.values() if each.get("__file__") and self._owns(each)]
+    def list_modules(self) -> dict[str, dict[str, Any]]:
+        """Return the globals of the script's own modules, by name."""
+        modules = ((k, m) for k, m in sys.modules.copy().items() if type(m) is ModuleType)
+        installed = f"-packages{os.sep}"
+        found: dict[str, dict[str, Any]] = {}
+        for name, module in modules:
+            file = vars(module).get("__file__")
+            if type(file) is not str or (installed in file and not name.startswith(self._package)):
+                continue  # This shortcut applies to nearly all modules.
+            if self._owns(vars(module)):
+                found[name] = vars(module)
+        return found
 
     def reach(
         self,
@@ -201,11 +220,18 @@ _ATOMS = frozenset({type(None), bool, int, float, str, bytes, type})
 
 def list_attributes(value: object) -> dict[str, Any]:
     """Return an instance's ``__dict__`` without running its code, or an empty dict."""
-    try:
-        attributes = object.__getattribute__(value, "__dict__")
-    except (AttributeError, TypeError):
-        return {}
+    descriptor = find_dict_descriptor(type(value))
+    attributes = None if descriptor is None else descriptor.__get__(value)
     return attributes if type(attributes) is dict else {}
+
+
+def find_dict_descriptor(owner: type) -> Any:
+    """Return what gives the ``__dict__`` of a class's instances, ignoring a property of that name."""
+    for base in type.__dict__["__mro__"].__get__(owner):
+        descriptor = type.__dict__["__dict__"].__get__(base).get("__dict__")
+        if type(descriptor) in (GetSetDescriptorType, MemberDescriptorType):
+            return descriptor
+    return None
 
 
 def read_closure(function: FunctionType) -> dict[str, Any]:

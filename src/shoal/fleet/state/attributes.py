@@ -4,7 +4,7 @@
 run would count from the start. Attributes that do not change stay as the script built them.
 
 A module's numbers are left out once it has replaced a tensor that ``state_dict`` does not hold, because
-one such as ``max_seq_len_cached`` describes that tensor. :mod:`shoal.fleet.checks.variables` reports them.
+one such as ``max_seq_len_cached`` describes that tensor. :mod:`shoal.fleet.variables.watch` reports them.
 """
 
 # The attributes of the user's objects are untyped.

@@ -22,16 +22,15 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from statistics import median
-from types import CodeType, FunctionType, SimpleNamespace
-from typing import Any
+from types import CodeType
 
 import torch
 
 from shoal.data.shares import shares
-from shoal.fleet.script.stack import ScriptStack, list_attributes, read_closure
-from shoal.fleet.script.variable_use import list_assigned_globals, list_loop_variables
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.plan import StepPlan
+from shoal.fleet.variables.search import Baseline
+from shoal.fleet.variables.watch import ScriptVariables
 
 _log = logging.getLogger(__name__)
 SIGNALS = 2
@@ -44,7 +43,6 @@ _MIN_GAIN = 0.1
 _MIN_ROWS_WON = 0.9
 _REPORTED_SLOWDOWN = 1.5
 _ADVISED_PARTS = 4
-_MAX_ENTRIES = 256
 
 Shares = tuple[int, ...]
 """The number of micro-batches of each rank."""
@@ -118,7 +116,7 @@ class SpeedBalancer:
         self._first_signal = first_signal
         self._summarize_state = summarize_state
         self._state: object = None
-        self._numbers: dict[tuple[int, object], float] = {}
+        self._baseline: Baseline | None = None
         self._objection = ""
         self._has_reported = False
         self._events: list[torch.cuda.Event] = []
@@ -153,23 +151,30 @@ class SpeedBalancer:
             self._session.executor.signals[self._first_signal] = median(self._times.own_seconds)
             self._times.own_seconds = []
 
-    def examine_loop(self, index: int, call: tuple[CodeType, int]) -> None:
+    def examine_loop(
+        self, index: int, call: tuple[CodeType, int], variables: ScriptVariables | None
+    ) -> None:
         """In a trial, call this before yielding micro-batch ``index``.
 
         Args:
             call: the code that asked for the batches, and the offset of that call.
         """
-        script = self._session.executor.rates.script
+        if variables is None:
+            return
         if index == 0:
             self._objection = _find_objection(self._session, *call)
             self._state = None if self._objection else self._summarize_state()
-            self._numbers = {} if self._objection else _read_numbers(script)
-        elif index == 1 and not self._objection:
-            numbers = _read_numbers(script)
+            self._baseline = None if self._objection else variables.take_baseline()
+        elif index == 1 and self._baseline is not None:
             if self._state != self._summarize_state():
                 self._objection = "each micro-batch changes a buffer, a rate or a registered object"
-            elif changed := [k for k, v in self._numbers.items() if numbers.get(k, v) != v]:
-                self._objection = f"each micro-batch changes `{changed[0][1]}`"
+            elif changes := variables.list_changes(self._baseline):
+                name = changes[0].subject
+                self._objection = (
+                    f"each micro-batch changes `{name}`. If training does not depend on that, add "
+                    f"fleet.ignore_state({name!r})"
+                )
+            self._baseline = None
         self._session.executor.signals[self._first_signal + 1] = float(not self._objection)
 
     def end_step(self, plan: StepPlan) -> None:
@@ -230,6 +235,7 @@ class SpeedBalancer:
 
     def _end_trial(self, plan: StepPlan, *, is_accepted: bool) -> None:
         self._is_trial_due = False
+        self._baseline = None
         if not is_accepted:
             self._shares = ()
         if self._report is None or self._has_reported or 0 not in plan.membership.ranks:
@@ -240,38 +246,6 @@ class SpeedBalancer:
         if self._objection or (advice and is_accepted):
             self._has_reported = True
             _log.warning("%s %s", finding, advice)
-
-
-def _read_numbers(script: ScriptStack) -> dict[tuple[int, object], float]:
-    """Return the numbers that a function could keep between its calls, by their holder's id and name.
-
-    They are in globals, closures, dicts, lists and the script's own objects.
-    """
-    namespaces = script.list_namespaces(script.reach(script.list_values(), 0, follows_own=True))
-    holders: dict[int, dict[str, Any]] = {
-        id(each): {name: each.get(name) for name in list_assigned_globals(each["__file__"])}
-        for each in namespaces
-    }
-    roots = [
-        *script.list_values(),
-        *(v for each in namespaces for k, v in each.copy().items() if k[:2] != "__"),
-    ]
-    for value in script.reach(roots, 0, map(id, namespaces), follows_own=True):
-        kind = type(value)
-        if kind is FunctionType:
-            holders[id(value)] = read_closure(value)
-        elif issubclass(kind, dict):
-            holders[id(value)] = dict(islice(dict.items(value), _MAX_ENTRIES))
-        elif kind is list:
-            holders[id(value)] = {f"[{i}]": v for i, v in enumerate(value[:_MAX_ENTRIES])}
-        elif kind is SimpleNamespace or script.defines(kind):
-            holders[id(value)] = list_attributes(value)
-    return {
-        (holder, name): value
-        for holder, values in holders.items()
-        for name, value in values.items()
-        if type(value) in (int, float) and value == value
-    }
 
 
 def _find_objection(session: WorkerSession, code: CodeType, offset: int) -> str:
@@ -286,11 +260,9 @@ def _find_objection(session: WorkerSession, code: CodeType, offset: int) -> str:
     if settings.worker_data != "same" or not settings.replayable or settings.is_split_by_rank:
         return "each rank has its own data"
     # Only a `for` statement that takes the result at once cannot count the batches or ask for their number.
+    # A wrapper's count is in no variable. Reading the call can only keep the shares equal.
     following = (each.opname for each in dis.get_instructions(code) if each.offset > offset)
     names = list(islice((name for name in following if name != "EXTENDED_ARG"), 2))
     if names != ["GET_ITER", "FOR_ITER"] or code.co_flags & inspect.CO_GENERATOR:
         return "the script may count its batches. Write `for ... in fleet.batches(...)` directly"
-    for scope in executor.rates.script.list_scopes():
-        if variables := list_loop_variables(scope):
-            return f"the loop passes `{variables[0]}` from one batch to the next"
     return ""

@@ -1,0 +1,1 @@
+"""Search the script's variables for what training changes, and report or carry it."""

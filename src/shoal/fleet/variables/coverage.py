@@ -1,0 +1,240 @@
+"""Decide which of the script's objects the run's state holds already."""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import nn
+
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.attributes import GLOBAL_GENERATORS
+from shoal.fleet.variables import objects
+from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
+from shoal.fleet.variables.search import Change, Record
+
+_DECLARED_DEPTH = 6
+_MAX_LEAVES = 2**16
+_SCALAR_TENSOR_ELEMENTS = 64
+
+
+class Coverage:
+    """The objects that the model, the optimizer, the schedulers, the data position and the parts cover.
+
+    It holds ids, so it is valid only until the script runs again.
+
+    Args:
+        data: the objects whose place in the data shoal keeps.
+    """
+
+    def __init__(self, session: WorkerSession, data: Iterable[Any]) -> None:
+        self._session = session
+        self._data = list(data)
+        self._addresses: set[int] = set()
+        self._saved_modules: set[int] = set()
+        self._declared_modules: set[int] = set()
+        self._fields: dict[tuple[Record, Any], bool] = {}
+
+    @cached_property
+    def _ids(self) -> set[int]:
+        executor = self._session.executor
+        ids = set(map(id, [*self._data, *GLOBAL_GENERATORS]))
+        self._add_module(executor.model, ids)
+        in_model = set(self._saved_modules)
+        if self._session.checkpoints is None:  # A joiner gets them, and only a checkpoint does not.
+            ids.update(map(id, executor.model.buffers()))
+        declared = [*executor.rates.list_objects(), *self._session.replica.parts.list_objects()]
+        self._declared_modules = in_model.intersection(map(id, declared))
+        level = declared
+        for depth in range(_DECLARED_DEPTH):
+            level = [each for value in level for each in self._add(value, ids, not depth)]
+        return ids
+
+    def _add_module(self, root: nn.Module, ids: set[int]) -> None:
+        """Add what ``state_dict`` holds. The module's other attributes are searched."""
+        for module in root.modules():
+            self._saved_modules.add(id(module))
+            attributes = objects.read_attributes(module)
+            unsaved = objects.list_unsaved_buffers(module)
+            for table in ("_parameters", "_buffers"):
+                for name, tensor in attributes.get(table, {}).items():
+                    if tensor is not None and name not in unsaved:
+                        ids.add(id(tensor))
+                        self._addresses.add(objects.find_address(tensor))
+
+    def _add(self, value: Any, ids: set[int], is_declared: bool) -> list[Any]:
+        """Add an object that a declared one leads to, and return those that it leads to."""
+        if is_scalar(value) or id(value) in ids or id(value) in self._saved_modules:
+            return []
+        layout = layout_of(value)
+        if layout.kind is Kind.MODULE and type(value).state_dict is nn.Module.state_dict:
+            self._add_module(value, ids)
+            return []
+        # A state does not hold a schedule's function, or the trainer that a callback refers to.
+        is_own = layout.kind is Kind.INSTANCE and self._session.executor.rates.script.defines(
+            layout.owner
+        )
+        is_separate = is_own and not (
+            layout.has_state_dict or dataclasses.is_dataclass(layout.owner)
+        )
+        if layout.kind in (Kind.FUNCTION, Kind.CLASS) or (is_separate and not is_declared):
+            return []
+        ids.add(id(value))
+        if layout.kind is Kind.TENSOR:
+            self._addresses.add(objects.find_address(value))
+            return []
+        links = (item for _, item in objects.list_links(value))
+        return [*objects.read_fields(value).values(), *links]
+
+    def holds(self, value: Any) -> bool:
+        """Whether the run's state holds an object, or the memory of a tensor."""
+        if id(value) in self._ids:
+            return True
+        address = objects.find_address(value)
+        return address != 0 and address in self._addresses
+
+    def covers(self, change: Change) -> bool:
+        """Whether the run's state has a change although it does not hold the whole object."""
+        location = change.record, change.field
+        if location not in self._fields:
+            self._fields[location] = self._covers(change)
+        return self._fields[location]
+
+    def _covers(self, change: Change) -> bool:
+        assert self._ids
+        record, field = change.record, change.field
+        if field is not None and field[0] != "item" and field[1] == "epoch":
+            # shoal or the script calls set_epoch() in each epoch, as the samplers' protocol demands.
+            bases = objects.list_bases(type(record.get()))
+            if any("set_epoch" in objects.read_class(base) for base in bases):
+                return True
+        modules = (each for each in record.list_ancestors() if each.kind is Kind.MODULE)
+        if (nearest := next(modules, None)) and id(nearest.get()) in self._declared_modules:
+            return True
+        if field is None and record.kind is Kind.RANDOM and record.parent is not None:
+            fields = record.parent.fields.items()
+            field = next((name for name, first in fields if first is record), None)
+            record = record.parent
+        module = record.get()
+        if field is None or id(module) not in self._saved_modules:
+            return False
+        if field[0] != "attribute":
+            return field[1] not in objects.list_unsaved_buffers(module)
+        return self._session.replica.attributes.carries(module, field[1])
+
+
+class SavedLeaves:
+    """Tells which changes the scripts' own ``save`` functions hold, from what those return.
+
+    A tensor, a generator or a container is saved if the states have its values. A number is saved if a leaf
+    has had the same first and present value. One leaf accounts for one location only.
+
+    Args:
+        states: what the functions return when the baseline is taken.
+    """
+
+    def __init__(self, states: dict[str, Any]) -> None:
+        self._first = {path: leaf for path, leaf in _list_leaves(states) if is_scalar(leaf)}
+
+    def remove_saved(self, changes: list[Change], states: dict[str, Any]) -> list[Change]:
+        """Return the changes that ``states`` do not hold."""
+        if not states or not changes:
+            return changes
+        leaves = list(_list_leaves(states))
+        present = {_identify(leaf) for _, leaf in leaves}
+        unsaved: list[Change] = []
+        numbers: dict[object, list[Change]] = defaultdict(list)
+        for change in changes:
+            if is_scalar(change.value):
+                numbers[_identify(change.value)].append(change)
+            elif not _has_leaves(change.value, present):
+                unsaved.append(change)
+        paths: dict[object, list[str]] = defaultdict(list)
+        for path, leaf in leaves:
+            if is_scalar(leaf):
+                paths[_identify(leaf)].append(path)
+        for identity, equal in numbers.items():
+            unsaved += self._match_numbers(equal, paths[identity])
+        kept = set(map(id, unsaved))
+        return [change for change in changes if id(change) in kept]
+
+    def _match_numbers(self, changes: list[Change], paths: list[str]) -> list[Change]:
+        """Give each of several equal numbers a leaf of its own, and return those that get none."""
+
+        def is_named(change: Change) -> bool:
+            # This chooses only which of two indistinguishable counters is reported.
+            assert change.field is not None
+            return any(str(change.field[1]) in path.split("/") for path in paths)
+
+        unmatched: list[Change] = []
+        for change in sorted(changes, key=is_named, reverse=True):
+            first = _identify(change.first) if is_scalar(change.first) else None
+            fitting = (
+                path
+                for path in paths
+                if first is None or path not in self._first or _identify(self._first[path]) == first
+            )
+            if (path := next(fitting, None)) is None:
+                unmatched.append(change)
+            else:
+                paths = [other for other in paths if other != path]
+        return unmatched
+
+
+def _has_leaves(value: Any, present: set[object]) -> bool:
+    if value is MISSING or _identify(value) in present:
+        return True
+    leaves = [leaf for _, leaf in _list_leaves(value) if layout_of(leaf).kind is not Kind.MODULE]
+    return all(_identify(leaf) in present for leaf in leaves)
+
+
+def _list_leaves(root: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the scalars and tensors in a value, and the objects that cannot be taken apart."""
+    pending: list[tuple[str, Any]] = [("", root)]
+    seen: dict[int, Any] = {}
+    while pending and len(seen) < _MAX_LEAVES:
+        path, value = pending.pop()
+        kind = layout_of(value).kind
+        if is_scalar(value):
+            yield path, value.item() if hasattr(value, "item") else value
+            continue
+        if id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if kind is Kind.RANDOM:
+            pending.append((path, objects.read_random_state(value)))
+        elif kind is Kind.DICT:
+            pairs = objects.list_pairs(value)[:_MAX_LEAVES]
+            pending += [(f"{path}/{k if is_scalar(k) else ''}", v) for k, v in pairs]
+        elif kind in (Kind.COLLECTION, Kind.TUPLE):
+            items = objects.list_items(value)[:_MAX_LEAVES]
+            pending += [(f"{path}/{index}", item) for index, item in enumerate(items)]
+        elif kind is Kind.MODULE:
+            pending.append((path, [*nn.Module.parameters(value)]))
+        elif kind is Kind.ITERATOR and (arguments := objects.read_count(value)):
+            yield path, arguments[0]
+        elif kind is Kind.ARRAY and value.dtype.kind in "biuf":
+            pending.append((path, torch.from_numpy(value.copy())))
+        elif objects.find_address(value) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
+            pending.append(
+                (path, value.tolist())
+            )  # A function may save it with item() or tolist().
+        elif kind is Kind.INSTANCE and (fields := objects.read_fields(value)):
+            pending += [(f"{path}/{name}", item) for (_, name), item in fields.items()]
+        else:
+            yield path, value
+
+
+def _identify(leaf: Any) -> object:
+    """Return what a leaf has in common with its copies."""
+    if is_scalar(leaf):
+        plain = leaf.item() if hasattr(leaf, "item") else leaf
+        return zlib.crc32(plain) if type(plain) is bytes else repr(plain)
+    if objects.find_address(leaf):
+        return objects.digest_elements(leaf)
+    return id(leaf), "object"

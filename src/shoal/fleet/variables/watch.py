@@ -1,0 +1,231 @@
+"""Watch the script's variables during a run, and report or carry those that training changes.
+
+The variables are compared at steps 1, 2, 4, ..., after epochs and at the end, so the cost falls as the run
+goes on. Every worker compares its own, since only one rank may change a variable.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container, Iterable
+from typing import Any, Literal
+
+from shoal.data.loaders import LoaderSettings
+from shoal.errors import UsageError
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.state.functions import FunctionState
+from shoal.fleet.state.parts import Ownership, Part
+from shoal.fleet.variables import objects, report
+from shoal.fleet.variables.carried import RANK_NAME, REGISTERED_NAME, CarriedVariables
+from shoal.fleet.variables.coverage import SavedLeaves
+from shoal.fleet.variables.objects import MISSING
+from shoal.fleet.variables.search import MAX_RECORDS, Baseline, Change
+from shoal.fleet.variables.tracker import ChangeTracker
+from shoal.fleet.variables.zipped import is_zipped
+
+_log = logging.getLogger(__name__)
+
+UnregisteredState = Literal["warn", "error", "ignore"]
+_EVERY_STEPS = 1024
+# The first epochs are always followed by a comparison. Later ones are if this many steps have passed.
+_FIRST_EPOCHS = 4
+_MIN_STEPS_BETWEEN = 256
+
+
+class ScriptVariables:
+    """One worker's watch over the script's variables."""
+
+    def __init__(
+        self, session: WorkerSession, *, carries: bool, unregistered: UnregisteredState
+    ) -> None:
+        self._session = session
+        self._unregistered = unregistered
+        self._tracker = ChangeTracker(session)
+        self._carried = CarriedVariables(session, self._tracker) if carries else None
+        self._saved = SavedLeaves({})
+        self._reported: set[str] = set()
+        self._is_zipped = False
+        self._steps = 0
+        self._epochs = 0
+        self._compared_step = 0
+
+    @property
+    def carries_counter(self) -> bool:
+        """Whether an integer of the script's is carried."""
+        return self._carried is not None and self._carried.has_counter
+
+    def ignore(self, names: Iterable[str]) -> None:
+        self._tracker.ignored.update(names)
+
+    # The course of training
+
+    def begin_loop(self) -> None:
+        is_first = not self._tracker.baselines
+        baseline = self._tracker.begin_loop()
+        if not baseline.is_complete and self._unregistered != "ignore":
+            _log.warning(
+                "The script's variables lead to more than %d objects. shoal does not notice when "
+                "training changes the most deeply nested ones.",
+                MAX_RECORDS,
+            )
+        if self._carried is None:
+            if is_first and self._unregistered != "ignore":
+                self._saved = SavedLeaves(self._save_undeclared())
+            return
+        self._carried.add_baseline(baseline)
+        if is_first:
+            self._add_parts(self._carried)
+
+    def _add_parts(self, carried: CarriedVariables) -> None:
+        parts = self._session.replica.parts
+        parts.add(
+            Part(
+                REGISTERED_NAME,
+                carried.save,
+                carried.load,
+                is_copied_each_step=False,
+                on_unequal=carried.note_unequal,
+            )
+        )
+        parts.add(
+            Part(
+                RANK_NAME,
+                carried.save_small,
+                carried.load_small,
+                ownership=Ownership.RANK_IF_DIFFERENT,
+                is_compared=False,
+            )
+        )
+
+    def begin_epoch(self) -> None:
+        epoch = self._epochs
+        self._epochs += 1
+        is_due = epoch <= _FIRST_EPOCHS or epoch & (epoch - 1) == 0
+        if epoch and (is_due or self._steps >= self._compared_step + _MIN_STEPS_BETWEEN):
+            self._compare()
+
+    def before_step(self, data: LoaderSettings, *, begins_batches: bool) -> None:
+        """Call this when the script asks for a step."""
+        if not self._tracker.baselines:
+            self.begin_loop()
+        if self._carried is not None:
+            self._carried.end_body()
+        if begins_batches:
+            self._begin_batches(data)
+        elif self._steps & (self._steps - 1) == 0 or self._steps % _EVERY_STEPS == 0:
+            self._compare()
+
+    def _begin_batches(self, data: LoaderSettings) -> None:
+        is_first = self._tracker.epoch is None
+        baseline = self._tracker.begin_batches(data)
+        if self._carried is not None:
+            self._carried.add_baseline(baseline)
+        if is_first and self._unregistered != "ignore":
+            self._is_zipped |= is_zipped(is_thorough=self._session.progress.offset > 0)
+
+    def after_step_begins(self, *, has_step: bool) -> None:
+        """Call this when the script has got its step, or the end of the batches."""
+        self._steps += has_step
+        if self._carried is not None and has_step:
+            self._carried.begin_body()
+        elif self._carried is not None:
+            self._carried.end_batches()
+        elif not has_step and self._epochs <= 1:
+            self._compare()  # The function that loops over the batches is about to return.
+
+    def end_loop(self) -> None:
+        self._compare()
+        self._tracker.end_loop()
+
+    # Reporting
+
+    def _compare(self) -> None:
+        self._compared_step = self._steps
+        findings: list[report.Finding] = []
+        if self._carried is not None:
+            self._carried.search()
+        elif self._unregistered != "ignore":
+            findings = self._list_findings()
+        if self._is_zipped and report.ZIPPED.name not in self._tracker.ignored:
+            findings.append(report.ZIPPED)
+        new: dict[str, report.Finding] = {}
+        for finding in sorted(findings, key=lambda finding: finding.likelihood):
+            if finding.name not in self._reported:
+                new.setdefault(finding.name, finding)
+        if not new:
+            return
+        message = report.write_message(list(new.values()))
+        if self._unregistered == "error":
+            raise UsageError(message)
+        self._reported.update(new)
+        _log.warning("%s", message)
+
+    def _list_findings(self) -> list[report.Finding]:
+        tracker = self._tracker
+        found = tracker.compare()
+        changes = [change for _, change in found]
+        if any(change.subject not in self._reported for change in changes):
+            changes = self._saved.remove_saved(changes, self._save_undeclared())
+        unsaved = set(map(id, changes))
+        return [
+            report.describe(
+                change,
+                is_timer=tracker.is_timer(change),
+                is_in_epoch=baseline is tracker.epoch_baseline,
+                is_alias=change.field is not None and baseline.find(change.value) is not None,
+            )
+            for baseline, change in found
+            if id(change) in unsaved and change.subject not in self._reported
+        ]
+
+    def _save_undeclared(self) -> dict[str, Any]:
+        """Return the states that do not say which of the script's objects they cover."""
+        states = {
+            part.name: part.source.save()
+            for part in self._session.replica.parts
+            if isinstance(part.source, FunctionState)
+        }
+        for name, module in self._session.executor.model.named_modules():
+            bases = objects.list_bases(type(module))[:-2]
+            if any("set_extra_state" in objects.read_class(base) for base in bases):
+                states[f"model.{name}"] = module.get_extra_state()
+        return states
+
+    # For other checks
+
+    def list_state(self, also: Container[str] = ()) -> dict[str, Any]:
+        """Return what training has changed and no other part holds, by name, without a copy.
+
+        A name is a location, such as ``ema.module.weight``, ``self.best`` or ``helper.global_step``. Timers
+        and the names of ``ignore_state`` are left out. The result is the same with ``carry_variables``.
+
+        Args:
+            also: names to return even if they are unchanged.
+        """
+        tracker = self._tracker
+        state = {
+            change.name: change.value
+            for _, change in tracker.compare()
+            if change.value is not MISSING and not tracker.is_timer(change)
+        }
+        for baseline in tracker.baselines if also else ():
+            for record in baseline.records:
+                if not record.is_compared or record.get() is MISSING:
+                    continue
+                if record.scope is None and record.name in also:
+                    state.setdefault(record.name, record.get())
+                for field in record.fields:
+                    name = record.name_field(field)
+                    value = baseline.read(record).get(field, MISSING) if name in also else MISSING
+                    if value is not MISSING:
+                        state.setdefault(name, value)
+        return state
+
+    def take_baseline(self) -> Baseline:
+        """Record the present values, for :meth:`list_changes`."""
+        return self._tracker.take_baseline()
+
+    def list_changes(self, baseline: Baseline) -> list[Change]:
+        """Return what has changed since :meth:`take_baseline`, other than timers."""
+        changes = (change for _, change in self._tracker.compare([baseline]))
+        return [change for change in changes if not self._tracker.is_timer(change)]

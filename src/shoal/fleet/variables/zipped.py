@@ -1,0 +1,40 @@
+"""Find an iterator that ``zip`` advances together with the batches. No variable refers to it."""
+
+from __future__ import annotations
+
+import gc
+from itertools import compress, repeat
+from operator import is_
+from types import GeneratorType
+from typing import Any
+
+from shoal.fleet.variables import objects
+from shoal.fleet.variables.objects import Kind
+
+_MAX_WRAPPERS = 4
+
+
+def is_zipped(*, is_thorough: bool) -> bool:
+    """Whether a ``zip`` is waiting for the first batch, and has an iterator that does not come from shoal.
+
+    Args:
+        is_thorough: whether to look at all objects. The ``zip`` has just been created, so it is nearly
+            always among the few that the garbage collector considers young.
+    """
+    # Filter in C, so that no other thread runs while this list holds its unfinished tuples.
+    found = gc.get_objects() if is_thorough else gc.get_objects(0) + gc.get_objects(1)
+    found = list(compress(found, map(is_, map(type, found), repeat(zip))))
+    for each in found:
+        sources = next((held for held in gc.get_referents(each) if type(held) is tuple), ())
+        others = [source for source in sources if not _is_waiting(source, _MAX_WRAPPERS)]
+        if len(others) < len(sources) and any(type(other) is not repeat for other in others):
+            return True
+    return False
+
+
+def _is_waiting(iterator: Any, depth: int) -> bool:
+    if type(iterator) is GeneratorType:
+        return iterator.gi_running
+    if not depth or objects.layout_of(iterator).kind is not Kind.ITERATOR:
+        return False
+    return any(_is_waiting(source, depth - 1) for source in objects.list_sources(iterator))
