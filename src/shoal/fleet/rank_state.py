@@ -145,6 +145,10 @@ class RankState:
     Args:
         is_in_lockstep: whether all workers take every step together. If not, nothing waits for a peer to
             reach a place, and values cannot be compared.
+
+    Attributes:
+        held_rank: the rank whose state the parts hold.
+        is_at_boundary: while the parts are saved, whether that is at a step's end or an epoch's start.
     """
 
     def __init__(
@@ -160,8 +164,10 @@ class RankState:
         self._membership: Membership | None = None
         self._collected_token: str | None = None
         self._own_parts: list[Part] = []
-        # The rank whose state the parts hold, and those of its states that have no part here yet.
-        self._held_rank: int | None = None
+        self.held_rank: int | None = None
+        self.is_at_boundary = False
+        self._wants_comparison = False
+        # Those of this rank's states that have no part here yet.
         self._unclaimed: dict[str, Any] = {}
         self._last: RankRecord | None = None
         self._last_kind = ""
@@ -204,24 +210,33 @@ class RankState:
             self._take_rank()
             # A step begins right after the last one has ended.
             if not (self._is_unchanged and kind == "train"):
-                self._last = self._make_record(stamp, kind)
-                self._last_kind = kind
-                self._store.publish(self._last)
-                self._is_unchanged = place is Place.STEP_END
-                self._has_handed_over = False
+                self._publish_record(stamp, kind)
         self._store.set_reached(stamp)
+        if self._wants_comparison and place is Place.STEP_END:
+            self._wants_comparison = False
+            self._collect(stamp, _CHECKPOINT_PATIENCE_SECONDS)
 
-    def _make_record(self, stamp: Stamp, kind: str) -> RankRecord:
-        assert self._held_rank is not None
-        declared = save_parts(p for p in self._own_parts if p.ownership is Ownership.RANK)
+    def _publish_record(self, stamp: Stamp, kind: str) -> None:
+        self.is_at_boundary = stamp.place == Place.STEP_END or kind == "train"
         compared = save_parts(p for p in self._own_parts if p.ownership is not Ownership.RANK)
+        if any(state is None for state in compared.values()):
+            return
+        self._last = self._make_record(stamp, kind, compared)
+        self._last_kind = kind
+        self._store.publish(self._last)
+        self._is_unchanged = stamp.place == Place.STEP_END
+        self._has_handed_over = False
+
+    def _make_record(self, stamp: Stamp, kind: str, compared: dict[str, Any]) -> RankRecord:
+        assert self.held_rank is not None
+        declared = save_parts(p for p in self._own_parts if p.ownership is Ownership.RANK)
         last, progress = self._last, self._progress
         is_first_here = last is None or last.stamp < stamp or self._last_kind not in (kind, "")
         # While a catch-up is due, some workers have not run the loop body.
         is_comparable = is_first_here and not progress.catch_up_due
         place = *stamp, kind, progress.completed_epochs, self._replica.begun_epoch
         return RankRecord(
-            rank=self._held_rank,
+            rank=self.held_rank,
             stamp=stamp,
             completed_epochs=progress.completed_epochs,
             comparable_as="/".join(map(str, place)) if is_comparable else "",
@@ -242,6 +257,14 @@ class RankState:
         self._store.set_reached(None)
 
     # Collecting
+
+    def request_comparison(self) -> None:
+        """Let rank 0 compare the ranks at this step's end, rather than at the next change of members."""
+        self._wants_comparison = self.held_rank == 0
+
+    def list_differing(self, name: str) -> frozenset[str]:
+        """Return the keys of a part in which this worker knows ranks to have differed."""
+        return frozenset(self._table.differing.get(name, ()))
 
     def follow(self, membership: Membership, *, is_loaded: bool) -> None:
         """Take the state of this worker's rank in a collective's membership.
@@ -306,9 +329,9 @@ class RankState:
     def _take_rank(self) -> None:
         assert self._membership is not None
         rank = self._membership.ranks[0]
-        if rank == self._held_rank:
+        if rank == self.held_rank:
             return
-        self._held_rank = rank
+        self.held_rank = rank
         self._is_unchanged = False
         record = self._table.records.get(rank)
         self._last = record and replace(record, comparable_as="")

@@ -3,6 +3,7 @@
 # ruff: noqa: E402
 from __future__ import annotations
 
+from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import (
     TrainerRun,
     count_start_workers,
@@ -15,6 +16,7 @@ from shoal.integrations.base import (
     require_extra,
     taking_turns,
 )
+from shoal.integrations.rank_entries import SaveHooks
 
 require_extra("accelerate", "accelerate")
 
@@ -61,6 +63,8 @@ _ZERO_GRAD = Patch(
     active="From the first use of an `Accelerator`'s fleet on",
     purpose="Notes `set_to_none=False`, since the fleet clears the gradients before that call.",
 )
+# Save hooks usually write the trained weights. For more than this, not every worker should do that.
+_MAX_COMPARED_BYTES = 2**26
 _plain_zero_grad = nn.Module.zero_grad
 _keeping_zeros: WeakSet[nn.Module] = WeakSet()
 
@@ -183,15 +187,17 @@ class Accelerator(FleetAccelerator):
             if model not in models:
                 self._register(f"trainer.model.{index}", model)
         for index, obj in enumerate(prepared.custom):
-            self._register(f"trainer.custom.{index}", obj)
+            self._register(f"trainer.custom.{index}", obj, may_differ=True)
         return run
 
-    def _register(self, name: str, obj: Any) -> None:
+    def _register(self, name: str, obj: Any, *, may_differ: bool = False) -> None:
         try:
             copy_to_host(obj.state_dict(), copy=lambda tensor: tensor)
         except UsageError:
             obj = PackedState(obj)
-        self.fleet.register(name, obj)
+        # Where ranks differ, the run keeps each one's entries, so the replica check need not warn.
+        on_unequal = (lambda _: None) if may_differ else None
+        self.fleet._session.replica.register(name, obj, on_unequal=on_unequal)
 
     # prepare()
 
@@ -258,8 +264,11 @@ class Accelerator(FleetAccelerator):
         """Also give the objects' state to joiners, and keep it in the run's own checkpoints."""
         super().register_for_checkpointing(*objects)
         for index, obj in enumerate(objects if self._run else (), len(self._prepared.custom)):
-            self._register(f"trainer.custom.{index}", obj)
+            self._register(f"trainer.custom.{index}", obj, may_differ=True)
         self._prepared.custom += objects
+        if self._run is not None:
+            self._run.rank_entries.attach()
+            self._run.rank_entries.load_again()
 
     def register_save_state_pre_hook(self, hook: Callable[..., None]) -> Any:
         """Also run the hook, in a temporary directory, for joiners and the run's own checkpoints."""
@@ -777,6 +786,19 @@ class _AcceleratorState:
             with files as directory, keeping_weights(self._model), self._writing_directly():
                 for hook in accelerator._load_hooks.values():
                     hook(models, directory)
+
+    def list_stateful(self) -> dict[str, Stateful]:
+        custom = enumerate(self._prepared.custom)
+        return {f"{index}.{type(obj).__name__}": obj for index, obj in custom}
+
+    def classify_hooks(self) -> SaveHooks:
+        if not (self._accelerator._save_hooks and self._accelerator._load_hooks):
+            return SaveHooks.NONE
+        trained = sum(p.nbytes for p in self._model.parameters() if p.requires_grad)
+        return SaveHooks.COMPARABLE if trained <= _MAX_COMPARED_BYTES else SaveHooks.NOT_COMPARABLE
+
+    def select_hook_results(self, saved: Any) -> Any:
+        return saved
 
     def carried_objects(self) -> list[object]:
         """Include the script's variables that a load hook uses."""

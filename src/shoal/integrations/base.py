@@ -38,6 +38,7 @@ from shoal.fleet.state.parts import Stateful
 from shoal.fleet.step.batch_policy import Constant, batch_policy
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
+from shoal.integrations.rank_entries import Framework, RankEntries
 from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
 
@@ -161,7 +162,7 @@ class EpochPosition:
     validated_batches: int = 0
 
 
-class FrameworkState(Stateful, Protocol):
+class FrameworkState(Stateful, Framework, Protocol):
     """A trainer's state, apart from the model, the optimizers and the schedulers.
 
     ``state_dict`` runs none of the script's hooks, so it works at any time.
@@ -318,7 +319,11 @@ class TrainerRun:
                 self.updates.attach(self.fleet._session)
             self.use_loader(self.loader)
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
+            self.rank_entries = RankEntries(
+                self, trainer, self.fleet._session, self.workers.isolating
+            )
             self.fleet.register("trainer", self)
+            self.rank_entries.attach()
             for index, scheduler in enumerate(self._schedulers):
                 self.fleet.register(f"trainer.scheduler.{index}", scheduler)
 
@@ -440,6 +445,8 @@ class TrainerRun:
 
     def start(self) -> None:
         """Note that the start hooks have run, so that the script's objects now hold the run's state."""
+        if not self.has_started:  # A start hook may have added a callback or a hook.
+            self.rank_entries.attach()
         self.has_started = True
         self._received = None
 
@@ -485,6 +492,11 @@ class TrainerRun:
     def is_at_start(self) -> bool:
         """Whether the run is where this worker's own script would have started it."""
         return self.position == self._first_position and self.fleet.step_count == self._first_step
+
+    @property
+    def is_at_epoch_start(self) -> bool:
+        """Whether the epoch has at most one step so far."""
+        return self.position.steps <= 1
 
     @property
     def has_trained_epoch(self) -> bool:
@@ -581,10 +593,10 @@ class TrainerRun:
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
             "trainer": pack(self._trainer.state_dict()),
-            "checkpoint": self._save_checkpoint() if self.has_started else self._received,
+            "checkpoint": self.run_save_hooks() if self.has_started else self._received,
         }
 
-    def _save_checkpoint(self) -> Any:
+    def run_save_hooks(self) -> Any:
         with self.workers.isolating(), self.fleet.long_operation():
             if self._saves_as_primary:
                 try:
@@ -616,10 +628,14 @@ class TrainerRun:
     def load_checkpoint(self) -> None:
         """Run the load hooks on the state that has arrived. It is kept until :meth:`start`."""
         if self._received is not None:
-            with self.workers.isolating(), self.fleet.long_operation():
-                self._trainer.load_checkpoint(self._received)
+            self.run_load_hooks(self._received)
         if self.has_started:
             self._received = None
+        self.rank_entries.load_again()
+
+    def run_load_hooks(self, saved: Any) -> None:
+        with self.workers.isolating(), self.fleet.long_operation():
+            self._trainer.load_checkpoint(saved)
 
     def carried_objects(self) -> Iterable[object]:
         return self._trainer.carried_objects()

@@ -15,7 +15,9 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from shoal._support.bucket import URL_VARIABLE
 from shoal.fleet.state.packing import capture_files, extracted
+from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import keeping_weights, overriding
+from shoal.integrations.rank_entries import SaveHooks
 
 # The fields of TrainerState that follow from this worker's rank and arguments.
 _OWN_FIELDS = (
@@ -38,6 +40,20 @@ _TOTALS = (
 )
 # These packages load only the model and the optimizer, which the fleet carries.
 _KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.")
+
+
+class _CallbackAttributes:
+    """The attributes that an ``ExportableState`` callback exports."""
+
+    def __init__(self, callback: ExportableState) -> None:
+        self._callback = callback
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._callback.state().get("attributes", {})
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        for name, value in state_dict.items():
+            setattr(self._callback, name, value)
 
 
 class TransformersState:
@@ -99,8 +115,7 @@ class TransformersState:
                     name for name in new if name in arguments or new[name] != first.get(name)
                 ]
                 vars(callback).update({name: new[name] for name in changed})
-            for name, value in state_dict["callbacks"].get(key, {}).items():
-                setattr(callback, name, value)
+            _CallbackAttributes(callback).load_state_dict(state_dict["callbacks"].get(key, {}))
         for board, directory in zip(
             self._boards, state_dict.get("log_directories", ()), strict=False
         ):
@@ -142,6 +157,16 @@ class TransformersState:
             with extracted(saved["files"]) as directory, keeping_weights(self._trainer.model):
                 for load in self._list_load_methods():
                     load(os.path.join(directory, saved["folder"]))
+
+    def list_stateful(self) -> dict[str, Stateful]:
+        return {key: _CallbackAttributes(callback) for key, callback in self._callbacks().items()}
+
+    def classify_hooks(self) -> SaveHooks:
+        # A subclass adds its files to those of the Trainer, which hold the model and timings.
+        return SaveHooks.NOT_COMPARABLE if self._list_load_methods() else SaveHooks.NONE
+
+    def select_hook_results(self, saved: Any) -> Any:
+        return saved
 
     def carried_objects(self) -> list[object]:
         trainers = [self._trainer] if self._list_load_methods() else []

@@ -221,11 +221,12 @@ class ReplicaCheck:
         """Warn on rank 0, once for each registered object and each other kind of entry."""
         session = self._session
         assert session.membership is not None
-        owner, _, entry = name.partition(".")
-        subject = kind, owner if kind == "registered state" else ""
-        handlers = {part.name: part.on_unequal for part in session.replica.parts}
-        if handle := handlers.get(subject[1]):
-            handle(entry)
+        parts = session.replica.parts if kind == "registered state" else ()
+        owners = [part for part in parts if f"{name}.".startswith(f"{part.name}.")]
+        owner = max(owners, key=lambda part: len(part.name), default=None)
+        subject = kind, owner.name if owner else ""
+        if owner and owner.on_unequal:
+            owner.on_unequal(name[len(owner.name) + 1 :])
             return
         if subject not in self._reported and session.membership.ranks[0] == 0:
             logger.warning(

@@ -34,7 +34,10 @@ class Ownership(enum.Enum):
     RANK = enum.auto()
     """That of the last worker with its rank. See :mod:`shoal.fleet.rank_state`."""
     RANK_IF_DIFFERENT = enum.auto()
-    """As ``RANK``, but only for the keys of a dict in which ranks differ. A shared part has the others."""
+    """As ``RANK``, but only for the keys of a dict in which ranks differ. A shared part has the others.
+
+    While ``save`` returns None, the rank's last record stays valid.
+    """
 
 
 class Origin(enum.Enum):

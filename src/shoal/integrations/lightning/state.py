@@ -13,14 +13,17 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
+from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import TrainerRun, overriding, refuse
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
+    PACKAGE,
     PossibleUserWarning,
     callbacks,
     is_overridden,
     loggers,
 )
+from shoal.integrations.rank_entries import SaveHooks
 
 
 class TrainerState:
@@ -158,6 +161,29 @@ class TrainerState:
                 callback.load_state_dict(state["own"])
         if state_dict["datamodule"]:
             trainer.datamodule.load_state_dict(state_dict["datamodule"])
+
+    def list_stateful(self) -> dict[str, Stateful]:
+        trainer = self._trainer
+        # The primary's state of a plain ModelCheckpoint is shared already.
+        plain = (callbacks.Callback.state_dict, callbacks.ModelCheckpoint.state_dict)
+        stateful = {c.state_key: c for c in trainer.callbacks if type(c).state_dict not in plain}
+        if (data := trainer.datamodule) and is_overridden("state_dict", data):
+            stateful[type(data).__qualname__] = data
+        return stateful
+
+    def classify_hooks(self) -> SaveHooks:
+        trainer, hook = self._trainer, "on_save_checkpoint"
+        has_hooks = is_overridden(hook, trainer.lightning_module) or any(
+            is_overridden(hook, callback, callbacks.Callback)
+            and not getattr(callback, hook).__module__.startswith(f"{PACKAGE}.")
+            for callback in trainer.callbacks
+        )
+        return SaveHooks.COMPARABLE if has_hooks else SaveHooks.NONE
+
+    def select_hook_results(self, saved: Any) -> Any:
+        data = type(self._trainer.datamodule).__qualname__
+        others = {"callbacks", data, *self._list_hyperparameters()}
+        return {key: value for key, value in saved.items() if key not in others}
 
     def carried_objects(self) -> list[object]:
         trainer, module = self._trainer, self._trainer.lightning_module
