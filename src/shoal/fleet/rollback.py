@@ -133,6 +133,7 @@ class Rollback:
         self._rates = replica.executor.rates
         self._long_operation = long_operation
         self._steps = 0
+        self._has_held_rates = False
         self._buffers: list[_BufferCopy] = []
         self._copies: list[tuple[Part, _QuickCopy]] = []
         # The parts that were empty or too large when they were last looked at.
@@ -161,7 +162,8 @@ class Rollback:
                 self._buffers.append(_BufferCopy(part.source))
             elif may_be_retried and part.is_undone and part.is_copied_each_step:
                 self._copy_quickly(part)
-        if may_be_retried and self._rates.is_user_owned:
+        self._has_held_rates = may_be_retried and self._rates.is_user_owned
+        if self._has_held_rates:
             self._rates.hold(self._progress.completed_epochs, searches=False)
 
     def _copy_quickly(self, part: Part) -> None:
@@ -209,6 +211,18 @@ class Rollback:
         """Keep what the script has done in a step."""
         self.end_step()
         self._rates.drop_hold()
+
+    def keep_changes(self) -> None:
+        """Undo only the buffers if the open step is discarded, because it will not be retried."""
+        self._copies = []
+        self._has_held_rates = False
+        self._rates.drop_hold()
+
+    def abort_step(self) -> None:
+        """Take back what a discarded step did to the rates, and keep what the script does afterwards."""
+        self.end_step()
+        if self._has_held_rates:
+            self._rates.rewind(self._progress.completed_epochs)
 
     def fail_step(self) -> None:
         """Arrange that the rest of the loop body does not step a scheduler for an aborted step."""

@@ -189,4 +189,4 @@ class TrainingStep:
             )
         self.state = StepState.ENDED
         self._strategy.abort_step()
-        self._session.rollback.end_step()
+        self._session.rollback.abort_step()

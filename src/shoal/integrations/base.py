@@ -469,6 +469,7 @@ class TrainerRun:
                 "Under a sync rule an epoch cannot end early. Limit its batches in advance instead."
             )
         self.workers.gather(None, call="the hook that ends the epoch")
+        self.fleet._session.rollback.keep_changes()
         step.abort()
         progress = self.fleet._progress
         progress.skipped += not progress.offset  # At its first position an epoch would not end.

@@ -94,7 +94,7 @@ class TrainerState:
 
     @contextmanager
     def as_primary(self) -> Iterator[None]:
-        with overriding(self._trainer.strategy, global_rank=0), overriding(rank_zero_only, rank=0):
+        with overriding(self._trainer.strategy, _rank=0), overriding(rank_zero_only, rank=0):
             yield
 
     def _list_fleet_entries(self) -> dict[str, Any]:
