@@ -47,6 +47,7 @@ nav:
       - torchrun.md
   - Porting guide:
       - The training loop: porting.md
+      - state.md
       - data.md
       - loops.md
       - Trainers: trainers.md

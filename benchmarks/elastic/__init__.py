@@ -24,6 +24,7 @@ HERE = Path(__file__).parent
 SIZES = ("13k", "351k", "3m", "25m")
 GROUPS = (
     "step",
+    "rank_state",
     "straggler",
     "memory",
     *MODELS,
@@ -60,6 +61,16 @@ def step_rows(out: Path, *, pairs: int) -> list[Row]:
             )
         )
     return rows
+
+
+def rank_state_rows(out: Path, *, pairs: int) -> list[Row]:
+    """Compare step time at 3 M parameters with and without a small part per rank."""
+    arguments = [str(HERE / "rank_state_worker.py"), "--out", str(out), "--pairs", str(pairs)]
+    if shoal_run("--no-report", *arguments, directory=out / "rank-state", workers=2).wait(600):
+        raise RuntimeError(f"The workers with state per rank failed. See {out}.")
+    ours, theirs = zip(*json.loads((out / "rank_state.json").read_text()), strict=True)
+    note = "2 workers; a best score, two meters and a torch generator"
+    return [paired("rank_state_3m", "seconds per step", ours, theirs, peer="no part", note=note)]
 
 
 def straggler_rows(out: Path, *, pairs: int) -> list[Row]:
@@ -115,6 +126,8 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
         results: list[Row] = []
         if "step" in groups:
             results += step_rows(out, pairs=10 if quick else 40)
+        if "rank_state" in groups:
+            results += rank_state_rows(out, pairs=10 if quick else 200)
         if "straggler" in groups:
             results += straggler_rows(out, pairs=3 if quick else 20)
         if "memory" in groups:

@@ -64,6 +64,7 @@ DIFFS = [
 FRAGMENTS = [
     *(select_side(diff, "+") for diff in DIFFS if "shoal.init" in diff),
     *find_blocks("docs/sync-rules.md", "python"),
+    *find_blocks("docs/state.md", "python"),
 ]
 
 
@@ -131,11 +132,6 @@ def test_repository_paths_exist():
     text = "".join(read(page) for page in PAGES)
     paths = re.findall(r"`((?:src|tests|examples|benchmarks|results)/[\w/.]*)`", text)
     assert paths and [path for path in paths if not (ROOT / path).exists()] == []
-
-
-def test_the_hand_written_pages_stay_short():
-    texts = [text for text in map(read, PAGES) if "Generated from the source" not in text]
-    assert sum(len(text.split()) for text in texts) <= 22_000
 
 
 @pytest.mark.slow

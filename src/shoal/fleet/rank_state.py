@@ -47,6 +47,8 @@ _log = logging.getLogger(__name__)
 
 RANKS = "shoal.ranks"
 """The name of the part that holds every rank's last known state."""
+UNKNOWN = "shoal.unknown"
+"""The value of a key that a rank has not computed for this record. It is neither compared nor loaded."""
 # A peer may wait outside shoal, for example for the checkpoint's file. It then adds an older record.
 _CHECKPOINT_PATIENCE_SECONDS = 30.0
 
@@ -74,6 +76,10 @@ def _decode(data: bytes) -> Any:
         read_bytes(tensor)[:] = data[start : start + tensor.nbytes]
         start += tensor.nbytes
     return unflatten_state(skeleton, tensors)
+
+
+def _is_unknown(value: Any) -> bool:
+    return isinstance(value, str) and value == UNKNOWN
 
 
 class RankTable:
@@ -113,14 +119,16 @@ class RankTable:
         for name in {name for state in states for name in state}:
             parts = [state.get(name, {}) for state in states]
             for key in {key for part in parts for key in part}:
-                if len({_encode(part[key]) if key in part else b"" for part in parts}) > 1:
+                known = [part for part in parts if not _is_unknown(part.get(key))]
+                if len({_encode(part[key]) if key in part else b"" for part in known}) > 1:
                     self.differing.setdefault(name, set()).add(key)
 
     def read(self, record: RankRecord) -> dict[str, Any]:
         """Return the states in a record that belong to its rank, by part."""
         states = _decode(record.declared)
         for name, values in _decode(record.compared).items():
-            own = {key: v for key, v in values.items() if key in self.differing.get(name, ())}
+            keys = self.differing.get(name, ())
+            own = {key: v for key, v in values.items() if key in keys and not _is_unknown(v)}
             if own:
                 states[name] = own
         return states

@@ -24,6 +24,7 @@ from torch import Tensor
 
 from shoal._support.trees import read_bytes
 from shoal.distributed.transfer.serialization import copy_to_host, flatten_state
+from shoal.fleet.rank_state import UNKNOWN
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Ownership, Part, Stateful
@@ -139,6 +140,7 @@ class RankEntries:
         if self._hooks is SaveHooks.NOT_COMPARABLE and is_primary:
             entries[_UNCOPIED_HOOKS] = True
         elif self._hooks is SaveHooks.COMPARABLE and not self._are_hooks_large:
+            entries[_HOOK_CHECKSUM] = UNKNOWN
             if _HOOK_CHECKSUM in differing:
                 entries |= self._save_hooks(is_different=True) if is_primary else {}
             elif is_review and step and not self._session.is_alone:
