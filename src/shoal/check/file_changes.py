@@ -3,24 +3,18 @@
 Before a process first changes a path, it stores what was there: ``KEY.json`` names the path, its kind,
 its inode and the time, and ``KEY`` is the copy of a file or link. The JSON file is written last, so a worker
 that dies in between has changed nothing. Workers share the directory and take turns through a lock.
-
-Python's audit events show all changes made through Python. Writers in native code are seen only if
-they are listed in ``_NATIVE_WRITERS``.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import functools
 import hashlib
 import json
 import math
 import os
 import re
 import shutil
-import sys
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -28,34 +22,15 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 from shoal._support.patches import Patch
-from shoal.launcher.worker.worker_main import after_import
+from shoal.launcher.worker.file_events import Action, Change, add_listener, list_caches
+from shoal.launcher.worker.import_watch import after_import
 
-# Module, function, and the position and keyword of its path.
-_NATIVE_WRITERS = (
-    ("torch", "save", 1, "f"),
-    ("torch.jit", "save", 1, "f"),
-    ("torch.jit", "RecursiveScriptModule.save", 1, "f"),
-    ("safetensors.torch", "serialize_file", 1, "filename"),
-    ("safetensors.numpy", "serialize_file", 1, "filename"),
-    ("tokenizers", "Tokenizer.save", 1, "path"),
-    ("cv2", "imwrite", 0, "filename"),
-)
-# Audit events that add or remove a directory entry, and the positions of its path and dir_fd.
-_ENTRY_EVENTS = {
-    "os.remove": (0, 1),
-    "os.rmdir": (0, 1),
-    "os.mkdir": (0, 2),
-    "os.symlink": (1, 2),
-    "os.link": (1, 3),
-}
-_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
 _DATABASE_LOG = re.compile("-(journal|wal|shm)$")
 _LARGE_MAP_BYTES = 2**26
-_WRITES = Patch(
-    "An audit hook, `numpy.memmap`, and the save functions of torch, safetensors, tokenizers and OpenCV",
+_MEMORY_MAPS = Patch(
+    "`numpy.memmap`",
     active="In the processes of `shoal check` and of a study's trials",
-    purpose="Keeps a copy of each file that the script changes, and stops uploads after a check.",
+    purpose="Maps a large file copy-on-write, so that it need not be copied to undo changes.",
 )
 
 
@@ -74,26 +49,15 @@ class FileChangeRecorder:
         self._originals = originals
         self._scratch = scratch.resolve()
         self._on_write = on_write
-        caches = [Path.home() / ".cache", *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
-        resolved = [Path(path).resolve() for path in ("/dev/shm", *caches)]
-        # With HF_HOME=/workspace or TORCH_HOME=., the cache also holds the user's project.
-        self._caches = [path for path in resolved if not Path.cwd().is_relative_to(path)]
+        self._caches = list_caches()
         self._ignored = [Path("/proc"), Path("/sys"), self._scratch / "tmp"]
         self._written: set[Path] = set()
-        self._thread = threading.local()
+        self._on_event: Callable[[str, tuple[Any, ...]], object] | None = None
 
     def install(self, on_event: Callable[[str, tuple[Any, ...]], object] | None = None) -> None:
         """Record for the rest of the process's life. ``on_event`` also gets every audit event."""
-        listeners = [self._audit, *filter(None, [on_event])]
-
-        def notify(event: str, arguments: tuple[Any, ...]) -> None:
-            for listener in listeners:
-                listener(event, arguments)
-
-        sys.addaudithook(notify)
-        _WRITES.track(listeners.clear)  # Python cannot remove the hook itself.
-        for module, *function in _NATIVE_WRITERS:
-            after_import(module, functools.partial(self._wrap, *function))
+        self._on_event = on_event
+        add_listener(self)
         after_import("numpy", self._wrap_memmap)
 
     def _wrap_memmap(self, numpy: Any) -> None:
@@ -116,49 +80,28 @@ class FileChangeRecorder:
                         return create(cls, filename, dtype, "c", *rest, **options)
             return create(cls, filename, dtype, mode, *rest, **options)
 
-        _WRITES.set(numpy.memmap, "__new__", staticmethod(map_privately))
+        _MEMORY_MAPS.set(numpy.memmap, "__new__", staticmethod(map_privately))
 
-    def _wrap(self, name: str, position: int, keyword: str, module: Any) -> None:
-        class_name, _, name = name.rpartition(".")
-        owner = getattr(module, class_name, module)
-        if (write := getattr(owner, name, None)) is None:
-            return
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "sqlite3.connect":
+            self._keep_database(os.fsdecode(arguments[0]))
+        if self._on_event is not None:
+            self._on_event(event, arguments)
 
-        @functools.wraps(write)
-        def recorded(*arguments: Any, **options: Any) -> Any:
-            path = arguments[position] if position < len(arguments) else options.get(keyword)
-            self._audit("open", (path, "w", os.O_WRONLY))
-            return write(*arguments, **options)
-
-        _WRITES.set(owner, name, recorded)
-
-    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open":
-            is_write = bool(arguments[2] & _WRITE_FLAGS)
+    def before_change(self, change: Change) -> None:
+        action, target, source = change
+        if source is None:
+            self._keep(target, is_write=action not in (Action.CREATE, Action.REMOVE))
+        elif action is Action.RENAME:
+            is_tree = source.is_dir() and not source.is_symlink()
+            for path in (source, *(source.rglob("*") if is_tree else ())):
+                self._keep(path)
+                self._keep(target / path.relative_to(source), is_write=not path.is_dir())
         else:
-            is_write = event in ("os.truncate", "sqlite3.connect")
-        is_change = is_write or event == "os.rename" or event in _ENTRY_EVENTS
-        if not is_change or getattr(self._thread, "is_recording", False):
-            return
-        self._thread.is_recording = True
-        try:
-            if event == "os.rename":
-                source = _entry(arguments[0], arguments[2])
-                target = _entry(arguments[1], arguments[3])
-                is_tree = source.is_dir() and not source.is_symlink()
-                for path in (source, *(source.rglob("*") if is_tree else ())):
-                    self._keep(path)
-                    self._keep(target / path.relative_to(source), is_write=not path.is_dir())
-            elif event in _ENTRY_EVENTS:
-                if event == "os.link":  # a write through the new name changes the source too
-                    self._keep(Path(os.path.realpath(_entry(arguments[0], arguments[2]))))
-                self._keep(_entry(*(arguments[i] for i in _ENTRY_EVENTS[event])))
-            elif event == "sqlite3.connect":
-                self._keep_database(os.fsdecode(arguments[0]))
-            elif isinstance(arguments[0], str | bytes | os.PathLike):
-                self._keep(Path(os.path.realpath(os.fsdecode(arguments[0]))), is_write=True)
-        finally:
-            self._thread.is_recording = False
+            self._keep(
+                Path(os.path.realpath(source))
+            )  # A write through a hard link changes it too.
+            self._keep(target)
 
     def _keep_database(self, name: str) -> None:
         """Keep SQLite's logs too. It would apply those of a killed worker to the restored file."""
@@ -244,13 +187,6 @@ def undo_changes(originals: Path) -> None:
         file.unlink()
         copy.unlink(missing_ok=True)
     (originals / "lock").unlink(missing_ok=True)
-
-
-def _entry(path: Any, dir_fd: int | None) -> Path:
-    """Return a directory entry's absolute path, without following it if it is a link."""
-    base = "" if dir_fd is None or dir_fd < 0 else f"/proc/self/fd/{dir_fd}"
-    full = Path(base, os.fsdecode(path))
-    return Path(os.path.realpath(full.parent), full.name)
 
 
 def _kind(path: Path) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Protocol
@@ -99,6 +99,7 @@ class Replica:
         # Where replicas differ, shows the output model in the user's module after training.
         self.overlay = WeightOverlay(self._model.module)
         self.is_training = False
+        self.on_training_begin: list[Callable[[], None]] = []
         self._staging: StagingBuffers | StagingFile | None = None
         self._staging_directory = checkpoints.directory if checkpoints else None
         # State that arrived before the training loop began, and the model's version counters then.
@@ -376,6 +377,8 @@ class Replica:
         if self.is_training:
             return
         early, self._early_state, self.is_training = self._early_state, None, True
+        for callback in self.on_training_begin:
+            callback()
         self.attributes.watch_model(self._model.module)
         for part in self.parts:
             self._watch_attributes(part)

@@ -12,6 +12,7 @@ import functools
 import os
 import socket
 
+from shoal._support.setup_end import end_setup
 from shoal.distributed.control.setup_client import wait_for_fleet
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ResumableStop, UsageError
@@ -84,6 +85,8 @@ class FleetSequence:
         session = strategy.session
         session.on_membership_change.append(self._count)
         if not isinstance(session.world, FinishedWorld):
+            # A pass through a finished fleet is still a part of this worker's set-up.
+            session.replica.on_training_begin.append(end_setup)
             return
         if session.checkpoints is None or session.checkpoints.newest_step() < 0:
             raise UsageError(

@@ -375,6 +375,7 @@ class NodeAgent:
             bind=own_address,
             advertise=own_address,
             resume=reply["resume"],
+            joins_training=reply.get("has_trained", False),
             takeover=True,
             events=(),
         )

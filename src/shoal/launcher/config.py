@@ -9,6 +9,7 @@ import re
 import secrets
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -108,6 +109,8 @@ class LaunchConfig:
         timeouts: The parsed ``--timeout`` options.
         takeover: This launch continues a run that lost its supervisor, with fewer machines.
         machine_group: The group that this machine was in before, when grouping by machine.
+        joins_training: The run had trained when this machine joined it.
+        started_at: When the run first started, in Unix seconds.
         python: The interpreter that runs the workers.
         start_seed: Seeds every worker's global generators before the script runs.
         hash_seed: Every worker's ``PYTHONHASHSEED``. It is the launcher's, if that is set.
@@ -150,6 +153,8 @@ class LaunchConfig:
     runner: Path | None = None
     # With ``-m``, the name of the module whose file is ``train_script``.
     module: str | None = None
+    joins_training: bool = False
+    started_at: float = field(default_factory=time.time)
     start_seed: int = field(default_factory=lambda: secrets.randbits(32))
     hash_seed: int = field(default_factory=choose_hash_seed)
     overrides: RunOverrides = field(default_factory=RunOverrides)
@@ -161,6 +166,7 @@ class LaunchConfig:
         return {
             "start_seed": self.start_seed if seed is None else seed,
             "hash_seed": self.hash_seed,
+            "started_at": self.started_at,
             "overrides": self.overrides.to_dict(),
         }
 
@@ -169,6 +175,7 @@ class LaunchConfig:
             self,
             start_seed=shared["start_seed"],
             hash_seed=shared["hash_seed"],
+            started_at=shared.get("started_at", self.started_at),
             overrides=RunOverrides(**shared["overrides"]),
         )
 
@@ -180,6 +187,7 @@ class LaunchConfig:
         stored = next((dict(row) for row in reversed(rows) if "start_seed" in row), None)
         if stored is None:
             return self
+        stored.setdefault("started_at", rows[0].get("time", 0.0))  # Earlier releases stored none.
         stored["overrides"] = stored["overrides"] | {"stop_step": None} | self.overrides.to_dict()
         if _given_hash_seed() is not None:
             stored["hash_seed"] = self.hash_seed

@@ -56,6 +56,13 @@ def contains_run(run_dir: Path) -> bool:
     return False
 
 
+def has_trained(run_dir: Path) -> bool:
+    """Return whether a worker has written a step's metrics or a checkpoint to this directory."""
+    with contextlib.suppress(OSError):
+        return any(run_dir.glob("metrics/*.jsonl")) or any(run_dir.glob("checkpoints/**/step-*"))
+    return False
+
+
 def read_events(run_dir: Path) -> list[dict[str, object]]:
     path = run_dir / "events.jsonl"
     return read(path) if path.exists() else []

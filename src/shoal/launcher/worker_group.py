@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -18,9 +20,12 @@ from shoal.distributed.control.failover import LEASE_VARIABLE
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
+from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.membership.registry import NO_LIMIT
-from shoal.launcher.rundir import log_file
+from shoal.launcher.rundir import has_trained, log_file
+from shoal.launcher.worker.kept_files import KeptFiles
 from shoal.launcher.worker.processes import ProcessManager
+from shoal.launcher.worker.setup_files import describe_run
 from shoal.launcher.worker.worker_main import START_SEED_VARIABLE
 
 # Lets backward reuse one gradient's memory for the next. glibc's thread cache keeps the padding of
@@ -123,7 +128,16 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
             worker_environment(config, name, local_rank, *control, group) | self._variables,
             log_file(config.run_dir, name),
         )
+        self._process_manager.after_exit(process, partial(self._put_back_files, name))
         self.processes[name], self._local_ranks[name] = process, local_rank
+
+    def _put_back_files(self, name: str) -> None:
+        """A worker that was killed during its set-up may have no successor that does this."""
+        kept = KeptFiles(self._config.run_dir.resolve(), name)
+        with contextlib.suppress(OSError):  # The files stay in the store for the next worker.
+            kept.put_back_all()
+        if message := kept.take_message():
+            self._process_manager.print_line(message)
 
     def reap(self) -> Iterator[tuple[str, int]]:
         """Yield the name and exit code of each worker that exited since the last call."""
@@ -197,8 +211,11 @@ def worker_environment(
         "SHOAL_PATIENCE_SECONDS": str(config.patience_seconds),
         "SHOAL_CHECKPOINT_SECONDS": str(config.checkpoint_seconds),
     }
-    for key in ("SHOAL_RESUME", "SHOAL_GROUP", SUPERVISOR_FILE_VARIABLE, LEASE_VARIABLE):
+    optional = (SUPERVISOR_FILE_VARIABLE, LEASE_VARIABLE, RUN_FILES_VARIABLE)
+    for key in ("SHOAL_RESUME", "SHOAL_GROUP", *optional):
         environment.pop(key, None)  # These would be an enclosing run's.
+    if config.joins_training or has_trained(config.run_dir):
+        environment[RUN_FILES_VARIABLE] = describe_run(config.run_dir, config.started_at)
     if group is not None:
         environment["SHOAL_GROUP"] = str(group)
     if not config.forks:

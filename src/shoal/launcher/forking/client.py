@@ -18,7 +18,7 @@ from typing import IO, ClassVar, NoReturn
 
 from shoal._support.processes import LoggedTerminal, adopt_orphans
 from shoal.launcher.forking.preload import is_per_process
-from shoal.launcher.forking.server import RESTART_MARK, SERVER_VARIABLE
+from shoal.launcher.forking.server import RESTART_MARK, RUN_FILES_VARIABLE, SERVER_VARIABLE
 
 # "0" turns forking off.
 FORK_VARIABLE = "SHOAL_FORK"
@@ -310,5 +310,7 @@ class ForkServer:
                 self._owned.callback(terminal.close)
                 output = terminal.output
             own = {"LOCAL_RANK": "0", SERVER_VARIABLE: f"{os.getpid()} {theirs.fileno()}"}
+            if RUN_FILES_VARIABLE in process.environment:
+                own[RUN_FILES_VARIABLE] = process.environment[RUN_FILES_VARIABLE]
             self._process = _spawn(command, common | own, stdin, output.fileno(), theirs.fileno())
         self._key = key

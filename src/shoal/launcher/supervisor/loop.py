@@ -417,4 +417,5 @@ class Supervisor:
             "resume": config.resume,
             "settings": config.fleet_settings,
             "shared": config.shared_fields,
+            "has_trained": config.joins_training or rundir.has_trained(config.run_dir),
         }

@@ -50,6 +50,7 @@ class ProcessManager:
         self._input_modes = termios.tcgetattr(0) if self._stream and os.isatty(0) else None
         self.print_line: Callable[[str], None] = lambda _text: None
         self._children: list[ChildProcess] = []
+        self._after_exit: dict[ChildProcess, Callable[[], None]] = {}
         self._server = ForkServer()
         self._guard = subprocess.Popen(
             [sys.executable, "-I", "-S", str(HERE / "guard_main.py")],
@@ -90,6 +91,10 @@ class ProcessManager:
         self._children.append(process)
         return process
 
+    def after_exit(self, process: ChildProcess, action: Callable[[], None]) -> None:
+        """Call ``action`` once the child has been reaped, however it ends."""
+        self._after_exit[process] = action
+
     def forget(self, process: ChildProcess) -> None:
         """Unregister a reaped child and free the shared memory it left."""
         if process in self._children:
@@ -97,6 +102,8 @@ class ProcessManager:
             if process.pid is not None:
                 self._notify_guard("-", process.pid)
                 sweep()
+            if action := self._after_exit.pop(process, None):
+                action()
 
     def allow_until(self, deadline: float) -> None:
         """Have the children suspended from this monotonic time until a later one is set. Thread-safe."""

@@ -17,17 +17,18 @@ import os
 import random
 import sys
 import traceback
-from collections.abc import Callable, Iterator
-from importlib.machinery import ModuleSpec
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
+from shoal._support.setup_end import end_setup
 from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.server import serve
+from shoal.launcher.worker.import_watch import after_import
+from shoal.launcher.worker.setup_files import protect_run_files
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as Buffer
@@ -54,11 +55,6 @@ TRAINING_MODULES = (
 )
 _PACKAGE = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
 
-_IMPORT_WATCH = Patch(
-    "`sys.meta_path`",
-    active="Under `shoal run`",
-    purpose="Seeds NumPy and torch when the script imports them, and pauses garbage collection meanwhile.",
-)
 _ACCELERATE_STATE = Patch(
     "`accelerate.PartialState.__init__`",
     active="Under `shoal run`",
@@ -79,65 +75,6 @@ _FINAL_COLLECTION = Patch(
     active="Under `shoal run`, once the script has ended",
     purpose="Skips the interpreter's last garbage collections, which take about a second.",
 )
-
-
-@contextlib.contextmanager
-def pause_collection() -> Iterator[None]:
-    """Suspend the garbage collector, unless that is already the case."""
-    if not gc.isenabled():
-        yield
-        return
-    gc.disable()
-    try:
-        yield
-    finally:
-        if not gc.get_freeze_count():
-            # This moves the new objects to the oldest generation, without two passes over them.
-            gc.freeze()
-            gc.unfreeze()
-        gc.enable()
-
-
-class ImportWatcher:
-    """An import finder that calls ``callback(module)`` once the module ``name`` has been executed.
-
-    The garbage collector is paused meanwhile, because it would only slow the import down.
-    """
-
-    def __init__(self, name: str, callback: Callable[[Any], object]) -> None:
-        self._name = name
-        self._callback: Callable[[Any], object] | None = callback
-
-    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        if name != self._name or self._callback is None:
-            return None
-        finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        specs = (f.find_spec(name, path, target) for f in finders if hasattr(f, "find_spec"))
-        spec = next(filter(None, specs), None)
-        if spec is None or spec.loader is None:
-            return spec
-        execute = spec.loader.exec_module
-
-        # Libraries also look for a module without importing it, so the watch ends only here.
-        def execute_and_call(module: ModuleType) -> None:
-            with pause_collection():
-                execute(module)
-            if module.__name__ == name and (callback := self._callback) is not None:
-                self._callback = None
-                callback(module)
-
-        spec.loader.exec_module = execute_and_call
-        return spec
-
-
-def after_import(name: str, callback: Callable[[Any], object]) -> None:
-    """Call ``callback(module)`` as soon as the module is imported, without importing it."""
-    if name in sys.modules:
-        callback(sys.modules[name])
-    else:
-        watcher = ImportWatcher(name, callback)
-        sys.meta_path.insert(0, watcher)
-        _IMPORT_WATCH.track(lambda: sys.meta_path.remove(watcher))
 
 
 def seed_generators(seed: int) -> None:
@@ -298,10 +235,12 @@ def prepare() -> None:
 def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
     prepare()
+    protect_run_files()  # A fork server runs the script's imports, which may write files too.
     preload_and_fork([script, *arguments])
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
     sys.argv = [script, *arguments]
     sys.path[0] = find_import_root(script)
+    protect_run_files()
     try:
         run_as_main(script)
     except BaseException as error:
@@ -326,6 +265,7 @@ def main(script: str, arguments: list[str]) -> int:
         sys.stderr.write(f"shoal: {error}\n")
         return status
     finally:
+        end_setup()  # if the script has not trained
         skip_final_collections()
     return 0
 

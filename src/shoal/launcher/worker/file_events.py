@@ -1,0 +1,181 @@
+"""Tell listeners of each change that this process is about to make to a file.
+
+Python's audit events show all changes made through Python. Writers in native code are seen only if
+they are listed in ``_NATIVE_WRITERS``, and other processes are not seen.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import os
+import sys
+import threading
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+from shoal._support.patches import Patch
+from shoal.launcher.worker.import_watch import after_import
+
+# Module, function, and the position and keyword of its path.
+_NATIVE_WRITERS = (
+    ("torch", "save", 1, "f"),
+    # For a module that has run `from torch import save` in the fork server.
+    ("torch.serialization", "_open_zipfile_writer", 0, "name_or_buffer"),
+    ("torch.jit", "save", 1, "f"),
+    ("torch.jit", "RecursiveScriptModule.save", 1, "f"),
+    ("safetensors.torch", "serialize_file", 1, "filename"),
+    ("safetensors.numpy", "serialize_file", 1, "filename"),
+    ("tokenizers", "Tokenizer.save", 1, "path"),
+    ("cv2", "imwrite", 0, "filename"),
+)
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
+_FILE_EVENTS = Patch(
+    "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
+    active="During the set-up of a worker that enters a run in progress, and in the processes of "
+    "`shoal check` and of a study's trials",
+    purpose="Keeps a file before the script overwrites or deletes it, and stops uploads after a check.",
+)
+
+
+class Action(enum.Enum):
+    WRITE = enum.auto()  # open for writing, with the content intact
+    OVERWRITE = enum.auto()  # empty, and then write
+    TRUNCATE = enum.auto()  # cut to a length
+    CREATE = enum.auto()  # add a directory or link
+    REMOVE = enum.auto()
+    RENAME = enum.auto()
+
+
+class Change(NamedTuple):
+    """A change that may yet fail. ``source`` is what is renamed or hard-linked to ``path``."""
+
+    action: Action
+    path: Path
+    source: Path | None = None
+
+
+class FileListener(Protocol):
+    """No listener hears of what a listener does in these methods."""
+
+    def before_change(self, change: Change) -> None: ...
+
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Receive every audit event, before any change that it announces."""
+
+
+class _ThreadState(threading.local):
+    is_notifying = False
+
+
+_listeners: list[FileListener] = []
+_thread = _ThreadState()
+NATIVE_WRITE_BEGINS = "shoal.native_write_begins"
+NATIVE_WRITE_ENDS = "shoal.native_write_ends"
+
+
+def add_listener(listener: FileListener) -> None:
+    """Notify ``listener`` from now on, ahead of the earlier ones."""
+    is_first = not _listeners
+    _listeners.insert(0, listener)
+    if is_first:
+        _add_audit_hook()
+        _FILE_EVENTS.track(_listeners.clear)
+        for module, *function in _NATIVE_WRITERS:
+            after_import(module, functools.partial(_wrap_writer, *function))
+
+
+def remove_listener(listener: FileListener) -> None:
+    if listener in _listeners:
+        _listeners.remove(listener)
+    if not _listeners:
+        _FILE_EVENTS.undo()
+
+
+def list_caches() -> list[Path]:
+    """Return the directories in which libraries keep downloads and other files that they can make again."""
+    caches = [Path.home() / ".cache", *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
+    resolved = [Path(path).resolve() for path in ("/dev/shm", *caches)]
+    # With HF_HOME=/workspace or TORCH_HOME=., the cache also holds the user's project.
+    return [path for path in resolved if not Path.cwd().is_relative_to(path)]
+
+
+@functools.cache
+def _add_audit_hook() -> None:
+    sys.addaudithook(_notify)  # Python cannot remove it.
+
+
+def _notify(event: str, arguments: tuple[Any, ...]) -> None:
+    if not _listeners or _thread.is_notifying:
+        return
+    _thread.is_notifying = True
+    try:
+        change = _parse_change(event, arguments)
+        for listener in tuple(_listeners):
+            listener.on_event(event, arguments)
+            if change is not None:
+                listener.before_change(change)
+    finally:
+        _thread.is_notifying = False
+
+
+def _parse_change(event: str, arguments: tuple[Any, ...]) -> Change | None:
+    match event:
+        case "open" if arguments[2] & os.O_TRUNC:
+            return _change_content(Action.OVERWRITE, arguments[0])
+        case "open" if arguments[2] & _WRITE_FLAGS:
+            return _change_content(Action.WRITE, arguments[0])
+        case "os.truncate":
+            return _change_content(Action.TRUNCATE, arguments[0])
+        case "os.remove" | "os.rmdir":
+            return Change(Action.REMOVE, _entry(arguments[0], arguments[1]))
+        case "os.mkdir":
+            return Change(Action.CREATE, _entry(arguments[0], arguments[2]))
+        case "os.symlink":
+            return Change(Action.CREATE, _entry(arguments[1], arguments[2]))
+        case "os.link" | "os.rename":
+            action = Action.CREATE if event == "os.link" else Action.RENAME
+            source = _entry(arguments[0], arguments[2])
+            return Change(action, _entry(arguments[1], arguments[3]), source)
+        case _ if event == NATIVE_WRITE_BEGINS:
+            return _change_content(Action.OVERWRITE, arguments[0])
+        case _:
+            return None
+
+
+def _change_content(action: Action, file: object) -> Change | None:
+    if not isinstance(file, str | bytes | os.PathLike):
+        return None  # a descriptor or a file object
+    return Change(action, Path(os.path.realpath(os.fsdecode(file))))
+
+
+def _entry(path: Any, dir_fd: int | None) -> Path:
+    """Return a directory entry's absolute path, without following it if it is a link."""
+    base = "" if dir_fd is None or dir_fd < 0 else f"/proc/self/fd/{dir_fd}"
+    full = Path(base, os.fsdecode(path))
+    return Path(os.path.realpath(full.parent), full.name)
+
+
+def _wrap_writer(name: str, position: int, keyword: str, module: Any) -> None:
+    class_name, _, name = name.rpartition(".")
+    owner = getattr(module, class_name, module)
+    if not _listeners or (write := getattr(owner, name, None)) is None:
+        return
+
+    @functools.wraps(write)
+    def announced(*arguments: Any, **options: Any) -> Any:
+        path = arguments[position] if position < len(arguments) else options.get(keyword)
+        _notify(NATIVE_WRITE_BEGINS, (path,))
+        try:
+            return write(*arguments, **options)
+        finally:
+            _notify(NATIVE_WRITE_ENDS, (path,))
+
+    def restore() -> None:
+        # A library may have put its own wrapper on top, as Ultralytics does.
+        if getattr(owner, name) is announced:
+            setattr(owner, name, write)
+
+    setattr(owner, name, announced)
+    _FILE_EVENTS.track(restore)

@@ -1,0 +1,358 @@
+"""Hold the run's files while a repeated set-up uses their names, and put them back.
+
+``KEY.json`` in the run's ``.setup`` directory describes one path, and ``KEY`` is a hard link to the run's
+file. So nothing is copied, and a survivor that has the file open goes on writing to it.
+
+Invariant: the record is written before the link, and both before the change. The record is removed last.
+So if a worker dies at any point, another process can put the file back. Processes take turns through a lock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import hashlib
+import itertools
+import json
+import os
+import re
+import shutil
+from collections.abc import Collection, Iterator
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from shoal._support.fs import atomic_path, write_json
+
+STORE = ".setup"
+# The versions that are not under their own name when set-up has ended.
+OTHER_VERSIONS = "other_versions"
+_LINK_PREFIX = ".shoal-kept-"
+_BLOCK_BYTES = 1 << 16
+_NAMED_FILES = 4
+_NUMBERS_AND_SPACES = re.compile(rb"[-+]?[\d.]+(e[-+]?\d+)?|\s")
+
+
+class Version(NamedTuple):
+    """Identifies a file's content. A missing file has the default values."""
+
+    size_bytes: int = 0
+    modified_ns: int = 0
+    digest: str = ""
+
+
+@dataclass
+class Record:
+    """A path that set-up has changed.
+
+    Attributes:
+        link: Where the run's file is, or "" if the path was a directory.
+        users: The workers whose set-up has changed the path.
+        writers: Those of them that may still be changing it.
+        left: What they left there. Anything newer comes from a worker that is training.
+    """
+
+    path: str
+    link: str
+    users: list[str] = field(default_factory=list[str])
+    writers: list[str] = field(default_factory=list[str])
+    left: Version = field(default_factory=Version)
+
+    @property
+    def is_changed_by_survivor(self) -> bool:
+        return not self.writers and read_version(Path(self.path)) != self.left
+
+
+class KeptFiles:
+    """The store of one run, as the worker ``name`` sees it. Change it only within :meth:`locked`."""
+
+    def __init__(self, run_dir: Path, name: str) -> None:
+        self.directory = run_dir / STORE
+        self._name = name
+        self._other_versions = run_dir / OTHER_VERSIONS / name
+        self._presence: int | None = None
+        self._restored: list[Path] = []
+        self._superseded: list[Path] = []
+        self._failures: list[str] = []
+        self._has_other_versions = False
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        self.directory.mkdir(parents=True, exist_ok=True)
+        with (self.directory / "lock").open("a") as lock:
+            with contextlib.suppress(OSError):  # Some NFS and Lustre mounts have no locks.
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    def enter(self) -> None:
+        """Keep other processes from putting back this worker's files, until it leaves or dies."""
+        if self._presence is None:
+            path = self.directory / f"{self._name}.alive"
+            self._presence = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
+            with contextlib.suppress(OSError):
+                fcntl.flock(self._presence, fcntl.LOCK_EX)
+
+    def leave(self) -> None:
+        if self._presence is not None:
+            (self.directory / f"{self._name}.alive").unlink(missing_ok=True)
+            os.close(self._presence)
+            self._presence = None
+
+    def holds(self, path: Path) -> bool:
+        """Return whether ``path`` is a part of the store."""
+        return path.is_relative_to(self.directory) or path.name.startswith(_LINK_PREFIX)
+
+    def read(self, path: Path) -> Record | None:
+        return _read_record(self._name_record(path))
+
+    def write(self, record: Record) -> None:
+        write_json(self._name_record(Path(record.path)), asdict(record), fsync=False)
+
+    def keep(self, path: Path) -> Record:
+        """Take the file, link or directory at ``path`` into the store, and leave it in place too."""
+        is_directory = path.is_dir() and not path.is_symlink()
+        link = "" if is_directory else str(self._choose_link(path))
+        record = Record(str(path), link, users=[self._name], writers=[self._name])
+        self.write(record)
+        if link:
+            try:
+                os.link(path, link, follow_symlinks=False)
+            except OSError:  # The file system has no hard links.
+                draft = f"{link}.part"
+                shutil.copy2(path, draft, follow_symlinks=False)
+                os.replace(draft, link)
+        return record
+
+    def detach(self, record: Record, *, with_content: bool) -> None:
+        """Give the path a file of its own, so that a write to it does not reach the kept one."""
+        path = Path(record.path)
+        if record.link and _is_same_file(path, Path(record.link)):
+            with atomic_path(path, fsync=False) as draft:
+                if with_content:
+                    shutil.copyfile(path, draft)
+            shutil.copymode(record.link, path)
+
+    def put_back_all(self, open_paths: Collection[Path] = ()) -> None:
+        """Put back the files that no other worker's set-up is using, including those of dead workers."""
+        if not self.directory.is_dir():
+            return
+        with self.locked():
+            records = filter(None, map(_read_record, self.directory.glob("*.json")))
+            for record in sorted(records, key=lambda record: record.path):
+                others = [name for name in record.users if name != self._name]
+                if not any(map(self._is_alive, others)):
+                    self._try_put_back(record, is_open=Path(record.path) in open_paths)
+                elif self._name in record.users:
+                    # The last worker does it, because this one's peer may be about to empty the path.
+                    record.users = others
+                    self.finish_writing(record)
+
+    def finish_writing(self, record: Record) -> None:
+        """Store ``record``, with what this worker has left at its path if it was writing there."""
+        if self._name in record.writers:
+            record.writers.remove(self._name)
+            record.left = read_version(Path(record.path))
+        self.write(record)
+
+    def _try_put_back(self, record: Record, *, is_open: bool) -> None:
+        try:
+            self.put_back(record, is_open=is_open)
+        except OSError as error:
+            place = f" It is at {record.link}." if record.link else ""
+            name = _shorten(Path(record.path))
+            self._failures.append(f"Could not put back {name} ({error.strerror}).{place}")
+
+    def put_back(self, record: Record, *, is_open: bool = False) -> None:
+        """Return the run's file to its name. ``is_open`` says that this process is still writing there."""
+        path = Path(record.path)
+        if record.link:
+            self._put_back_file(record, is_open)
+            Path(record.link).unlink(missing_ok=True)
+        elif not path.is_dir():
+            self._move_aside(path, path)
+            path.mkdir(parents=True)
+            self._restored.append(path)
+        self._name_record(path).unlink()
+
+    def take_message(self) -> str:
+        """Describe what was done since the last call. Files that set-up wrote unchanged are omitted."""
+        sentences = []
+        if self._restored:
+            names = _list_names(self._restored)
+            sentences.append(f"Set-up ran again and changed the run's files. Put back: {names}.")
+        if self._superseded:
+            names = _list_names(self._superseded)
+            sentences.append(f"Set-up ran again, and training has since rewritten {names}.")
+        if self._has_other_versions:
+            sentences.append(f"The other versions are in {_shorten(self._other_versions)}.")
+        sentences += self._failures
+        self._restored = []
+        self._superseded = []
+        self._failures = []
+        self._has_other_versions = False
+        return " ".join(sentences)
+
+    def _put_back_file(self, record: Record, is_open: bool) -> None:
+        path = Path(record.path)
+        earlier = Path(record.link)
+        if _is_same_file(path, earlier):
+            return
+        is_unchanged = False
+        if path.is_file() and not path.is_symlink() and not earlier.is_symlink():
+            size_bytes = path.stat().st_size
+            setup_bytes = size_bytes
+            if record.is_changed_by_survivor:
+                setup_bytes = record.left.size_bytes
+                if not _append_survivors_part(path, earlier, record.left):
+                    self._let_newer_stand(path, earlier)
+                    return
+            elif is_open and not is_text(earlier):
+                self._let_newer_stand(path, earlier)  # An archive or array cannot be continued.
+                return
+            elif is_open:
+                _append_new_rows(path, earlier)
+            if not _have_same_start(path, earlier, setup_bytes):
+                self._move_aside(path, path)
+            else:
+                is_unchanged = size_bytes == earlier.stat().st_size
+        elif not (path.is_symlink() and os.path.realpath(path) == _resolve_at(path, earlier)):
+            self._move_aside(path, path)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        os.replace(earlier, path)
+        if not is_unchanged:
+            self._restored.append(path)
+
+    def _let_newer_stand(self, path: Path, earlier: Path) -> None:
+        self._move_aside(earlier, path)
+        self._superseded.append(path)
+
+    def _move_aside(self, file: Path, path: Path) -> None:
+        """Store ``file``, if it exists, as another version of ``path``."""
+        if not os.path.lexists(file):
+            return
+        first = self._other_versions / _shorten(path).lstrip(os.sep)
+        names = itertools.chain([str(first)], (f"{first}.{n}" for n in itertools.count(1)))
+        first.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(file, next(name for name in names if not os.path.lexists(name)))
+        self._has_other_versions = True
+
+    def _name_record(self, path: Path) -> Path:
+        return self.directory / f"{hashlib.sha256(os.fsencode(path)).hexdigest()[:32]}.json"
+
+    def _choose_link(self, path: Path) -> Path:
+        """A link cannot cross mounts. On another one, use the directory that is least likely to be removed."""
+        key = self._name_record(path).stem
+        device = path.parent.stat().st_dev
+        mount = next(parent for parent in path.parents if os.path.ismount(parent))
+        if self.directory.stat().st_dev == device and self.directory.is_relative_to(mount):
+            return self.directory / key
+        parents = [parent for parent in path.parents if parent.is_relative_to(mount)]
+        for parent in reversed(parents):
+            if os.access(parent, os.W_OK):
+                return parent / f"{_LINK_PREFIX}{os.urandom(8).hex()}"
+        raise PermissionError(errno.EACCES, "Cannot keep the run's file", str(path))
+
+    def _is_alive(self, name: str) -> bool:
+        try:
+            with (self.directory / f"{name}.alive").open("r+") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
+
+
+def read_version(path: Path, size_bytes: int | None = None) -> Version:
+    """Identify a file, or its first ``size_bytes``, by the blocks at both ends."""
+    if not path.is_file():
+        return Version()
+    with path.open("rb") as file:
+        status = os.fstat(file.fileno())
+        size_bytes = status.st_size if size_bytes is None else size_bytes
+        length = min(size_bytes, _BLOCK_BYTES)
+        ends = os.pread(file.fileno(), length, 0)
+        ends += os.pread(file.fileno(), length, size_bytes - length)
+    return Version(size_bytes, status.st_mtime_ns, hashlib.sha256(ends).hexdigest())
+
+
+def is_text(path: Path) -> bool:
+    with path.open("rb") as file:
+        return b"\0" not in file.read(_BLOCK_BYTES)
+
+
+def _read_record(file: Path) -> Record | None:
+    """Return None also if the worker died before it made the link, or after it put the file back."""
+    try:
+        values = json.loads(file.read_bytes())
+    except (FileNotFoundError, ValueError):
+        return None
+    record = Record(**values | {"left": Version(*values["left"])})
+    return record if not record.link or os.path.lexists(record.link) else None
+
+
+def _append_survivors_part(path: Path, earlier: Path, left: Version) -> bool:
+    """Add to ``earlier`` what a survivor has appended to set-up's file. Return False if it rewrote it."""
+    if not left.size_bytes:
+        return _append_new_rows(path, earlier)
+    if read_version(path, left.size_bytes).digest != left.digest:
+        return False
+    if path.stat().st_size > earlier.stat().st_size > left.size_bytes and _have_same_start(
+        path, earlier, earlier.stat().st_size
+    ):
+        return False  # It writes the whole log each time.
+    with path.open("rb") as source, earlier.open("ab") as target:
+        source.seek(left.size_bytes)
+        shutil.copyfileobj(source, target)
+    return True
+
+
+def _append_new_rows(path: Path, earlier: Path) -> bool:
+    """If ``path`` holds a log's header and further rows, add the rows to the log ``earlier``.
+
+    A row differs from the log's last line only in its numbers. Return whether all lines were of these
+    two kinds.
+    """
+    if not (is_text(path) and is_text(earlier)):
+        return False
+    lines = path.read_bytes().splitlines(keepends=True)
+    known = earlier.read_bytes().splitlines(keepends=True)
+    if len(known) < 2 or not known[-1].endswith(b"\n"):
+        return False
+    form = _NUMBERS_AND_SPACES.sub(b"", known[-1])
+    start = set(known[: len(lines)])
+    rows = [line for line in lines if line not in start]
+    if any(_NUMBERS_AND_SPACES.sub(b"", row) != form for row in rows):
+        return False
+    with earlier.open("ab") as file:
+        file.writelines(rows)
+    return True
+
+
+def _have_same_start(one: Path, other: Path, size_bytes: int) -> bool:
+    with one.open("rb") as first, other.open("rb") as second:
+        for offset in range(0, size_bytes, _BLOCK_BYTES):
+            length = min(_BLOCK_BYTES, size_bytes - offset)
+            if first.read(length) != second.read(length):
+                return False
+    return True
+
+
+def _is_same_file(one: Path, other: Path) -> bool:
+    return os.path.lexists(one) and os.path.samestat(one.lstat(), other.lstat())
+
+
+def _resolve_at(path: Path, link: Path) -> str | None:
+    """Return where the symbolic link ``link`` would lead if it were at ``path``."""
+    return os.path.realpath(path.parent / link.readlink()) if link.is_symlink() else None
+
+
+def _shorten(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path)
+
+
+def _list_names(paths: list[Path]) -> str:
+    """Name the outermost paths."""
+    known = set(paths)
+    names = sorted(_shorten(path) for path in known if known.isdisjoint(path.parents))
+    more = f" and {len(names) - _NAMED_FILES} more" if len(names) > _NAMED_FILES else ""
+    return ", ".join(names[:_NAMED_FILES]) + more
