@@ -286,9 +286,9 @@ def test_a_file_on_another_mount_or_without_hard_links(monkeypatch):
 
 SCRIPT = """
 import os, pathlib, signal, sys
-import banner
 import torch, torch.distributed as dist
 import shoal
+import banner
 
 def die_once(name):
     if not os.path.exists(name):

@@ -18,6 +18,7 @@ from shoal.fleet.state import bucket_files
 from shoal.launcher.storage.bucket import mirror
 from shoal.launcher.storage.bucket.copy import fetch_study, name_directory, open_run
 from shoal.launcher.storage.lease import LeaseLost
+from shoal.launcher.worker.setup_files import SetupGuard
 
 HOUR = 3600.0
 
@@ -237,6 +238,22 @@ def test_deleted_files_of_the_script_are_deleted_in_the_bucket(url, tmp_path):
     shutil.rmtree(tmp_path)  # not the script's doing
     assert uploader.flush(0) == ""
     assert "out/new/weights" in bucket.list()
+
+
+def test_what_a_repeated_setup_changes_does_not_reach_the_bucket(url, tmp_path):
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path)
+    write_files(tmp_path, {"best.pt": b"best", "results.csv": b"rows"})
+    assert uploader.flush(0) == ""
+    guard = SetupGuard(tmp_path, 0.0, "w2")
+    guard.begin()
+    try:
+        (tmp_path / "best.pt").write_bytes(b"baseline")
+        (tmp_path / "results.csv").unlink()
+        assert uploader.flush(0) == ""
+    finally:
+        guard.end()
+    assert [bucket.read(key)[0] for key in ("best.pt", "results.csv")] == [b"best", b"rows"]
 
 
 def test_a_file_is_deleted_only_once_its_replacement_is_uploaded(url, tmp_path, monkeypatch):

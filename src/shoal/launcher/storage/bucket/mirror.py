@@ -35,6 +35,7 @@ from shoal.errors import UsageError
 from shoal.launcher.rundir import CONTROL_FILE, MANIFEST, UPLOADS_FILE, is_complete
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
 from shoal.launcher.storage.lease import LeaseLost, Repeater
+from shoal.launcher.worker.kept_files import KeptFiles
 
 PART_BYTES = 1 << 20
 KEPT_CHECKPOINTS = 3
@@ -383,7 +384,13 @@ class RunUploader:
             names |= {
                 *(self.directory / OBSOLETE_KEYS).read_text().split("\n")[:-1]
             } - self._deleted
-        return {name for name in names if _read_stamp(self.directory / name) is None}
+        gone = {name for name in names if _read_stamp(self.directory / name) is None}
+        return {name for name in gone if not self._is_in_setup(name)}
+
+    def _is_in_setup(self, name: str) -> bool:
+        """Return whether a repeated set-up has changed the file, so that the bucket has the run's version."""
+        path = Path(os.path.realpath(self.directory / name))
+        return KeptFiles(self.directory, "uploader").read(path) is not None
 
     def _upload_files(self, names: Iterable[str]) -> None:
         """Upload those that have changed. Only an outage keeps a file from being tried."""
@@ -402,7 +409,7 @@ class RunUploader:
     def _upload_file(self, name: str) -> None:
         path = self.directory / name
         stamp = _read_stamp(path)
-        if stamp is None or stamp == self._sent.get(name):
+        if stamp is None or stamp == self._sent.get(name) or self._is_in_setup(name):
             return
         self.check_lease()
         if _APPENDED.fullmatch(name):
