@@ -321,9 +321,12 @@ for epoch in fleet.epochs(int(sys.argv[1])):
 
 
 @pytest.mark.processes
-def test_two_kills_of_rank_0_and_a_resume():
+def test_two_kills_of_rank_0_and_a_resume(monkeypatch):
     Path("train.py").write_text(SCRIPT)
-    Path("banner.py").write_text("with open('notes', 'w') as file: file.write('epochs ')")
+    library = Path("site-packages/banner.py").resolve()  # The fork server imports it.
+    library.parent.mkdir()
+    library.write_text("with open('notes', 'w') as file: file.write('epochs ')")
+    monkeypatch.setenv("PYTHONPATH", str(library.parent), prepend=os.pathsep)
     Path("scores.csv").write_text("of an earlier run\n")
 
     def launch(*arguments):
