@@ -107,12 +107,12 @@ class Trains(Protocol):
         ...
 
 
+@dataclass
 class Integers:
     """The task of :func:`integer_trace`."""
 
-    def __init__(self, workers: int) -> None:
-        self.workers = workers
-        self._step = 0
+    workers: int
+    _step: int = 0
 
     def start(self, workers: int) -> Tensor:
         """Zeros."""

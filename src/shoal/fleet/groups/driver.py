@@ -6,7 +6,7 @@ last committed state.
 
 from __future__ import annotations
 
-import dataclasses
+import copy
 from collections.abc import Iterable, Mapping
 from math import inf
 from typing import Any
@@ -58,7 +58,7 @@ class GroupSyncDriver(SyncDriver):
         staged.shards = self.shards
         staged.score.signals = self.score.signals
         staged.score.losses.extend(self.score.losses)
-        staged.server_state = dataclasses.replace(self.server_state)
+        staged.server_state = copy.copy(self.server_state)
         return staged
 
     def load_other_group(self, values: Mapping[str, Any]) -> None:
