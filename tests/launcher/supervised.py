@@ -18,9 +18,9 @@ from shoal.launcher.rundir import find_control
 # Neither the supervisor nor these workers need torch: without the package's own __init__ they start
 # in a fifth of a second instead of several.
 PRELUDE = f"""
-import sys, types
-shoal = types.ModuleType("shoal")
-shoal.__path__ = [{str(Path(shoal.__file__).parent)!r}]
+import importlib.util, sys
+spec = importlib.util.spec_from_file_location("shoal", {shoal.__file__!r})
+shoal = importlib.util.module_from_spec(spec)
 shoal.__version__ = {shoal.__version__!r}
 sys.modules["shoal"] = shoal
 """
