@@ -815,6 +815,34 @@ def test_the_search_runs_none_of_the_scripts_code(carries, tmp_path, caplog):
     assert "holder.items" in caplog.text and "holder.last" in caplog.text
 
 
+class Mixin:
+    pass
+
+
+class WithMixin(nn.Linear, Mixin):
+    """Like a Hugging Face model or DDP, it has a base class that comes after ``nn.Module``."""
+
+
+class WithExtraState(WithMixin):
+    def get_extra_state(self):
+        return self.history
+
+    def set_extra_state(self, state):
+        self.history = state
+
+
+@pytest.mark.parametrize("kind", [WithMixin, WithExtraState])
+def test_a_module_with_a_mixin_is_reported_unless_it_has_extra_state(kind, tmp_path, caplog):
+    def build():
+        model = kind(1, 1)
+        model.history = []
+        return model
+
+    model, _, fleet = start(build, run_dir=tmp_path)
+    run_steps(fleet, model, lambda: model.history.append(model.weight.detach().clone()))
+    assert reported(caplog) == (["model.history"] if kind is WithMixin else [])
+
+
 def test_one_saved_leaf_covers_one_counter(tmp_path, caplog):
     model, _, fleet = start(run_dir=tmp_path)
     state = types.SimpleNamespace(forgotten=0, saved=0, phase=0, centre=torch.zeros(99))

@@ -10,12 +10,14 @@ import logging
 from collections.abc import Container, Iterable
 from typing import Any, Literal
 
+from torch import nn
+
 from shoal.data.loaders import LoaderSettings
 from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.functions import FunctionState
 from shoal.fleet.state.parts import Ownership, Part
-from shoal.fleet.variables import objects, report
+from shoal.fleet.variables import report
 from shoal.fleet.variables.carried import RANK_NAME, REGISTERED_NAME, CarriedVariables
 from shoal.fleet.variables.coverage import SavedLeaves
 from shoal.fleet.variables.objects import MISSING
@@ -30,6 +32,12 @@ _EVERY_STEPS = 1024
 # The first epochs are always followed by a comparison. Later ones are if this many steps have passed.
 _FIRST_EPOCHS = 4
 _MIN_STEPS_BETWEEN = 256
+
+
+def _has_extra_state(module: nn.Module) -> bool:
+    """Whether torch both saves and loads a module's extra state."""
+    names = "get_extra_state", "set_extra_state"
+    return all(getattr(type(module), name) is not getattr(nn.Module, name) for name in names)
 
 
 class ScriptVariables:
@@ -186,8 +194,7 @@ class ScriptVariables:
             if isinstance(part.source, FunctionState)
         }
         for name, module in self._session.executor.model.named_modules():
-            bases = objects.list_bases(type(module))[:-2]
-            if any("set_extra_state" in objects.read_class(base) for base in bases):
+            if _has_extra_state(module):
                 states[f"model.{name}"] = module.get_extra_state()
         return states
 
