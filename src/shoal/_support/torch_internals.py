@@ -95,6 +95,7 @@ has_native_bf16: Callable[[], bool] = _find("torch.cpu._is_avx512_bf16_supported
 create_work_from_future = _find("torch._C._distributed_c10d._create_work_from_future")
 count_storage_users = _find("torch._C._storage_Use_Count")
 default_store = _find("torch.distributed.distributed_c10d._get_default_store")
+queue_after_backward = _find("torch.autograd.Variable._execution_engine.queue_callback")
 native = _find("torch._C")
 """The extension module, whose ``PyTorchFileWriter`` is what ``torch.save`` opens."""
 

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from shoal.errors import UsageError
 from shoal.fleet.step.combined import unwrap_optimizer
+from shoal.fleet.step.other_modules import list_wrappers
 from shoal.fleet.step.schedulers import unwrap_scheduler
 from shoal.scaling import Rule, Schedule, Unscaled, check_optimizer, schedules
 from shoal.sync import AllReduce, SyncRule
@@ -99,7 +100,12 @@ def _check_optimizer(optimizer: object, model: nn.Module) -> None:
             "ZeroRedundancyOptimizer divides its state between fixed ranks, but every shoal worker needs "
             "all of it. Pass an optimizer of its optimizer_class instead."
         )
-    own = {id(p) for p in model.parameters()}
+    check_parameters(optimizer, [model, *list_wrappers()])
+
+
+def check_parameters(optimizer: torch.optim.Optimizer, modules: list[nn.Module]) -> None:
+    """Raise UsageError unless the optimizer holds only parameters of ``modules``."""
+    own = {id(p) for module in modules for p in module.parameters()}
     foreign = sum(id(p) not in own for group in optimizer.param_groups for p in group["params"])
     if foreign:
         raise UsageError(

@@ -38,7 +38,7 @@ from shoal.fleet.step.device import check_precision, move_to_device, warm_up
 from shoal.fleet.step.norm import check_batch_norm
 from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
 from shoal.scaling import Measured, Rule, Schedule, Unscaled
-from shoal.sync import SyncRule
+from shoal.sync import AllReduce, SyncRule
 from shoal.sync.conflicts import Feature
 
 _DETERMINISM = Patch(
@@ -225,6 +225,8 @@ def init(
     }
     also = [feature for feature, is_used in features.items() if is_used]
     options.check(sync, world, has_groups=group is not None, also=also)
+    if group is not None or not isinstance(sync, AllReduce):  # Rounds combine only the model.
+        arguments.check_parameters(optimizer, [model])
     checkpoints = _checkpoints(directory, group, checkpoint_seconds, resume)
     check_batch_norm(batch_norm, world)
     move_to_device(model, optimizer, device)

@@ -23,10 +23,15 @@ from shoal.fleet.state.generators import GlobalGenerators
 from shoal.fleet.state.parts import save_parts
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.state.weights import write_final_weights
+from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.base import LeavePoint, SyncStrategy
 from shoal.fleet.training_step import StepState, TrainingStep
 
 _log = logging.getLogger(__name__)
+
+
+def _describe_split(plan: StepPlan) -> tuple[object, ...]:
+    return plan.start, plan.stop, plan.all_shares, plan.micro_batches
 
 
 class FinalResults:
@@ -339,14 +344,7 @@ class TrainingLoop:
         if self.step is not None:
             if self.step.state is not StepState.ENDED:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
-            self.step = None
-            session.in_step = False
-            self._rollback.undo_repeat()
-            self._rates.place = "between_steps"
-            strategy.end_step(checkpoint=True)
-            if self.wants_checkpoint:
-                self.wants_checkpoint = False
-                session.write_checkpoint(wait=True)
+            self._end_step()
         if not self._in_epoch and not self._start_epoch(source):
             return None
         while (plan := strategy.next_step()) is not None:
@@ -366,6 +364,49 @@ class TrainingLoop:
             strategy.end_step(checkpoint=True)
         self._end_epoch()
         return None
+
+    def _end_step(self) -> None:
+        session = self.session
+        self.step = None
+        session.in_step = False
+        session.is_alone_in_failed_step = False
+        self._rollback.undo_repeat()
+        self._rates.place = "between_steps"
+        self.strategy.end_step(checkpoint=True)
+        if self.wants_checkpoint:
+            self.wants_checkpoint = False
+            session.write_checkpoint(wait=True)
+
+    def reopen_step(self) -> TrainingStep | None:
+        """Replace the failed step that the script holds with a new attempt on the same samples.
+
+        Returns:
+            None if the run does not go on with such an attempt. The script then keeps a failed step.
+        """
+        session = self.session
+        progress = session.progress
+        failed = self.step
+        assert failed is not None and session.source is not None
+        if progress.stopped or session.wants_stop:
+            return None
+        before = failed.plan.membership
+        lineage = progress.lineage
+        self._end_step()
+        now = self.strategy.begin("train")
+        if (now.workers, now.ranks, progress.lineage) != (before.workers, before.ranks, lineage):
+            self.step = failed
+            session.in_step = True
+            self._rates.place = "in_step"
+            session.rank_state.note_script_runs()
+            return None
+        held = self._held
+        step = self.begin_step(session.source)
+        assert step is not None, "the failed step's samples are still there"
+        if _describe_split(step.plan) != _describe_split(failed.plan):
+            step.abort()
+            return None
+        self._held = held
+        return step
 
     def _start_epoch(self, source: BatchSource) -> bool:
         session = self.session
@@ -418,6 +459,7 @@ class TrainingLoop:
         self.step = None
         self._in_epoch = False
         self.session.in_step = False
+        self.session.is_alone_in_failed_step = False
 
     # Stopping and leaving
 

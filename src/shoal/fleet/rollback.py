@@ -9,6 +9,9 @@ A copy of everything before every step would be too slow, so there are two copie
   code that is known to repeat, such as the rest of a failed step's loop body, and
   :meth:`Rollback.undo_repeat` restores them afterwards. A committed step outdates that copy.
 
+A step that calls a second DDP wrapper may update it before the outcome is known, so
+:meth:`Rollback.copy_script_parts` adds the script's parts in full to the first copy.
+
 The learning rates are copied with both, but keep the copy themselves, because it travels with the state. A
 joiner needs the rates from *before* its peers ran the rest of an epoch's body. They are restored last.
 """
@@ -142,7 +145,10 @@ class Rollback:
         self._reported: set[str] = set()
         # The step that the copy of everything was taken at, and that copy.
         self._whole: tuple[int, dict[str, Any]] | None = None
+        self._may_be_retried = False
+        self._script_parts: dict[str, Any] = {}
         replica.executor.on_roll_back = self.undo_step
+        replica.executor.other_modules.on_first_call = self.copy_script_parts
 
     # Before every step
 
@@ -157,6 +163,7 @@ class Rollback:
             self._empty.clear()
             self._large.clear()
         self.end_step()
+        self._may_be_retried = may_be_retried
         for part in self._replica.parts:
             if isinstance(part.source, nn.Module):  # Its parameters change after the update.
                 self._buffers.append(_BufferCopy(part.source))
@@ -177,15 +184,26 @@ class Rollback:
         except _TooLarge:
             self._large.add(part.name)
 
+    def copy_script_parts(self) -> None:
+        """Copy the script's parts in full for :meth:`undo_step`, on their device."""
+        if self._may_be_retried and not self.is_pending:
+            parts = (p for p in self._replica.parts if p.origin is Origin.SCRIPT and p.is_undone)
+            states = save_parts(part for part in parts if part.is_copied_each_step)
+            self._script_parts = copy_to_host(states, copy=Tensor.clone)
+
     def undo_step(self, is_retried: bool) -> None:
         """Restore the copy of :meth:`begin_step`. A step that is skipped keeps all but the buffers."""
+        if is_retried and self._script_parts:
+            self._replica.load_changed_parts(copy_to_host(self._script_parts, copy=Tensor.clone))
         for buffers in self._buffers:
             buffers.restore()
         if not (is_retried and self._copies):
             return
-        for name in self._large:
+        for name in self._large - self._script_parts.keys():
             self._warn_about_repeat(name, "has too many entries to be copied before every step")
         for part, copy in self._copies:
+            if not copy.is_intact and part.name in self._script_parts:
+                continue
             if not copy.is_intact:
                 self._warn_about_repeat(part.name, "has a large tensor that the step has changed")
             # A part may keep what it loads, and a plain loop's step is undone twice.
@@ -204,8 +222,10 @@ class Rollback:
 
     def end_step(self) -> None:
         """Release the copy of :meth:`begin_step`."""
+        self._may_be_retried = False
         self._buffers = []
         self._copies = []
+        self._script_parts = {}
 
     def commit_step(self) -> None:
         """Keep what the script has done in a step."""

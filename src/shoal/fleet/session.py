@@ -161,6 +161,7 @@ class WorkerSession:
         in_collective: a collective has started and not ended. If an exception unwinds the user's
             loop at that point, the worker cannot leave gracefully.
         in_step: the user's loop holds a step, from its first batch until it asks for the next step.
+        is_alone_in_failed_step: the rest of this loop body will be undone, and peers may not be running it.
         pending_error: describes an error that ended a collective on this worker alone.
         evaluations: evaluations since the last step.
         stop_requested: asks the loop to stop all workers after the current step.
@@ -203,6 +204,7 @@ class WorkerSession:
         self.is_run_over = True
         self.in_collective = False
         self.in_step = False
+        self.is_alone_in_failed_step = False
         self.stop_requested = False
         self.pending_error = ""
         self.evaluations = 0
@@ -308,7 +310,8 @@ class WorkerSession:
         # A worker that stops the run between two epochs does not enter the next loop body.
         is_extra_epoch = self.progress.stopped is StopPoint.BETWEEN_EPOCHS
         is_in_extra_body = is_extra_epoch and self.epochs.current is not None
-        return self.has_left or is_in_extra_body or self.owes_boundary
+        is_extra_code = is_in_extra_body or self.is_alone_in_failed_step
+        return self.has_left or is_extra_code or self.owes_boundary
 
     def set_limits(
         self, *, epochs: int | None = None, steps: int | None = None, samples: int | None = None
@@ -391,6 +394,27 @@ class WorkerSession:
             is_partial = is_lost and (has_trained or self.steps_alone)
         if is_partial and self._partial_epoch_lines is None:
             self._partial_epoch_lines = set()
+
+    def warn_if_step_is_partial(self, call: str, present: int) -> None:
+        """Warn if a sum or gather that follows a step in its loop body lacks one of that step's workers."""
+        if not self.in_step or self.plan is None or self.steps_alone:
+            return
+        names = self.plan.membership.names
+        expected = sum(share > 0 for share in self.plan.all_shares)
+        if present >= expected or len(self.plan.membership.ranks) == len(names):
+            return
+        is_committed = self.last_step is not None and self.last_step.plan is self.plan
+        _log.warning(
+            "Only %d of %d workers took part in %s at %s, because the others have left or failed. %s",
+            present,
+            expected,
+            call,
+            find_caller(),
+            "The result lacks their values, and so does any update or logged mean that uses it."
+            if is_committed
+            else "The step is retried, so a log that the script writes itself gets an extra row with "
+            "that result. fleet.log() leaves that row out.",
+        )
 
     def warn_if_epoch_is_partial(self, call: str) -> None:
         """Warn, once per line, about a sum or gather after an epoch whose totals may be gone."""

@@ -14,8 +14,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from shoal.fleet.plain_loop.loop import average_gradients, list_gradients, load_gradients
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.other_modules import average_gradients, list_gradients, load_gradients
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.workers import Workers
 

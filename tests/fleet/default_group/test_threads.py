@@ -262,25 +262,6 @@ def test_ddp_becomes_a_plain_wrapper_until_the_group_is_destroyed():
     shoal.init_process_group()
 
 
-@pytest.mark.parametrize("is_trained", [True, False])
-def test_a_wrapped_module_that_trains_outside_the_fleet_is_reported(caplog, is_trained):
-    other = DistributedDataParallel(make_model())
-
-    def worker(world):
-        model, fleet = start(world)
-        with fleet:
-            for x in fleet.steps(X, local_batch=2, max_steps=3):
-                fleet.backward(model(x).mean())
-                if fleet.step() and is_trained:
-                    other.module[0].bias.detach().add_(1)
-
-    with caplog.at_level(logging.WARNING):
-        run_workers(2, worker)
-    assert (
-        "trains the DistributedDataParallel module from " + __file__ in caplog.text
-    ) == is_trained
-
-
 def test_subgroups_and_point_to_point_messages_are_refused():
     assert dist.new_group(backend="gloo") is dist.group.WORLD
     with pytest.raises(shoal.UsageError, match=r"group of ranks \[0, 1\]"):

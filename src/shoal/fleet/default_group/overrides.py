@@ -7,12 +7,9 @@ created with.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Sequence
 from functools import partialmethod
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 from torch import nn
@@ -20,14 +17,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.patches import Patch, Undo
 from shoal._support.tensors import is_dense
-from shoal._support.torch_internals import ignored_by_ddp, version_of
+from shoal._support.torch_internals import ignored_by_ddp
 from shoal._support.trees import checksum
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
+from shoal.fleet.default_group.wrappers import adopt
 from shoal.fleet.script.caller import find_caller
-from shoal.fleet.step.executor import CommittedStep
-
-_log = logging.getLogger(__name__)
 
 FUNCTIONS = Patch(
     "`init_process_group`, `new_group`, `get_process_group_ranks`, `monitored_barrier` and the four object "
@@ -35,40 +30,6 @@ FUNCTIONS = Patch(
     active="from `shoal.init_process_group()` to `destroy_process_group()`",
     purpose="They assume a fixed set of workers.",
 )
-WRAPPER_CLASS = Patch(
-    "The class of a `DistributedDataParallel` instance",
-    active="from its creation after `shoal.init_process_group()`, or else from `shoal.init`",
-    purpose="The fleet averages the gradients, so the wrapper must only call its module.",
-)
-
-_wrapped_at: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
-
-
-class PassThroughDataParallel(DistributedDataParallel):
-    """What ``DistributedDataParallel(module)`` returns. The fleet averages the gradients instead."""
-
-    def forward(self, *args: Any, **kwargs: Any) -> Any:
-        return self.module(*args, **kwargs)
-
-    def no_sync(self) -> AbstractContextManager[None]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return nullcontext()
-
-    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        raise UsageError(
-            "shoal averages the gradients itself, so the communication hook would not run. Remove "
-            "the call to register_comm_hook()."
-        )
-
-    train = nn.Module.train  # pyright: ignore[reportAssignmentType]
-    __getstate__ = nn.Module.__getstate__  # pyright: ignore[reportAssignmentType]
-    __setstate__ = nn.Module.__setstate__
-
-
-def disable_ddp(model: nn.Module) -> None:
-    """Stop a model that was wrapped under torchrun from averaging its gradients a second time."""
-    for module in model.modules():
-        if type(module) is DistributedDataParallel:
-            WRAPPER_CLASS.set(module, "__class__", PassThroughDataParallel)
 
 
 def _wrap_module(
@@ -79,13 +40,10 @@ def _wrap_module(
             f"{type(wrapper).__name__} is a DistributedDataParallel, which cannot follow workers that "
             "join and leave. Pass the plain model to shoal.init."
         )
-    WRAPPER_CLASS.set(wrapper, "__class__", PassThroughDataParallel)
-    nn.Module.__init__(wrapper)
-    wrapper.module = module
-    wrapper.require_backward_grad_sync = True
-    _wrapped_at[wrapper] = find_caller()
+    buffers = options.get("broadcast_buffers") is not False
+    adopt(wrapper, module, broadcasts_buffers=buffers)
     if options.get("init_sync", True):
-        _broadcast_module(group, module, buffers=options.get("broadcast_buffers") is not False)
+        _broadcast_module(group, module, buffers=buffers)
 
 
 def _broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers: bool) -> None:
@@ -98,37 +56,6 @@ def _broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers:
     for tensor, *checksums in zip(tensors, *rows, strict=True):
         if len(set(checksums)) > 1:
             dist.broadcast(tensor.detach(), 0, group)
-
-
-class UnaveragedModuleCheck:
-    """Warns if the script updates a wrapped module that is not part of the fleet's model."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._model = model
-        # The wrapper's line, a parameter, and the count of its in-place changes after the first step.
-        self._watched: list[tuple[str, nn.Parameter, int]] | None = None
-
-    def __call__(self, step: CommittedStep) -> None:
-        if self._watched is None:
-            known = set(self._model.parameters())
-            self._watched = [
-                (place, parameter, version_of(parameter))
-                for wrapper, place in list(_wrapped_at.items())
-                for parameter in wrapper.parameters()
-                if parameter.requires_grad and parameter not in known
-            ]
-        if step.plan.membership.workers == 1:
-            return
-        for place, parameter, version in self._watched:
-            if version_of(parameter) != version:
-                _log.warning(
-                    "The script trains the DistributedDataParallel module from %s, but shoal averages "
-                    "only the gradients of the model that shoal.init got. Pass both in one "
-                    "nn.ModuleList, or remove the wrapper and follow the porting guide's GAN recipe.",
-                    place,
-                )
-                self._watched = []
-                return
 
 
 class _Functions:

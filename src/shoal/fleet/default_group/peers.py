@@ -102,6 +102,18 @@ class SetupPeers:
         return None
 
 
+def average(peers: Peers, tensor: Tensor) -> Tensor:
+    """Return the mean over the workers that make this call. It is any value if a step has failed."""
+    values = tensor.flatten().to(torch.promote_types(tensor.dtype, torch.float32))
+    values = torch.cat([values, values.new_ones(1)])
+    call = "an average of gradients"
+    total = peers.sum(call, values)
+    if total is None:
+        parts = gather_in_step(lambda _, payload: peers.gather(call, payload), values)
+        total = torch.stack(parts).sum(0)
+    return (total[:-1] / total[-1]).view(tensor.shape).to(tensor)
+
+
 def warn_about_missing(call: str, present: int, expected: int) -> None:
     if not call.startswith("barrier"):
         _log.warning(
@@ -171,7 +183,7 @@ class FleetPeers:
     def gather(self, call: str, payload: bytes) -> list[bytes]:
         session, size = self.session, self.position()[1]
         if session.is_alone or self.is_local():
-            self._warn_if_partial(call)
+            self._warn_if_partial(call, size)
             return [payload] * size
         if self.session.is_between_sync_points:
             self._check_local_call(call)
@@ -189,13 +201,7 @@ class FleetPeers:
             return collectives.sum(call, tensor, self.position()[1])
 
     def average(self, tensor: Tensor) -> Tensor:
-        """Return the mean over the workers that make this call. It is any value if a step has failed."""
-        values = tensor.flatten().to(torch.promote_types(tensor.dtype, torch.float32))
-        values = torch.cat([values, values.new_ones(1)])
-        total = self.sum("an average of gradients", values)
-        if total is None:
-            total = torch.stack(gather_in_step(self.gather, values)).sum(0)
-        return (total[:-1] / total[-1]).view(tensor.shape).to(tensor)
+        return average(self, tensor)
 
     @contextmanager
     def _waiting(self, call: str) -> Generator[None]:
@@ -231,6 +237,8 @@ class FleetPeers:
     def _gather_between_steps(self, call: str, payload: bytes, expected: int) -> list[bytes]:
         self.session.complete_leave()
         if self.session.is_detached and not self.session.owes_boundary:
+            if self.session.is_alone_in_failed_step:
+                self._warn_if_partial(call, 1)
             return [payload] * expected
         message = GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
         labelled = run_rounds(self._strategy, call, lambda _: message)
@@ -242,14 +250,14 @@ class FleetPeers:
         if len(parts) < expected:
             warn_about_missing(call, len(parts), expected)
         else:
-            self._warn_if_partial(call)
+            self._warn_if_partial(call, len(parts))
         # Keep sum / get_world_size() a mean.
         return parts + parts[:1] * (self.position()[1] - len(parts))
 
-    def _warn_if_partial(self, call: str) -> None:
-        if call.startswith(("all_", "reduce", "gather")) and not (
-            self.is_local() or self.is_in_step
-        ):
+    def _warn_if_partial(self, call: str, present: int) -> None:
+        combines_values = call.startswith(("all_", "reduce", "gather", "an average"))
+        if combines_values and not (self.is_local() or self.is_in_step):
+            self.session.warn_if_step_is_partial(call, present)
             self.session.warn_if_epoch_is_partial(call)
 
     def _check_local_call(self, call: str) -> None:

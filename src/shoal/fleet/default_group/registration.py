@@ -22,8 +22,9 @@ from shoal.distributed.control.overrides import is_started_by_shoal, is_under_to
 from shoal.distributed.control.setup_client import SetupClient
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import BACKEND, ElasticDefaultGroup
-from shoal.fleet.default_group.overrides import UnaveragedModuleCheck, disable_ddp, override_torch
+from shoal.fleet.default_group.overrides import override_torch
 from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers
+from shoal.fleet.default_group.wrappers import assign_wrappers, find_peers, release_wrappers
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.script.caller import describe_frame, list_frames
 from shoal.fleet.sequence import FinishedWorld, reserve_worker_name, sequence
@@ -189,7 +190,8 @@ def init_process_group() -> None:
 
     Call it on every worker, before the script first uses ``torch.distributed``. Under ``shoal run`` it sets
     ``RANK`` and ``WORLD_SIZE``. Until ``destroy_process_group()``, torch's own ``init_process_group`` does
-    nothing, and ``DistributedDataParallel`` only broadcasts rank 0's weights and calls its module.
+    nothing. ``DistributedDataParallel`` broadcasts rank 0's weights, and shoal averages its gradients, also
+    if it wraps a module outside the fleet's model.
 
     An additional worker reads the last rank of the start size, and a resume is a new start. While rank 0 is
     absent, a survivor has ``get_rank() == 0``, but a stored ``rank == 0`` is true on no worker. After a
@@ -251,7 +253,8 @@ def install() -> None:
         dist.init_process_group(BACKEND, store=c10d.HashStore(), rank=0, world_size=1)
     sys.excepthook = excepthook  # torch's would label every traceback with a fixed rank.
     state.reads = StartupReads(*state.outside.position())
-    state.undo = override_torch(group)
+    find_peers.append(state.peers)
+    state.undo = [*override_torch(group), find_peers.clear]
     group.on_shutdown = state.reset
     for fleet in state.fleets.values():
         fleet.enable()
@@ -283,10 +286,9 @@ def list_early_reads() -> list[tuple[str, str]]:
 
 def attach(loop: TrainingLoop) -> FleetPeers:
     """Serve the group's calls from a new fleet, now or once the group is installed."""
-    disable_ddp(loop.session.executor.model)
+    assign_wrappers(loop.session)
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
     loop.session.on_ranks_used.append(lambda: _registration.reads.check(loop.session))
-    loop.session.on_step.append(UnaveragedModuleCheck(loop.session.executor.model))
     if _registration.group is not None:
         fleet.enable()
         fleet.warn_about_scope()
@@ -300,6 +302,7 @@ def detach(loop: TrainingLoop) -> None:
         if fleet.session is not session:
             continue
         del state.fleets[thread]
+        release_wrappers(fleet)
         membership = session.membership
         if membership is None or "SHOAL_CONTROL" not in os.environ:
             continue

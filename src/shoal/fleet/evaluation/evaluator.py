@@ -22,6 +22,7 @@ from shoal.distributed.transfer.serialization import decode, encode
 from shoal.errors import ExchangeFailed, ResumableStop, UsageError
 from shoal.fleet.checks.consistency import gather_messages
 from shoal.fleet.evaluation.metrics import MetricMerger, is_torchmetric
+from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.readers import EvaluationReader
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.state.weights import eval_mode
@@ -148,12 +149,15 @@ def gather_values(strategy: SyncStrategy, value: Any) -> list[Any]:
         ) or parts
         if len(parts) < min(workers, strategy.membership.workers):
             _log.warning(
-                "Only %d of %d workers contributed to fleet.gather() or fleet.all_reduce() at step %d. A "
-                "worker without a batch skips the loop body, so reduce running totals after the loop.",
+                "Only %d of %d workers contributed to fleet.gather() or fleet.all_reduce() at %s, in "
+                "step %d. A worker without a batch skips the loop body, so reduce running totals after "
+                "the loop.",
                 len(parts),
                 workers,
+                find_caller(),
                 session.progress.step,
             )
+    session.warn_if_step_is_partial("fleet.gather() or fleet.all_reduce()", len(parts))
     session.warn_if_epoch_is_partial("fleet.gather() or fleet.all_reduce()")
     return [_from_bytes(part) for part in parts]
 

@@ -9,7 +9,7 @@ scaler skips. Accumulated gradients are therefore equal on all workers, and are 
 
 A batch is undone if its step has failed, or if another micro-batch of its step follows. The script cannot know
 that, so its ``optimizer.step()`` does nothing, and the state is restored after the loop body. Only such a
-batch needs a copy of the state.
+batch needs a copy of the state. At a fixed size, :mod:`shoal.fleet.plain_loop.retry` avoids most such undos.
 
 That covers one backward pass per batch. With a second one, a closure, or a step of several of the loader's
 batches, the loop becomes *manual* for the rest of the run. Every step then starts with a copy of the state,
@@ -27,7 +27,7 @@ from types import MethodType
 from typing import Any, NoReturn
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
@@ -36,10 +36,11 @@ from shoal._support.torch_internals import SCHEDULER_MARK, tree_leaves
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import FleetPeers
 from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.plain_loop.retry import can_retry_in_place, retry_in_place
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.device import walk_graph
-from shoal.fleet.step.reducer import find_sparse_weights
+from shoal.fleet.step.other_modules import average_gradients, list_gradients, load_gradients
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.scaling import Unscaled
 
@@ -60,36 +61,6 @@ _SEARCH_DEPTH = 3
 _thread = threading.local()  # `loop` is the PlainLoop whose batch the thread's script holds.
 _users: set[PlainLoop] = set()  # those that need PLAIN_CALLS
 _lock = threading.Lock()
-
-
-@torch.no_grad()
-def average_gradients(model: nn.Module, average: Callable[[Tensor], Tensor]) -> None:
-    """Average the gradients of the parameters that are not frozen. Missing ones count as zero."""
-    trainable = [p for p in model.parameters() if p.requires_grad]
-    sparse_weights = find_sparse_weights(model)
-    for dtype in dict.fromkeys(p.dtype for p in trainable):
-        parameters = [p for p in trainable if p.dtype == dtype]
-        parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
-        is_used = parts[0].new_tensor([p.grad is not None for p in parameters]).to_dense()
-        flat = average(torch.cat([*(g.to_dense().flatten() for g in parts), is_used]))
-        *means, usage = flat.split([*(p.numel() for p in parameters), len(parameters)])
-        for parameter, mean, used in zip(parameters, means, usage.tolist(), strict=True):
-            if used:
-                gradient = torch.empty_like(parameter).copy_(mean.view(parameter.shape))
-                parameter.grad = gradient.to_sparse(1) if parameter in sparse_weights else gradient
-
-
-def list_gradients(parameters: Sequence[Tensor]) -> list[Tensor | None]:
-    return [None if p.grad is None else p.grad.detach() for p in parameters]
-
-
-def load_gradients(parameters: Sequence[Tensor], gradients: Sequence[Tensor | None]) -> None:
-    """Give each parameter a copy with its own strides, which fused optimizers assume."""
-    for parameter, saved in zip(parameters, gradients, strict=True):
-        if saved is None or saved.is_sparse:
-            parameter.grad = saved if saved is None else saved.to(parameter, copy=True)
-        else:
-            parameter.grad = torch.empty_like(parameter).copy_(saved)
 
 
 @dataclass
@@ -137,6 +108,7 @@ class PlainLoop:
         self._manual_loss: Tensor | None = None
         self._has_backward = False
         self._undone_step: int | None = None
+        self._may_retry_in_place = False
         self._is_in_backward = False
         self._is_updating = False
         self._warn_once = functools.cache(_log.warning)
@@ -239,6 +211,7 @@ class PlainLoop:
 
     def begin_batch(self, index: int) -> None:
         self._has_backward = False
+        self._may_retry_in_place = False
         self._undone_step = None
         self.counts.index = index
         if self.is_ruled_out:
@@ -351,6 +324,8 @@ class PlainLoop:
         else:
             self._undone_step = self._session.progress.step
             self._copy_state(gradients)
+        self._executor.other_modules.fill_missing()
+        self._session.is_alone_in_failed_step = self._may_retry_in_place
 
     def _copy_state(self, gradients: list[Tensor | None]) -> None:
         """Copy the state with the gradients before this batch, and leave the script ``gradients``."""
@@ -384,6 +359,7 @@ class PlainLoop:
             or (inputs is None and node.name() == "CheckpointFunctionBackward")
             for node in walk_graph(loss)
         ):
+            self._keep_in_step(loss)
             return False  # The reducer's hooks refuse it if it writes a trained gradient after all.
         if self._loop.step is None:
             raise UsageError("loss.backward() was called outside the loop over the batches.")
@@ -413,6 +389,22 @@ class PlainLoop:
             self._is_in_backward = False
         return True
 
+    def _keep_in_step(self, loss: Tensor) -> None:
+        """Become manual if a second DDP wrapper trains after the commit, so that a failure undoes both."""
+        session = self._session
+        executor = self._executor
+        is_after_commit = self._has_backward and self._open_step is None and session.in_step
+        if self.is_manual or not (is_after_commit and executor.other_modules.called):
+            return
+        assert session.source is not None
+        has_own_rates = executor.rule == Unscaled() and session.settings["schedule"] == "None"
+        is_imposed = executor.factors != (1, 1) or executor.rates.imposed or executor.rates.clock
+        if is_imposed or not has_own_rates or session.source.batching.policy.name != "proportional":
+            return  # A manual loop allows none of these. A failure after the commit gets a warning.
+        trained = set(executor.other_modules.parameters)
+        if any(getattr(node, "variable", None) in trained for node in walk_graph(loss)):
+            self._become_manual("a second model")
+
     def _backward_manually(self, loss: Tensor, retains_graph: bool, inputs: Any) -> None:
         loss.backward(retain_graph=retains_graph, inputs=inputs)
         earlier = self._manual_loss
@@ -433,7 +425,26 @@ class PlainLoop:
         if not executor.reducer.set_aside():
             self.counts.pending_samples = 0
         executor.retains_graph = retains_graph
-        step.backward(loss)
+        executor.reducer.own_gradients = {} if can_retry_in_place(self._loop, step) else None
+        try:
+            step.backward(loss)
+            self._end_backward(step, loss)
+        finally:
+            executor.reducer.own_gradients = None
+
+    def _end_backward(self, step: TrainingStep, loss: Tensor) -> None:
+        """Leave the script the mean gradient, or else arrange to undo the rest of its loop body."""
+        executor = self._executor
+        # The backward pass itself may have called a collective.
+        is_kept = executor.reducer.own_gradients is not None
+        self._may_retry_in_place = is_kept and can_retry_in_place(self._loop, step)
+        while self._may_retry_in_place and not executor.wait():
+            gradients = executor.reducer.clone_gradients()
+            retried = retry_in_place(self._loop, step, loss)
+            if retried is None:
+                self._prepare_undo(gradients)
+                return
+            step = retried
         if step.state is StepState.REDUCED and executor.wait():
             executor.reducer.add_kept()
             return
@@ -552,6 +563,7 @@ class PlainLoop:
     def state_dict(self) -> dict[str, Any]:
         return {
             "gradients": list_gradients(self._parameters),
+            "other_gradients": self._executor.other_modules.save_gradients(),
             "is_manual": self.is_manual,
             "scaler": self._scaler_state if self._scaler is None else self._scaler.state_dict(),
             "counts": asdict(self.counts),
@@ -559,6 +571,7 @@ class PlainLoop:
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         load_gradients(self._parameters, state_dict["gradients"])
+        self._executor.other_modules.load_gradients(state_dict.get("other_gradients", {}))
         if state_dict["is_manual"]:
             self.is_manual = True
             self._executor.reducer.release()

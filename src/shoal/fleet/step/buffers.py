@@ -92,6 +92,7 @@ class RunningStatistics:
     Attributes:
         size: The number of means and variances.
         slots: The header slots that a step needs: the updates, the counts and an "edited" flag.
+        repeated: An earlier attempt's update, which replaces that of the next micro-batch.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -100,6 +101,7 @@ class RunningStatistics:
         self._counts = _PackedBuffers(self.layers, STATISTICS[2:], torch.stack)
         self.size = len(self._values.base)
         self.slots = self.size + len(self._counts.base) + 1 if self.size else 0
+        self.repeated: tuple[Tensor, Tensor] | None = None
         self._update: Tensor | None = None
         self._counted: Tensor | None = None
         self._in_step = False
@@ -131,10 +133,19 @@ class RunningStatistics:
         """Collect and undo a micro-batch's update, and return it times its ``share`` of the step."""
         update = self._values.read().sub_(self._values.base).mul_(share)
         counted = self._counts.read().sub_(self._counts.base) * share
+        if self.repeated is not None:
+            update, counted = self.repeated
+            self.repeated = None
         self._update = update if self._update is None else self._update + update
         self._counted = counted if self._counted is None else self._counted + counted
         self._restore_base()
         return update
+
+    def read_update(self) -> tuple[Tensor, Tensor] | None:
+        """Return what the step's micro-batches have collected, as a value for ``repeated``."""
+        if self._update is None or self._counted is None:
+            return None
+        return self._update, self._counted
 
     def discard_nonfinite(self) -> None:
         """Undo the current micro-batch's update if it is not finite."""
@@ -284,6 +295,12 @@ class ModelBuffers:
     def abort(self) -> None:
         """Restore the values that the step started with."""
         _copy_changed(self._current(), self._base)
+
+    def copy_values(self) -> list[Tensor]:
+        return [buffer.clone() for buffer in self._current()]
+
+    def load_values(self, values: list[Tensor]) -> None:
+        _copy_changed(self._current(), values)
 
     @contextmanager
     def preserved(self) -> Iterator[None]:

@@ -112,6 +112,11 @@ class StepCollectives:
         self.was_called = False
         self.is_in_optimizer = False
 
+    @property
+    def is_aborted(self) -> bool:
+        """Whether a call of this step has failed."""
+        return self._is_aborted
+
     def begin(self, plan: StepPlan) -> None:
         """Start a step."""
         self._names = plan.membership.names

@@ -51,6 +51,7 @@ from shoal.fleet.step.exact import ExactGradients
 from shoal.fleet.step.noise import NoiseMeter, StepPairMeter, select_meter
 from shoal.fleet.step.norm import BatchNormSynchronizer, install_norm
 from shoal.fleet.step.optimizer import ManagedOptimizer
+from shoal.fleet.step.other_modules import OtherModules, broadcast_buffers
 from shoal.fleet.step.overrides import MethodOverrides
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.step.reducer import GradientReducer
@@ -88,6 +89,15 @@ class CommittedStep:
     noise: dict[str, float] | None = None
 
 
+@dataclass(frozen=True)
+class Contribution:
+    """What one worker's only micro-batch has added to a step, for another attempt at it."""
+
+    gradients: dict[int, Tensor]
+    statistics: tuple[Tensor, Tensor] | None
+    buffers: list[Tensor]
+
+
 class _HeaderSlots(NamedTuple):
     """The parts of the header that follow its fixed slots."""
 
@@ -110,6 +120,7 @@ class _Attempt:
         mean_square: The squared norm of the global gradient, before any clipping.
         unedited: Rank 0's gradients before the script's edits, if idle workers need those.
         update: A plain loop's own call of ``optimizer.step()``.
+        repeated: The gradients of an earlier attempt, which replace the backward pass.
     """
 
     plan: StepPlan
@@ -128,6 +139,7 @@ class _Attempt:
     noise: dict[str, float] | None = None
     unedited: list[Tensor | None] | None = None
     update: Callable[[], object] | None = None
+    repeated: dict[int, Tensor] | None = None
 
     @property
     def summed_weight(self) -> float:
@@ -139,7 +151,7 @@ class _Attempt:
 
     def release(self) -> None:
         """Free what is as large as the model."""
-        self.exact = self.unedited = self.update = None
+        self.exact = self.unedited = self.update = self.repeated = None
 
 
 class StepExecutor:
@@ -195,6 +207,7 @@ class StepExecutor:
             all_reduce=lambda tensor: (self.collectives or world).all_reduce(tensor),
         )
         self.managed_optimizer = ManagedOptimizer(optimizer, self.reducer.parameters)
+        self.other_modules = OtherModules(self.reducer.parameters, optimizer)
         self.rates = self.managed_optimizer.rates
         self.split_state = SplitStateSharing(optimizer, self.reducer.parameters)
         self.loss_scale: LossScale | None = None
@@ -235,6 +248,12 @@ class StepExecutor:
     def synchronizes_norm(self) -> bool:
         """Whether BatchNorm layers combine the micro-batches that the ranks run at the same time."""
         return self._norm_sync is not None
+
+    @property
+    def depends_on_peers(self) -> bool:
+        """Whether this worker's part of the step has involved more than its own batch and the model."""
+        has_called = self.collectives is not None and self.collectives.was_called
+        return has_called or self.synchronizes_norm or bool(self.other_modules.called)
 
     def prepare_model(self, *, batch_norm: str, precision: str) -> None:
         """Apply the BatchNorm mode and the precision to the model until :meth:`close`."""
@@ -278,6 +297,9 @@ class StepExecutor:
             self.rates.mark_stepped()
         overlap = not (self.rule.needs_noise or self._deterministic or self._norm_sync)
         self.reducer.begin(self._slots.flags.start + attempt.flag_slots, overlap=overlap)
+        self.other_modules.begin()
+        for parameter in () if self.reducer.keeps_gradients else self.other_modules.in_optimizer:
+            parameter.grad = None
         if self._deterministic:
             attempt.exact = ExactGradients(self.reducer, self.norm.size)
         # A step that is a single forward pass keeps torch's running statistics bit for bit.
@@ -399,7 +421,23 @@ class StepExecutor:
             attempt.reduced = self._reduce()
             if self.collectives is not None:
                 self.collectives.begin_update(can_commit=attempt.reduced)
+            if attempt.reduced and self.other_modules.called and not self.reducer.is_released:
+                attempt.reduced = self._reduce_other_modules()
         return attempt.reduced
+
+    def take_contribution(self) -> Contribution:
+        """Return this worker's part of a failed step, for which the reducer has kept its own gradients."""
+        gradients = self.reducer.own_gradients
+        assert gradients is not None
+        return Contribution(gradients, self.norm.read_update(), self.buffers.copy_values())
+
+    def repeat_contribution(self, contribution: Contribution) -> None:
+        """Make the next :meth:`backward` add an earlier attempt's results instead of computing any."""
+        self._attempt.repeated = contribution.gradients
+        self._meter = None
+        self.reducer.own_gradients = {}
+        self.norm.repeated = contribution.statistics
+        self.buffers.load_values(contribution.buffers)
 
     def plan_update(self, update: Callable[[], object], extra_steps: int, samples: int) -> None:
         """Let the commit call a plain loop's ``update``. Without one, it changes no weight.
@@ -422,13 +460,15 @@ class StepExecutor:
         """Undo what the script has done in the step so far, such as updating running statistics."""
         self.norm.abort()
         self.buffers.abort()
+        self.other_modules.undo()
         self.on_roll_back(is_retried)
 
     def clip(self, max_norm: float, norm_type: float) -> Tensor | None:
         """Clip the global gradient and return its norm, or None if the step will not commit."""
         if not self.wait():
             return None
-        parameters = [p for p in self.reducer.parameters if p.grad is not None]
+        trained = [*self.reducer.parameters, *self.other_modules.in_optimizer]
+        parameters = [p for p in trained if p.grad is not None]
         values = [_values(p.grad) for p in parameters if p.grad is not None]
         norm = nn.utils.get_total_norm(values, norm_type)
         nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
@@ -556,7 +596,12 @@ class StepExecutor:
         return not self._attempt.bucket_norm / scale <= _LARGEST_FLOAT32
 
     def _backward(self, loss: Tensor, factor: float, *, skip: bool, last: bool) -> None:
-        with self.reducer.collecting(last=last and not skip):
+        if (repeated := self._attempt.repeated) is not None:
+            with self.reducer.collecting(last=False):
+                self.reducer.add_gradients(repeated)
+            return
+        others = self.other_modules.collecting() if self.other_modules.called else nullcontext()
+        with self.reducer.collecting(last=last and not skip), others:
             if not skip:
                 gradient = None if factor == 1.0 else self._make_grad_output(loss, factor)
                 loss.backward(gradient, retain_graph=self.retains_graph)
@@ -597,6 +642,34 @@ class StepExecutor:
             self.on_unfrozen(unfrozen)
         if plan.has_idle_workers and self._has_peers and 0 in plan.membership.ranks:
             attempt.unedited = reducer.clone_gradients()
+        return True
+
+    def _reduce_other_modules(self) -> bool:
+        """Sum their gradients among the workers that have a batch. Return False if a peer was lost."""
+        attempt = self._attempt
+        plan = attempt.plan
+        collectives = self.collectives if self._has_peers else None
+        workers = sum(share > 0 for share in plan.all_shares)
+        scale = self._plain_scale if self.loss_scale is None else self.loss_scale.value
+        divisor = attempt.summed_weight * scale
+        factor = (plan.stop - plan.start) / divisor if 0 < divisor < math.inf else 1.0
+
+        def reduce(shares: Tensor) -> Tensor:
+            values = shares.to(torch.promote_types(shares.dtype, torch.float32))
+            total = collectives and collectives.sum("a DDP wrapper's gradients", values, workers)
+            return ((values if total is None else total) * factor).to(shares)
+
+        def gather(call: str, payload: bytes) -> list[bytes]:
+            return (collectives and collectives.gather(call, payload, workers)) or []
+
+        gradients = self.other_modules.publish(reduce)
+        for wrapper in self.other_modules.called:
+            broadcast_buffers(wrapper, gather, is_source=0 in plan.membership.ranks)
+        if collectives is not None and collectives.is_aborted:
+            attempt.sums = []
+            return False
+        if self.loss_scale is not None and not self.overflowed:
+            self.overflowed = not math.isfinite(_squared_norm(gradients))
         return True
 
     def _wait_for_sums(self) -> bool:

@@ -69,7 +69,7 @@ class LearningRates:
         self.clock: SchedulerClock | None = None
         self.imposed: Callable[[], Settings] | None = None
         self._own_rates: list[float] = []  # which the script goes on to see
-        # Each is an epoch with a result of `_capture`.
+        # Each is an epoch with a result of `capture`.
         self._after_batches: tuple[int, dict[str, Any]] | None = None
         self._rewind_to: tuple[int, dict[str, Any]] | None = None
         self._loaded: dict[str, Any] | None = None
@@ -217,7 +217,7 @@ class LearningRates:
             return
         if searches or not self.finder.has_searched:
             self.finder.search(is_thorough=True)
-        self._rewind_to = epoch, self._capture(searches=searches)
+        self._rewind_to = epoch, self.capture(searches=searches)
 
     def drop_hold(self) -> None:
         self._rewind_to = None
@@ -226,7 +226,7 @@ class LearningRates:
         """Undo repeated changes. Call it before a step and at the end of an epoch's batches."""
         target, self._rewind_to, self._loaded = self._rewind_to, None, None
         if target is not None and target[0] == epoch:
-            for name in self._restore(target[1]):
+            for name in self.restore(target[1]):
                 logger.warning(
                     "The run has a scheduler (%s) that this worker lacks, so its learning rate may "
                     "differ. Create all schedulers before the training loop.",
@@ -236,12 +236,12 @@ class LearningRates:
     def end_batches(self, epoch: int | None) -> None:
         """Keep the state for a worker that runs the rest of this epoch's body again."""
         self.place = "outside"
-        self._after_batches = None if epoch is None else (epoch, self._capture())
+        self._after_batches = None if epoch is None else (epoch, self.capture())
 
     def undo_setup(self) -> None:
         """Load the run's state again, because creating a scheduler overwrites the rates."""
         if self._loaded is not None:
-            self._restore(self._loaded)
+            self.restore(self._loaded)
 
     # State
 
@@ -250,7 +250,7 @@ class LearningRates:
         self._detect_writes()
         if self.is_user_owned:
             self.finder.search(is_thorough=True)
-        now = self._capture()
+        now = self.capture()
         in_loop = self._after_batches if self.place == "outside" else (epoch, now)
         return {"now": now, "in_loop": self._rewind_to or in_loop, "base": list(self.base)}
 
@@ -260,12 +260,12 @@ class LearningRates:
             new / old if old else 1.0 for new, old in zip(self.base, state["base"], strict=False)
         ]
         if "now" not in state:  # an older checkpoint
-            self._restore({"is_user_owned": False})
+            self.restore({"is_user_owned": False})
             return
         state = self._rescale(state, ratios)
         self._loaded, self._after_batches = state["now"], state["in_loop"]
         self._rewind_to = None if self.place == "in_step" else state["in_loop"]
-        self._restore(state["now"])
+        self.restore(state["now"])
 
     def _rescale(self, state: Mapping[str, Any], ratios: Sequence[float]) -> Mapping[str, Any]:
         if all(ratio == 1 for ratio in ratios):
@@ -278,7 +278,8 @@ class LearningRates:
                 _multiply_rates(saved, [ratios[i] for i in captured["scheduled_groups"][name]])
         return state
 
-    def _capture(self, *, searches: bool = True) -> dict[str, Any]:
+    def capture(self, *, searches: bool = True) -> dict[str, Any]:
+        """Return a copy of the groups' settings and of the schedulers' states."""
         self._detect_writes()
         if self.is_user_owned and searches:
             self.finder.search()
@@ -302,8 +303,8 @@ class LearningRates:
             "clock": self.clock and self.clock.state_dict(),
         }
 
-    def _restore(self, state: Mapping[str, Any]) -> list[str]:
-        """Load a result of :meth:`_capture`, and return the names of the schedulers that are missing."""
+    def restore(self, state: Mapping[str, Any]) -> list[str]:
+        """Load a result of :meth:`capture`, and return the names of the schedulers that are missing."""
         groups = self._optimizer.param_groups
         for group, saved in zip(groups, state.get("groups", ()), strict=False):
             for key, value in saved.items():

@@ -195,6 +195,7 @@ class GradientReducer:
         usage: For each parameter, which kinds of gradient this worker produced in the step.
         unbucketed: The step's gradients that are not in a bucket, by parameter index.
         keeps_gradients: Whether ``p.grad`` outlasts a step, because the script clears it itself.
+        own_gradients: Set it to a dict to keep this worker's gradients of the step's only backward pass.
         last_unbucketed: What the latest micro-batch added to ``unbucketed``.
 
     Raises:
@@ -219,6 +220,7 @@ class GradientReducer:
         self._pass: _BackwardPass | None = None
         self.is_released = False
         self.keeps_gradients = False
+        self.own_gradients: dict[int, Tensor] | None = None
         self._kept: list[Tensor | None] = []
         self._hooks: list[Undo] = []
         self.layout: BucketLayout = {}
@@ -330,7 +332,7 @@ class GradientReducer:
             yield
         finally:
             self._pass = None
-        self._store(backward.deferred)
+        self._store(list(dict.fromkeys(backward.deferred)))
         self._store(() if self.is_released else self._memory.outside)
 
     def add_zeros(self, parameters: set[Tensor]) -> None:
@@ -342,6 +344,13 @@ class GradientReducer:
                 zeros = torch.zeros_like(parameter)
                 parameter.grad = zeros.to_sparse(1) if is_sparse else zeros
                 self._pass.deferred.append(i)
+
+    def add_gradients(self, gradients: dict[int, Tensor]) -> None:
+        """Within :meth:`collecting`, take the :attr:`own_gradients` of an earlier attempt."""
+        assert self._pass is not None
+        for i, gradient in gradients.items():
+            self.parameters[i].grad = gradient
+            self._pass.deferred.append(i)
 
     def seal(self) -> None:
         """Expose the partial sums for reading, and detect writes before the next micro-batch."""
@@ -503,8 +512,12 @@ class GradientReducer:
         for i in indices:
             parameter, view = self.parameters[i], views.get(i)
             gradient = parameter.grad
+            if gradient is not None and gradient is view and self.own_gradients is not None:
+                self.own_gradients[i] = gradient.clone()  # It has arrived in several parts.
             if gradient is None or gradient is view:
                 continue
+            if self.own_gradients is not None:
+                self._keep_own(i, gradient, self.own_gradients)
             is_sparse = gradient.is_sparse
             if is_sparse and gradient.sparse_dim() != 1:
                 gradient, is_sparse = gradient.to_dense(), False
@@ -528,6 +541,10 @@ class GradientReducer:
             parameter.grad = view
         if targets:
             copy_all(targets, sources)
+
+    def _keep_own(self, i: int, gradient: Tensor, own: dict[int, Tensor]) -> None:
+        """Keep a gradient that is about to be copied into a bucket. Others may be summed in place."""
+        own[i] = gradient if i in self._memory.views else gradient.clone()
 
     def _send_next(self) -> None:
         memory = self._memory

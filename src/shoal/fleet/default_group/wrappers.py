@@ -1,0 +1,198 @@
+"""What ``DistributedDataParallel(module)`` returns after ``shoal.init_process_group()``.
+
+The fleet averages its own model, so a wrapper around that only calls its module. Any other wrapper is averaged
+here, at the end of each backward pass, unless that pass is the step's own
+(:mod:`shoal.fleet.step.other_modules`). ``no_sync()`` does nothing: the mean of a sum is the sum of the means.
+"""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from shoal._support.patches import Patch
+from shoal._support.torch_internals import queue_after_backward
+from shoal.errors import UsageError
+from shoal.fleet.default_group.peers import FleetPeers, Peers, average
+from shoal.fleet.script.caller import find_caller
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.other_modules import (
+    add_wrapper,
+    average_gradients,
+    broadcast_buffers,
+    list_wrappers,
+)
+
+_log = logging.getLogger(__name__)
+
+WRAPPER_CLASS = Patch(
+    "The class of a `DistributedDataParallel` instance",
+    active="from its creation after `shoal.init_process_group()`, or else from `shoal.init`",
+    purpose="shoal averages the gradients, over workers that can change.",
+)
+WRAPPER_HOOKS = Patch(
+    "A post-accumulate-grad hook on the parameters of a `DistributedDataParallel` outside the fleet's model",
+    active="from that wrapper's first call with gradients",
+    purpose="It averages the wrapper's gradients when the backward pass ends.",
+)
+
+
+class PassThroughDataParallel(DistributedDataParallel):
+    """A wrapper around the fleet's model, or a part of it."""
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        return self.module(*args, **kwargs)
+
+    def no_sync(self) -> AbstractContextManager[None]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return nullcontext()
+
+    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        raise UsageError(
+            "shoal averages the gradients itself, so the communication hook would not run. Remove "
+            "the call to register_comm_hook()."
+        )
+
+    train = nn.Module.train  # pyright: ignore[reportAssignmentType]
+    __getstate__ = nn.Module.__getstate__  # pyright: ignore[reportAssignmentType]
+    __setstate__ = nn.Module.__setstate__
+
+
+class AveragedDataParallel(PassThroughDataParallel):
+    """A wrapper with parameters outside the fleet's model."""
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled():
+            is_traced = torch.compiler.is_compiling()
+            (torch.compiler.disable(_note_call) if is_traced else _note_call)(self)
+        return self.module(*args, **kwargs)
+
+
+class _Averager:
+    """Averages one wrapper's gradients after a backward pass. It does not keep the wrapper alive."""
+
+    def __init__(self, wrapper: nn.Module) -> None:
+        self._wrapper = weakref.ref(wrapper)
+        self._place = find_caller()
+        self._handles: dict[int, Any] = {}
+        self._peers: Peers | None = None
+        self._is_queued = False
+        self._has_warned = False
+        weakref.finalize(wrapper, self.remove_hooks).atexit = False
+
+    def note_call(self, wrapper: nn.Module, peers: Peers) -> None:
+        self._peers = peers
+        self._is_queued = False  # An exception may have ended the last pass.
+        if isinstance(peers, FleetPeers):
+            peers.session.executor.other_modules.note_call(wrapper)
+        for parameter in self._list_parameters(wrapper):
+            if parameter.requires_grad and id(parameter) not in self._handles:
+                handle = parameter.register_post_accumulate_grad_hook(self._on_gradient)
+                self._handles[id(parameter)] = WRAPPER_HOOKS.track(handle.remove)
+
+    def remove_hooks(self) -> None:
+        self._peers = None
+        while self._handles:
+            self._handles.popitem()[1]()
+
+    def serves(self, peers: Peers) -> bool:
+        return self._peers is peers
+
+    def _list_parameters(self, wrapper: nn.Module) -> list[Tensor]:
+        if isinstance(self._peers, FleetPeers):
+            return self._peers.session.executor.other_modules.list_parameters(wrapper)
+        return list(wrapper.parameters())
+
+    def _on_gradient(self, _: Tensor) -> None:
+        if isinstance(self._peers, FleetPeers):
+            session = self._peers.session
+            others = session.executor.other_modules
+            self._warn_about_sync_rule(session)
+            if others.is_collecting or session.steps_alone or self._wrapper() not in others.called:
+                return
+        if not self._is_queued:
+            self._is_queued = True
+            queue_after_backward(self._average)
+
+    def _average(self) -> None:
+        self._is_queued = False
+        wrapper, peers = self._wrapper(), self._peers
+        if wrapper is None or peers is None:
+            return
+        rank, size = peers.position()
+        if size == 1:
+            peers.gather("an average of gradients", b"")  # It warns if a peer has just been lost.
+            return
+        average_gradients(wrapper, partial(average, peers), self._list_parameters(wrapper))
+        broadcast_buffers(wrapper, peers.gather, is_source=rank == 0)
+
+    def _warn_about_sync_rule(self, session: WorkerSession) -> None:
+        if session.rounds is not None and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "The script trains the DistributedDataParallel module that it calls at %s, but a sync "
+                "rule and --groups combine only the model that shoal.init got. Pass both in one "
+                "nn.ModuleList.",
+                self._place,
+            )
+
+
+_averagers: weakref.WeakKeyDictionary[nn.Module, _Averager] = weakref.WeakKeyDictionary()
+find_peers: list[Callable[[], Peers]] = []
+"""Holds the function that returns the default group's workers, while there is such a group."""
+
+
+def _note_call(wrapper: nn.Module) -> None:
+    if not find_peers:
+        return
+    if wrapper not in _averagers:
+        _averagers[wrapper] = _Averager(wrapper)
+    _averagers[wrapper].note_call(wrapper, find_peers[-1]())
+
+
+def adopt(wrapper: Any, module: nn.Module, *, broadcasts_buffers: bool) -> None:
+    """Initialize a new ``DistributedDataParallel``, in place of its own constructor."""
+    WRAPPER_CLASS.set(wrapper, "__class__", AveragedDataParallel)
+    nn.Module.__init__(wrapper)
+    wrapper.module = module
+    wrapper.require_backward_grad_sync = True
+    wrapper.broadcast_buffers = broadcasts_buffers
+    add_wrapper(wrapper)
+
+
+def release_wrappers(fleet: FleetPeers) -> None:
+    """Remove the hooks that refer to a closed fleet. A wrapper's next call adds new ones."""
+    for averager in list(_averagers.values()):
+        if averager.serves(fleet):
+            averager.remove_hooks()
+
+
+def assign_wrappers(session: WorkerSession) -> None:
+    """Leave the wrappers around a new fleet's model to it, and carry those that its optimizer updates."""
+    executor = session.executor
+    for module in executor.model.modules():
+        if type(module) is DistributedDataParallel:  # It was wrapped under torchrun.
+            WRAPPER_CLASS.set(module, "__class__", PassThroughDataParallel)
+    unnamed = set(executor.other_modules.in_optimizer)
+    carried = 0
+    for wrapper in reversed(list_wrappers()):
+        if (averager := _averagers.get(wrapper)) is not None:
+            averager.remove_hooks()
+        outside = executor.other_modules.list_parameters(wrapper)
+        if type(wrapper) in (AveragedDataParallel, PassThroughDataParallel):
+            wrapper.__class__ = AveragedDataParallel if outside else PassThroughDataParallel
+        if unnamed.isdisjoint(outside):
+            continue
+        carried += 1
+        name = f"DDP wrapper {carried}"
+        session.replica.register(name, wrapper)
+        for key, parameter in wrapper.named_parameters():
+            executor.managed_optimizer.names.setdefault(parameter, f"{name}.{key}")
+        unnamed.difference_update(outside)

@@ -1,0 +1,61 @@
+"""Retry a failed step inside the script's ``loss.backward()``, so that its loop body runs once.
+
+A plain loop cannot know that its step has failed, so it goes on to log the step, and logs it again in the
+retry. At a fixed size the retry has the same batches on the same weights, and a survivor's gradient is
+still valid. The survivor therefore waits for the replacement, sends that gradient again, and returns from
+``backward()`` as if nothing had happened.
+
+The replacement runs the loop body from its top, so it must get the state from before the step. The survivor
+undoes what its body has done so far, as for any failed step, and redoes it after the quorum.
+
+If the quorum has other workers, or shows that the peers have committed the step, the rest of the body runs
+and is undone as usual. Peers may be retrying in place meanwhile, so that code makes its collectives alone.
+"""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from shoal.distributed.transfer.serialization import copy_to_host
+from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.replica import PLAIN_LOOP
+from shoal.fleet.state.parts import save_parts
+from shoal.fleet.training_step import TrainingStep
+
+
+def can_retry_in_place(loop: TrainingLoop, step: TrainingStep) -> bool:
+    """Whether a failed step would be repeated with the same gradients. All workers get the same answer."""
+    session = loop.session
+    executor = session.executor
+    workers = step.plan.membership.workers
+    return (
+        getattr(session.world, "min_workers", 1) >= workers > 1
+        and set(step.plan.all_shares) == {1}
+        and not executor.retains_graph
+        and not executor.depends_on_peers
+    )
+
+
+def retry_in_place(loop: TrainingLoop, failed: TrainingStep, loss: Tensor) -> TrainingStep | None:
+    """End a step whose exchange has failed, and send its gradients in a new attempt.
+
+    Returns:
+        That attempt, which may have failed too. None if the step cannot be repeated as it was.
+    """
+    session = loop.session
+    executor = session.executor
+    contribution = executor.take_contribution()
+    rates = executor.rates.capture()
+    undone = (p for p in session.replica.parts if p.is_undone and not p.runs_hooks)
+    parts = copy_to_host(save_parts(part for part in undone if part.name != PLAIN_LOOP))
+    failed.commit()
+    step = loop.reopen_step()
+    executor.reducer.set_aside()
+    if step is None:
+        return None
+    next(step.micro_batches)
+    session.replica.load_changed_parts(parts)
+    executor.rates.restore(rates)
+    executor.repeat_contribution(contribution)
+    step.backward(loss.detach().requires_grad_())
+    return step
