@@ -863,6 +863,54 @@ def test_one_saved_leaf_covers_one_counter(tmp_path, caplog):
     assert reported(caplog) == ["state.forgotten", "state.phase"]
 
 
+def test_what_a_save_function_omits_of_an_object_is_named_by_itself(tmp_path, caplog):
+    class Average:
+        def __init__(self):
+            self.shadow = torch.zeros(99)
+            self.decay = 0.0
+
+        def state_dict(self):
+            return {"shadow": self.shadow}
+
+        def load_state_dict(self, state):
+            self.shadow.copy_(state["shadow"])
+
+    def change():
+        average.shadow += 1
+        average.decay += 0.25
+
+    model, _, fleet = start(run_dir=tmp_path)
+    average = Average()
+    fleet.register("state", save=average.state_dict, load=average.load_state_dict)
+    run_steps(fleet, model, change)
+    assert reported(caplog) == ["average.decay"]
+    assert 'setattr(average, "decay", value)' in caplog.text
+
+
+def test_a_method_of_pythons_global_generator_is_not_reported(tmp_path, caplog):
+    from random import randrange
+
+    model, _, fleet = start(run_dir=tmp_path)
+    run_steps(fleet, model, lambda: randrange(9))
+    assert not warnings_of(caplog)
+
+
+def test_a_copy_of_the_epoch_gets_no_line_but_a_count_of_epochs_does(tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
+    trainer = types.SimpleNamespace(begun=0, ended=0)
+    epoch = 0
+    with fleet:
+        for epoch in fleet.epochs(3):
+            trainer.epoch = epoch
+            trainer.begun += 1
+            for x in fleet.batches(X[:2], local_batch=2):
+                fleet.backward(model(x).mean())
+                fleet.step()
+            trainer.ended += 1
+    assert set(reported(caplog)) == {"epoch", "trainer.epoch", "trainer.begun", "trainer.ended"}
+    assert re.findall(r'fleet.register\("(.*?)"', caplog.text) == ["trainer.begun", "trainer.ended"]
+
+
 def test_the_lines_of_the_message_carry_the_state(tmp_path, caplog):
     def train(steps, lines, **options):
         model, _, fleet = start(**options)

@@ -30,7 +30,11 @@ from shoal.fleet.script.stack import MODULE_INTERNALS
 Values = dict[str, Any]
 
 GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-GLOBAL_GENERATORS = (torch.default_generator, vars(np.random.mtrand)["_rand"])
+GLOBAL_GENERATORS = (
+    torch.default_generator,
+    vars(np.random.mtrand)["_rand"],
+    vars(random)["_inst"],
+)
 
 
 class ChangedAttributes:

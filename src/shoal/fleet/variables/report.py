@@ -55,19 +55,27 @@ ZIPPED = Finding(
 )
 
 
-def describe(change: Change, *, is_timer: bool, is_in_epoch: bool, is_alias: bool) -> Finding:
+def describe(
+    change: Change, *, is_derived: bool, is_in_epoch: bool, is_partly_saved: bool
+) -> Finding:
     """Rank a change, and find the line that carries it.
 
     Args:
+        is_derived: whether the new value is a time, the epoch's number, or an object that the script had.
         is_in_epoch: whether the variable is set again for each epoch.
-        is_alias: whether the new value is an object that the script had before.
+        is_partly_saved: whether a ``save`` function holds other changes of the same object. The finding
+            then names the location instead of the object.
     """
-    likelihood = Likelihood.UNLIKELY if is_timer or is_alias else _rank(change)
+    whole = change.whole
+    if is_partly_saved:
+        whole = change.record if change.field is None else None
+    name = change.name if whole is None else whole.name
+    likelihood = Likelihood.UNLIKELY if is_derived else _rank(change)
     if is_in_epoch and _is_meter(change):
         likelihood = Likelihood.UNLIKELY
     if is_in_epoch:  # Its object does not exist before the loop.
-        return Finding(change.subject, likelihood)
-    return Finding(change.subject, likelihood, _write_line(change))
+        return Finding(name, likelihood)
+    return Finding(name, likelihood, _write_line(change, name, whole))
 
 
 def _rank(change: Change) -> Likelihood:
@@ -106,8 +114,8 @@ def _is_meter(change: Change) -> bool:
     return any(map(_is_measurement, objects.read_fields(change.record.get()).values()))
 
 
-def _write_line(change: Change) -> str:
-    name, whole, record = change.subject, change.whole, change.record
+def _write_line(change: Change, name: str, whole: Record | None) -> str:
+    record = change.record
     if not all(map(_has_expression, (whole or record).list_ancestors())):
         return ""
     label = re.sub(r"^self\.", "", name)
@@ -120,7 +128,7 @@ def _write_line(change: Change) -> str:
         return f'fleet.register("{label}", {name})' if can_register else ""
     assert change.field is not None
     table, attribute = change.field
-    if table == "cell" or not _is_storable(change.value):
+    if table in ("cell", "item") or not _is_storable(change.value):
         return ""
     if record.scope is not None and record.scope.function is not None:
         if not is_scalar(change.value):

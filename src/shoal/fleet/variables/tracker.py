@@ -203,6 +203,15 @@ class ChangeTracker:
         epochs = self.epoch, self._session.epochs.current
         return is_reused and type(change.value) is int and change.value in epochs
 
+    def is_epoch_number(self, change: Change) -> bool:
+        """Whether a location that was unset or 0 holds the number of the latest batches' epoch.
+
+        A count of the epochs is one ahead of that number when the next epoch begins.
+        """
+        first = change.first
+        has_no_count = first is MISSING or first is None or (type(first) is int and first == 0)
+        return has_no_count and type(change.value) is int and change.value == self.epoch
+
     def is_timer(self, change: Change) -> bool:
         """Whether a location has held a reading of one clock both at first and now."""
         first, value = change.first, change.value

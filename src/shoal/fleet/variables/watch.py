@@ -175,16 +175,21 @@ class ScriptVariables:
         if any(change.subject not in self._reported for change in changes):
             changes = self._saved.remove_saved(changes, self._save_undeclared())
         unsaved = set(map(id, changes))
+        partly_saved = {change.whole for _, change in found if id(change) not in unsaved}
         return [
             report.describe(
                 change,
-                is_timer=tracker.is_timer(change),
+                is_derived=self._is_derived(baseline, change),
                 is_in_epoch=baseline is tracker.epoch_baseline,
-                is_alias=change.field is not None and baseline.find(change.value) is not None,
+                is_partly_saved=change.whole in partly_saved,
             )
             for baseline, change in found
             if id(change) in unsaved and change.subject not in self._reported
         ]
+
+    def _is_derived(self, baseline: Baseline, change: Change) -> bool:
+        is_alias = change.field is not None and baseline.find(change.value) is not None
+        return is_alias or self._tracker.is_timer(change) or self._tracker.is_epoch_number(change)
 
     def _save_undeclared(self) -> dict[str, Any]:
         """Return the states that do not say which of the script's objects they cover."""
