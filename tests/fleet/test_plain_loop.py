@@ -114,6 +114,30 @@ def test_a_resume_continues_an_accumulation(tmp_path, stop_at):
     torch.testing.assert_close(resumed, Script().train(), rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("is_registered", [True, False])
+def test_a_resume_gives_one_of_two_scalers_its_state_or_warns(tmp_path, caplog, is_registered):
+    def train(epochs, **options):
+        """Return the scale at the start of each epoch."""
+        model, optimizer = build()
+        scaler, unused = (torch.amp.GradScaler("cpu", 2.0, growth_interval=1) for _ in range(2))
+        scales = []
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            if is_registered:
+                fleet.register("scaler", scaler)
+            for _ in fleet.epochs(epochs):
+                scales.append(scaler.get_scale())
+                for x in fleet.batches(DataLoader(X, 21)):
+                    scaler.scale(model(x).mean()).backward()
+                    scaler.step(optimizer)
+                    scaler.update()
+        assert (scaler.get_scale(), unused.get_scale()) == (2.0 * 4**epochs, 2.0)
+        return scales
+
+    train(1)
+    assert train(2, resume=True)[-1] == (8.0 if is_registered else 2.0)
+    assert caplog.text.count("The run has a GradScaler, but shoal found 2") == (not is_registered)
+
+
 def build():
     torch.manual_seed(0)
     model = nn.Linear(4, 1)

@@ -21,7 +21,7 @@ from __future__ import annotations
 import functools
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from types import MethodType
 from typing import Any, NoReturn
@@ -577,17 +577,34 @@ class PlainLoop:
             self._executor.reducer.release()
         self._scaler_state = dict(state_dict["scaler"])
         if self._scaler is None and self._scaler_state:
-            # The script may read or save its scaler before this worker's first batch.
-            script = self._executor.rates.script
-            objects = script.reach(script.list_values(), _SEARCH_DEPTH)
-            found = [o for o in objects if issubclass(type(o), GradScaler) and o.is_enabled()]
-            self._scaler = found[0] if len(found) == 1 else None
+            self._scaler = self._find_scaler()
         if self._scaler is not None and self._scaler_state:
             self._scaler.load_state_dict(self._scaler_state)
             # Its step() needs the tensors that scale() creates, and this worker may get no batch first.
             self._scaler.scale(torch.zeros((), device=self._session.device))
             self._unscaled_loss = None
         self.counts = _Counts(**state_dict["counts"])
+
+    def _find_scaler(self) -> GradScaler | None:
+        """Find the scaler before its first ``scale()`` identifies it. The script may read or save it."""
+        script = self._executor.rates.script
+        found = _select_scalers(self._session.replica.parts.list_objects())
+        if not found:
+            found = _select_scalers(script.reach(script.list_values(), _SEARCH_DEPTH))
+        if len(found) == 1:
+            return found[0]
+        self._warn_once(
+            "The run has a GradScaler, but shoal found %d in this worker's script. Until its first "
+            "scale(), the script reads and saves that scaler's initial state instead of the run's. Add "
+            '`fleet.register("scaler", scaler)` before the loop.',
+            len(found),
+        )
+        return None
+
+
+def _select_scalers(objects: Iterable[Any]) -> list[GradScaler]:
+    scalers = {id(each): each for each in objects if issubclass(type(each), GradScaler)}
+    return [scaler for scaler in scalers.values() if scaler.is_enabled()]
 
 
 def _refuse(where: str, alternative: str) -> NoReturn:
