@@ -169,8 +169,8 @@ print("ended", rank, fleet.rank, fleet.is_primary)
 """
 
 
-def launch_with_kill(directory, workers, *arguments):
-    (directory / "train.py").write_text(WAITING)
+def launch_with_kill(directory, workers, *arguments, source=WAITING):
+    (directory / "train.py").write_text(source)
     (directory / "kill.toml").write_text('[[event]]\nat_step = 3\nkill = 1\nname = "w0"')
     options = "--workers", workers, "--script", directory / "kill.toml"
     code, log = launch(directory, *options, directory / "train.py", *arguments)
@@ -190,6 +190,13 @@ def test_a_false_rank_is_reported_with_the_line_that_stored_it(tmp_path):
         f"rank is now 0, but the script read 1 before training, at {tmp_path}/train.py:5. " in log
     )
     assert "world size is now" not in log and "ended 1 0 True" in log
+
+
+def test_a_new_rank_zero_warns_although_no_read_of_the_rank_was_seen(tmp_path):
+    lines = WAITING.splitlines()
+    lines[4] = 'rank = int(os.environ["LOCAL_RANK"])'
+    log = launch_with_kill(tmp_path, 2, "none", 1, source="\n".join(lines))["w1"]
+    assert log.count("started as rank 1 and is now rank 0") == 1 and "ended 1 0 True" in log
 
 
 SPLIT_OPTIMIZER = """

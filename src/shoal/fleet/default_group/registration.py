@@ -56,6 +56,7 @@ class StartupReads:
         self.places: dict[tuple[str, str], set[int | None]] = {}
         self._reported: set[str] = set()
         self._has_become_rank_zero = False
+        self._has_warned_about_unseen_rank = False
 
     def record_call(self, what: str) -> None:
         """Note a read through ``torch.distributed``, unless a collective needed it for itself."""
@@ -114,6 +115,8 @@ class StartupReads:
             ]
             if lines and is_new_rank_zero and (link := getattr(session.world, "link", None)):
                 self._has_become_rank_zero = link.needs_rank_zero = True
+            if not lines and is_new_rank_zero:
+                self._warn_about_unseen_rank()
             if lines and what not in self._reported:
                 self._reported.add(what)
                 _log.warning(
@@ -127,6 +130,17 @@ class StartupReads:
                     ", ".join(lines),
                     what.replace(" ", "_"),
                 )
+
+    def _warn_about_unseen_rank(self) -> None:
+        """The script may have its rank from ``LOCAL_RANK``, a copy of the environment or a later read."""
+        if not self._has_warned_about_unseen_rank:
+            self._has_warned_about_unseen_rank = True
+            _log.warning(
+                "This worker started as rank %d and is now rank 0. If the script has stored its rank, "
+                "code under `if rank == 0` now runs on no worker. Call torch.distributed.get_rank() at "
+                "each use, or fix the size with --workers N:N, or on several machines with --nnodes N.",
+                self._values["rank"],
+            )
 
 
 class _Registration:
