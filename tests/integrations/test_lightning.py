@@ -563,6 +563,26 @@ def test_the_scripts_broadcast_returns_the_value_of_its_source():
     assert survivors(2, worker, ThreadScript()) == [1, 1]
 
 
+def test_lightnings_own_collectives_stay_local_through_a_subclass():
+    class Overriding(ShoalStrategy):
+        def barrier(self, name=None):
+            super().barrier(name)
+
+        def broadcast(self, obj, src=0):
+            return super().broadcast(obj, src)
+
+    class Asking(Scheduled):
+        def on_train_epoch_end(self):
+            if self.global_rank == 0:
+                assert self.trainer.log_dir  # Lightning broadcasts it.
+            self.source = self.trainer.strategy.broadcast(self.global_rank, src=1)
+
+    def worker(world):
+        return fit(Overriding(world=world), module=Asking, max_epochs=1).model.source
+
+    assert survivors(2, worker, ThreadScript()) == [1, 1]
+
+
 def test_a_shard_that_setup_may_have_taken_warns(monkeypatch, caplog):
     class Sharding(Scheduled):
         def setup(self, stage):

@@ -598,8 +598,16 @@ class _AllGather(torch.autograd.Function):
 
 
 def _is_called_by_lightning() -> bool:
-    """Whether Lightning called the method that asks. A joiner does not make the same calls as its peers."""
-    return sys._getframe(2).f_globals["__name__"].startswith(f"{PACKAGE}.")
+    """Whether Lightning called the method that asks. A joiner does not make the same calls as its peers.
+
+    Lightning and the script call the same methods with the same arguments, so only the caller tells them
+    apart. Any other code counts as the script, whose calls warn or fail if a worker is missing.
+    """
+    frame = sys._getframe(1)
+    method = frame.f_code.co_name
+    while frame.f_code.co_name == method and frame.f_back:  # a subclass's override
+        frame = frame.f_back
+    return str(frame.f_globals.get("__name__")).startswith(f"{PACKAGE}.")
 
 
 def _extend(loop: object, kind: type) -> None:
