@@ -16,6 +16,7 @@ from tests.launcher.supervised import until
 pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("script.py")
+STATE_SCRIPT = Path(__file__).with_name("state_script.py")
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RESULTS = ("model.pt", "model.safetensors", "log.txt", "real_run/events.jsonl")
 
@@ -55,7 +56,7 @@ def test_a_correct_script_passes_with_its_warnings(project):
     assert (code, report["verdict"]) == (0, "same"), report
     assert (report["steps"], report["epochs"], report["global_batch"]) == (20, 3, 8)
     assert report["compared"] == ["samples", "learning rate", "loss", "state"]
-    schedule, seed, shared, guard, upload, timer = report["warnings"]
+    schedule, seed, shared, guard, upload, timer, meter = report["warnings"]
     assert (
         "planned for 3,000 steps, but on two workers it will take about 1,500" in schedule["text"]
     )
@@ -64,6 +65,7 @@ def test_a_correct_script_passes_with_its_warnings(project):
     assert "start a program" in upload["text"]
     assert "shoal.init got seed=5" in seed["text"]
     assert "timer.now" in timer["text"]
+    assert "After a restart, weights had other values" in meter["text"]
 
 
 @pytest.mark.parametrize(
@@ -71,13 +73,21 @@ def test_a_correct_script_passes_with_its_warnings(project):
     [
         ("split_per_process", "two workers", 1, "error", "a Subset has other indices"),
         ("average_on_primary", "two workers", 2, "state", "registered object"),
-        ("unregistered_counter", "stop and resume", 8, "loss", "fleet.register"),
+        ("unregistered_counter", "stop and resume", 8, "loss", "differ by then: updates"),
         pytest.param(
             "unregistered_best",
             "stop and resume",
-            8,
+            9,
             "state",
             "variable best",
+            marks=pytest.mark.nightly,
+        ),
+        pytest.param(
+            "large_on_primary",
+            "kill and replace rank 0",
+            15,
+            "state",
+            "per_rank=True",
             marks=pytest.mark.nightly,
         ),
         ("epoch_sum", "stop and resume", 20, "state", "result.json, sum"),
@@ -90,6 +100,50 @@ def test_the_first_difference_is_reported(project, fault, scenario, step, quanti
     assert (code, report["scenario"], found["quantity"]) == (1, scenario, quantity), report
     assert found["step"] == step
     assert words in found["cause"] + found["detail"]
+
+
+def test_state_that_nothing_carries_is_named_wherever_it_is(project):
+    code, report = check(project, STATE_SCRIPT, "ema", "closure", "other_module", "best")
+    found = report["difference"]
+    assert (code, found["name"]) == (1, "variable average.module.bias"), report
+    others = "average.module.weight, average.pairs, count.calls, counters.updates, scores['best']"
+    assert found["cause"].endswith(f"Also different: {others}.")
+
+
+def test_registered_state_passes_in_a_loop_that_needs_its_own_batch(project):
+    code, report = check(project, STATE_SCRIPT, "two_passes")
+    assert (code, report["verdict"]) == (0, "same"), report
+    assert report["compared_at_one_size"] == ["samples", "learning rate", "loss", "state"]
+    assert "kill and replace rank 0" in report["scenarios"]
+    warnings = " ".join(warning["text"] for warning in report["warnings"])
+    assert "variable durations differs between identical runs" in warnings
+    assert "printed" not in warnings
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("fault", ["best", "shared_best"])
+def test_a_best_score_of_rank_0_needs_a_part_per_rank(project, fault):
+    code, report = check(project, STATE_SCRIPT, fault)
+    found = report["difference"]
+    assert (code, "scores" in found["name"]) == (1, True), report
+    assert "per_rank=True" in found["cause"]
+
+
+@pytest.mark.nightly
+def test_a_script_is_not_blamed_for_micro_batches_that_only_the_check_gives_it(project):
+    code, report = check(project, SCRIPT, "counts_passes")
+    assert (code, report["verdict"]) == (0, "same"), report
+    assert any("both micro-batches" in warning["text"] for warning in report["warnings"])
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("faults", [[], ["forgets"]])
+def test_a_callback_that_only_rank_0_updates_is_compared(project, faults):
+    pytest.importorskip("lightning")
+    code, report = check(project, SCRIPT.with_name("lightning_script.py"), *faults)
+    assert code == len(faults), report
+    if faults:
+        assert report["difference"]["name"] == "framework state KeepBest.best"
 
 
 @pytest.mark.nightly

@@ -7,19 +7,17 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from shoal.check.trace import Row
+from shoal.check.trace import FILE, FRAMEWORK, RANK, VARIABLE, Row
 
 SAMPLES = "samples"
 LR = "learning rate"
 LOSS = "loss"
 STATE = "state"
 ERROR = "error"
-# The first words of the names of state entries that are compared only if the workers do not matter.
-VARIABLE = "variable"
-FILE = "file"
 # Relative. With two micro-batches per step, one and two workers add the same numbers.
 _TOLERANCE = 1e-4
 _STATE_TOLERANCE = 2e-5
+_MAX_LISTED = 5
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,20 +38,15 @@ class Difference:
     cause: str = ""
 
 
-def find_difference(
-    reference: Sequence[Row], steps: Sequence[Row], skipped: Collection[str]
-) -> Difference | None:
-    """Compare every worker's steps with the reference's, in the order in which things happen.
-
-    Args:
-        skipped: the quantities and state entries that are not compared.
-    """
-    return next(list_differences(reference, steps, skipped), None)
-
-
 def list_differences(
     reference: Sequence[Row], steps: Sequence[Row], skipped: Collection[str]
 ) -> Iterator[Difference]:
+    """Compare every worker's steps with the reference's, in the order in which things happen.
+
+    Args:
+        skipped: the quantities and state entries that are not compared. ``RANK`` stands for all state that
+            may belong to a rank, including variables.
+    """
     # A rank is compared with the same rank, or else with the first, which is never idle.
     ordered = sorted(reference, key=lambda row: -row.get("rank", 0))
     first = {row["step"]: row for row in ordered}
@@ -61,8 +54,10 @@ def list_differences(
     batches = {span: digest for row in reference for span, digest in row.get("samples", {}).items()}
     for number in sorted({row["step"] for row in steps}):
         rows = [row for row in steps if row["step"] == number]
-        for part in (STATE, SAMPLES, LR, LOSS, VARIABLE):
-            quantity = STATE if part == VARIABLE else part
+        for part in (STATE, RANK, SAMPLES, LR, LOSS, VARIABLE):
+            quantity = STATE if part in (RANK, VARIABLE) else part
+            if quantity != part and RANK in skipped:
+                continue
             if quantity in skipped or (quantity != SAMPLES and number not in first):
                 continue
             for row in rows:
@@ -70,7 +65,9 @@ def list_differences(
                 if part == SAMPLES:
                     found = _compare_samples(batches, row)
                 elif part == STATE:
-                    found = _compare_state(expected, row)
+                    found = _compare_state(expected, row, "state")
+                elif part == RANK:
+                    found = _compare_state(expected, row, "rank_state")
                 elif part == VARIABLE:
                     found = _compare_variables(expected, row)
                 else:
@@ -97,19 +94,50 @@ def _compare_numbers(quantity: str, expected: Row, row: Row) -> Iterator[tuple[s
             yield "", f"the {quantity} is {found:.7g} instead of {wanted:.7g}"
 
 
-def _compare_state(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
-    if "state" not in row or "state" not in expected:  # the worker had no samples in this step
+def _compare_state(expected: Row, row: Row, key: str) -> Iterator[tuple[str, str]]:
+    if key not in row or key not in expected:  # the worker had no samples in this step
         return
-    for name, text in _compare_sketches(expected["state"], row["state"]):
-        yield name, f"before the step, {row['worker']}'s {name} {text}"
+    owner = row["worker"] if key == "state" else f"rank {row['rank']}"
+    for name, text in _compare_sketches(expected[key], row[key]):
+        yield name, f"before the step, {owner}'s {name} {text}"
 
 
 def _compare_variables(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
+    """Yield the variables that keep a wrong value: the script does not set them in each step or epoch."""
+    for name, text in _list_unequal_variables(expected, row):
+        if not _may_be_set_again(row, name):
+            yield f"{VARIABLE} {name}", f"before the step, rank {row['rank']}'s variable {text}"
+
+
+def _may_be_set_again(row: Row, name: str) -> bool:
+    # After a restart or a failed attempt, only the next step tells a temporary value from state.
+    return row["is_first_or_retry"] or row["variables"][name]["is_in_epoch"]
+
+
+def _list_unequal_variables(expected: Row, row: Row) -> Iterator[tuple[str, str]]:
     wanted, found = (each.get("variables", {}) for each in (expected, row))
     for name in sorted(wanted.keys() & found.keys()):
-        start = f"before the step, {row['worker']}'s variable {name}"
-        for entry, text in itertools.islice(_compare_sketches(wanted[name], found[name]), 1):
-            yield f"{VARIABLE} {name}", f"{start}{entry and '.'}{entry} {text}"
+        entries = _compare_sketches(wanted[name]["entries"], found[name]["entries"])
+        for entry, text in itertools.islice(entries, 1):
+            yield name, f"{name}{entry and '.'}{entry} {text}"
+
+
+def name_unequal_variables(
+    reference: Sequence[Row], steps: Sequence[Row], *, only_lasting: bool = False
+) -> list[str]:
+    """Return the variables that differ from the same rank's in some step.
+
+    Args:
+        only_lasting: leave out those that the script sets again in the next step or epoch.
+    """
+    same_rank = {(row["step"], row["rank"]): row for row in reference}
+    names = {
+        name
+        for row in steps
+        for name, _ in _list_unequal_variables(same_rank.get((row["step"], row["rank"]), {}), row)
+        if not (only_lasting and _may_be_set_again(row, name))
+    }
+    return sorted(names)
 
 
 def compare_files(expected: Row, files: Row, step: int) -> Iterator[Difference]:
@@ -135,7 +163,7 @@ def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]
             yield name, f"is {found['type']} instead of {wanted['type']}"
             continue
         pairs = list(zip(found["numbers"], wanted["numbers"], strict=True))
-        norm = max(pairs[0])
+        norm = max(pairs[0]) if pairs else 0.0
         if all(_is_close(a, b, _STATE_TOLERANCE * norm + 1e-12) for a, b in pairs):
             continue
         if found["type"] == "number":
@@ -145,11 +173,12 @@ def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]
             yield name, f"differs by about {share:.1g} of its norm"
 
 
-def is_split_by_rank(reference: Sequence[Row], name: str) -> bool:
-    """Whether a state entry differs between the workers of the reference."""
-    first = [row for row in reference if not row.get("rank")]
+def is_split_by_rank(steps: Sequence[Row], difference: Difference) -> bool:
+    """Whether the quantity or state entry of a difference also differs between the workers of one run."""
+    first = [row for row in steps if not row["rank"]]
     return any(
-        found.name == name for found in list_differences(first, reference, {SAMPLES, LR, LOSS})
+        (found.quantity, found.name) == (difference.quantity, difference.name)
+        for found in list_differences(first, steps, {SAMPLES})
     )
 
 
@@ -186,14 +215,28 @@ _CAUSES_BEFORE_RESTART = {
     "registered": (
         "A registered object is updated from one worker's batches, on some workers only, or once "
         "per micro-batch. Update it on every worker, under `if fleet.step():`, from values that "
-        "all workers share (fleet.all_reduce)."
+        "all workers share (fleet.all_reduce). If it belongs to one rank, register it with "
+        "per_rank=True."
     ),
 }
 # The same after a worker has joined or resumed.
 _CAUSES_AFTER_RESTART = {
     VARIABLE: (
-        "Nothing carries this variable to a new process. Pass it to fleet.register, or pass "
-        "carry_variables=True to shoal.init."
+        "Nothing carries this variable to a new process, or its load function does not restore it. "
+        "Pass it to fleet.register. If it is not training state, name it in fleet.ignore_state."
+    ),
+    "registered": (
+        "The part does not load all that it saves, depends on a value that a new process lacks, or is "
+        "changed twice in a retried step. Register what it depends on, and change it under "
+        "`if fleet.step():`."
+    ),
+    RANK: (
+        "The part's save and load functions do not restore all of it, or it depends on a value that "
+        "a new process lacks. Register that value too."
+    ),
+    FRAMEWORK: (
+        "The object does not load all that it saves, or it depends on a value that a new process "
+        "lacks. Add that value to its state, or pass it to fleet.register with per_rank=True."
     ),
     FILE: (
         "A value in the file depends on something that a new process lacks, such as a sum over the "
@@ -225,13 +268,34 @@ _CAUSES_AFTER_RESTART = {
 }
 
 
-def likely_cause(difference: Difference, reference: Sequence[Row], *, after_restart: bool) -> str:
-    """Explain a difference. ``after_restart``: a worker has joined or resumed by that step."""
+def likely_cause(difference: Difference, *, after_restart: bool, is_split: bool) -> str:
+    """Explain a difference.
+
+    Args:
+        after_restart: whether a worker has joined or resumed by that step.
+        is_split: whether the entry differs between the ranks of an undisturbed run.
+    """
     kind = difference.name.partition(" ")[0]
-    causes = _CAUSES_AFTER_RESTART if after_restart else _CAUSES_BEFORE_RESTART
-    if after_restart and difference.name and is_split_by_rank(reference, difference.name):
+    if is_split and kind == VARIABLE:
+        return (
+            "Each rank has its own value of this variable, and a new process does not get it. Pass it "
+            "to fleet.register with per_rank=True. If it is not training state, name it in "
+            "fleet.ignore_state."
+        )
+    if after_restart and is_split and kind == "registered":
+        return (
+            "Each rank has its own value of this part, but a new process gets one rank's. Register it "
+            "with per_rank=True."
+        )
+    if after_restart and is_split and kind not in (RANK, FRAMEWORK, ""):
         return (
             "Each rank has its own part of this state, but a joiner or a resumed run gets one "
             "rank's. Keep it whole and equal on all workers."
         )
+    causes = _CAUSES_AFTER_RESTART if after_restart else _CAUSES_BEFORE_RESTART
     return causes.get(kind) or causes[difference.quantity]
+
+
+def join_names(names: Sequence[str]) -> str:
+    more = len(names) - _MAX_LISTED
+    return ", ".join(names[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")

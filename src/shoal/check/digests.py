@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import json
 import random
 import re
-from collections.abc import Container, Iterable, Iterator
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from numbers import Real
 from operator import itemgetter
 from pathlib import Path, PurePath
@@ -20,19 +23,23 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from shoal._support.trees import Children, attributes_of, checksum, list_children, walk
-from shoal.check.trace import TEXT, Row
+from shoal.check.trace import FRAMEWORK, RANK, TEXT, Row
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.state.parts import Origin
-from shoal.fleet.state.plain_values import KEPT, ValueState
+from shoal.fleet.state.parts import Origin, Ownership
+from shoal.fleet.state.plain_values import KEPT
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.schedulers import SchedulerState
+from shoal.fleet.variables import objects
 from shoal.fleet.variables.carried import REGISTERED_NAME
+from shoal.fleet.variables.objects import MISSING, Kind
 from shoal.fleet.variables.watch import ScriptVariables
 
 _MAX_DEPTH = 8
+_MAX_ENTRIES = 4096
+_SHOWN_CHARACTERS = 40
 _FOLD_WIDTH = 4093
 _PROJECTIONS = 3
 _REPEATED_READS = 12
@@ -94,7 +101,7 @@ def _directions(rows: int, columns: int) -> Tensor:
     return torch.randn(rows, columns, generator=generator, dtype=torch.float32, device="cpu")
 
 
-def sketch(value: Tensor | Real) -> dict[str, Any]:
+def sketch(value: Tensor | Real | float) -> dict[str, Any]:
     """Return a value's ``type``, and as ``numbers`` its norm and some random projections.
 
     The projections of two tensors differ by about the norm of their difference. Unlike a hash, they
@@ -155,16 +162,107 @@ def sketch_state(session: WorkerSession) -> dict[str, Any]:
     }
 
 
-def sketch_variables(variables: ScriptVariables | None, also: Container[str]) -> dict[str, Any]:
-    """Sketch the variables and the modules' attributes that training has changed, by name and entry."""
+def sketch_rank_state(session: WorkerSession) -> dict[str, Any]:
+    """Sketch the parts that belong to this worker's rank, and its state in a framework."""
     sketches: dict[str, Any] = {}
-    for name, value in (variables.list_state(also) if variables else {}).items():
-        with contextlib.suppress(TypeError):  # an array that torch has no dtype for
-            state = ValueState.encode(value)
-            is_text = isinstance(state, str)  # such as a generator's state
-            entries = leaves(checksum(state) if is_text else state)
-            sketches[name] = {k: sketch(v) for k, v in entries if isinstance(v, Tensor | Real)}
+    for part in session.replica.parts:
+        if part.inspect is not None:
+            # A framework's paths name a new log directory after its own resume too.
+            entries = sketch_value(part.inspect()).items()
+            sketches |= {f"{FRAMEWORK} state {k}": v for k, v in entries if v["numbers"]}
+        elif part.ownership is Ownership.RANK and part.origin is Origin.SCRIPT:
+            entries = sketch_value({part.name: part.save()}).items()
+            sketches |= {f"{RANK} state {k}": v for k, v in entries if KEPT not in k}
     return sketches
+
+
+def sketch_variables(variables: ScriptVariables | None, also: Mapping[str, str]) -> dict[str, Row]:
+    """Sketch what training has changed among the objects that the script can reach, by name."""
+    if variables is None:
+        return {}
+    return {
+        name: {
+            "entries": sketch_value(variable.value, variables.is_covered),
+            "holder": variable.holder,
+            "is_in_epoch": variable.is_in_epoch,
+        }
+        for name, variable in variables.list_state(also).items()
+    }
+
+
+def sketch_value(root: Any, is_covered: Callable[[Any], bool] | None = None) -> dict[str, Any]:
+    """Sketch any of the script's objects by entry, without running its code.
+
+    Args:
+        is_covered: whether an object is compared elsewhere.
+    """
+    sketches: dict[str, Any] = {}
+    pending: deque[tuple[str, Any, tuple[int, ...]]] = deque([("", root, ())])
+    for _ in range(_MAX_ENTRIES):
+        if not pending:
+            break
+        path, value, parents = pending.popleft()
+        if (leaf := _sketch_leaf(value)) is not None:
+            sketches[path] = leaf
+        elif id(value) in parents or len(parents) >= _MAX_DEPTH:
+            continue
+        elif not (parents and is_covered and is_covered(value)):
+            for key, item in _list_entries(value):
+                pending.append((f"{path}.{key}" if path else key, item, (*parents, id(value))))
+    return sketches
+
+
+def _sketch_leaf(value: Any) -> dict[str, Any] | None:
+    """Return None for a value that has entries, or cannot be read."""
+    layout = objects.layout_of(value)
+    if value is MISSING:
+        return {"type": "missing", "numbers": []}
+    if _is_number(value):
+        return sketch(float(value))
+    if objects.is_scalar(value) or issubclass(type(value), PurePath | enum.Enum):
+        return _sketch_text(repr(value))
+    if layout.kind in (Kind.RANDOM, Kind.ITERATOR):
+        position = zlib.crc32(repr(objects.digest_content(value)).encode())
+        return {"type": f"at position #{position:08x}", "numbers": []}
+    if layout.container in (list, tuple, deque, set):
+        items = objects.list_items(value)
+        if all(map(_is_number, items)):
+            numbers = [*map(float, sorted(items) if layout.container is set else items)]
+            return {**sketch(torch.tensor(numbers)), "type": f"{len(items)} numbers long"}
+        if layout.container is set:
+            return _sketch_text(repr(sorted(map(repr, filter(objects.is_scalar, items)))))
+    # Torch has no dtype for some arrays, and some tensors have no data.
+    with contextlib.suppress(TypeError, ValueError, RuntimeError):
+        if layout.kind is Kind.ARRAY:
+            return sketch(torch.from_numpy(value.copy()))
+        if issubclass(type(value), Tensor):
+            return sketch(value)
+    return None
+
+
+def _is_number(value: Any) -> bool:
+    is_real = objects.is_scalar(value) and isinstance(value, Real | np.bool_)
+    return is_real and not (type(value) is int and value.bit_length() > 64)
+
+
+def _sketch_text(text: str) -> dict[str, Any]:
+    text = _WORKER.sub("WORKER", text)
+    if len(text) > _SHOWN_CHARACTERS:
+        text = f"{text[:_SHOWN_CHARACTERS]}... #{zlib.crc32(text.encode()):08x}"
+    return {"type": text, "numbers": []}
+
+
+def _list_entries(value: Any) -> list[tuple[str, Any]]:
+    layout = objects.layout_of(value)
+    if layout.kind in (Kind.CLASS, Kind.OPAQUE):
+        return []
+    entries = [(str(name), item) for (_, name), item in objects.read_fields(value).items()]
+    if layout.kind is Kind.DICT and objects.has_item_fields(value):
+        return entries
+    if layout.container is not None:
+        entries.append(("length", objects.count_items(value)))
+        entries += [(str(index), item) for index, item in objects.select_items(value)]
+    return entries
 
 
 def _digest_and_reseed(sample: Any) -> int:

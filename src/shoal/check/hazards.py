@@ -7,12 +7,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
+from shoal.check.comparison import join_names
 from shoal.check.scenarios import Outcome, count_run_steps
 from shoal.check.trace import Row
 
 # The estimate comes from a few steps, so a smaller shortfall is not reported.
 _FINISHED_FRACTION = 0.8
-_MAX_LISTED = 5
 
 
 @dataclass(frozen=True)
@@ -79,13 +79,13 @@ def find_worker_hazards(outcome: Outcome) -> Iterator[Hazard]:
     if shared := [path for path in shared if not path.endswith(".lock")]:
         yield Hazard(
             "shared_file",
-            f"Both workers wrote {_list(shared)}. Write under `if fleet.is_primary:`, or put "
+            f"Both workers wrote {join_names(shared)}. Write under `if fleet.is_primary:`, or put "
             "os.environ['SHOAL_WORKER'] in the name.",
         )
     if places := list(dict.fromkeys(row["place"] for row in outcome.of_kind("guard"))):
         yield Hazard(
             "guard",
-            f"torch.distributed.is_initialized() was False at {_list(places)}, so each worker "
+            f"torch.distributed.is_initialized() was False at {join_names(places)}, so each worker "
             "ran that code as if it were alone. Call shoal.init_process_group() at the start "
             "of the script.",
         )
@@ -94,7 +94,7 @@ def find_worker_hazards(outcome: Outcome) -> Iterator[Hazard]:
         if places := list(dict.fromkeys(reads)):
             yield Hazard(
                 "stored_size",
-                f"The script read the {what} before training, at {_list(places)}. What it computes "
+                f"The script read the {what} before training, at {join_names(places)}. What it computes "
                 "from that does not follow a resize. If it has to, as for a gather, a mean or a "
                 "rank-0 guard, read it at each use.",
             )
@@ -104,8 +104,3 @@ def find_worker_hazards(outcome: Outcome) -> Iterator[Hazard]:
         elif row["kind"] == "error" and row["after_training"]:
             text = row["text"] or outcome.message
             yield Hazard("note", f"The script failed after the shortened training: {text}")
-
-
-def _list(names: Sequence[str]) -> str:
-    more = len(names) - _MAX_LISTED
-    return ", ".join(names[:_MAX_LISTED]) + (f" and {more} more" if more > 0 else "")

@@ -53,15 +53,19 @@ def count_run_steps(setup: Row) -> float:
     )
 
 
-def plan_check(setup: Row, steps: int | None) -> CheckPlan:
-    """Plan at least ``steps`` steps, and by default two short epochs and the start of a third."""
+def plan_check(setup: Row, steps: int | None, *, keeps_batch: bool = False) -> CheckPlan:
+    """Plan at least ``steps`` steps, and by default two short epochs and the start of a third.
+
+    Args:
+        keeps_batch: plan for the script's own global batch on two workers.
+    """
     if setup["sync_rule"]:
         # These rules divide whole epochs in advance, and let workers join only at a sync point.
         rounds = min(MAX_RULE_STEPS, 4 * (setup["sync_every"] or 0))
         length = steps or max(MIN_STEPS, rounds)
         return CheckPlan(steps=length, global_batch=None, epoch_steps=None, total_samples=None)
     # Addition is commutative, so two micro-batches give one and two workers the same bits.
-    batch = 2 * setup["micro_batch"]
+    batch = setup["global_batch"] if keeps_batch else 2 * setup["micro_batch"]
     samples = setup["epoch_samples"]
     per_epoch = math.ceil(samples / batch) if samples else math.inf
     per_epoch = min(per_epoch, setup["limit_steps"] or math.inf)
@@ -73,7 +77,7 @@ def plan_check(setup: Row, steps: int | None) -> CheckPlan:
     total = count_run_steps(setup) * setup["global_batch"]
     return CheckPlan(
         steps=steps or max(MIN_STEPS, int(2 * per_epoch + 4) if has_boundary else 0),
-        global_batch=batch,
+        global_batch=None if keeps_batch else batch,
         epoch_steps=cut,
         total_samples=int(total) if cut and total < math.inf else None,
     )
@@ -113,6 +117,11 @@ class Outcome:
     @property
     def last_step(self) -> int:
         return max((row["step"] for row in self.steps), default=0)
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether shoal refused something that a worker did or was given."""
+        return any(row.get("is_refusal") for row in self.of_kind("error"))
 
     def find_error(self, *, is_kill_planned: bool = False) -> Difference | None:
         """Return the first failure before the end of training, even if the run recovered from it."""

@@ -15,16 +15,17 @@ from pathlib import Path
 
 from shoal._support.limits import available_cpus
 from shoal.check import comparison, hazards
-from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, VARIABLE, Difference
+from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference, join_names
 from shoal.check.hazards import Hazard
 from shoal.check.scenarios import (
+    CheckPlan,
     Outcome,
     choose_fault_steps,
     choose_late_step,
     plan_check,
     run_scenario,
 )
-from shoal.check.trace import TEXT, Instructions, Row
+from shoal.check.trace import FRAMEWORK, RANK, TEXT, VARIABLE, Instructions, Row
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher import rundir
@@ -36,6 +37,7 @@ _NOT_REPEATABLE = (
     "Two identical runs differ too, so the script uses randomness that the start seed does not "
     "fix, such as np.random.default_rng() without a seed, the time or the process id."
 )
+_MAY_HOLD_TIMERS = ("registered", RANK, FRAMEWORK, VARIABLE)
 SURVEY_STEPS = 7
 EXIT_CODES = {"same": 0, "different": 1, "failed": 1, "inconclusive": 3}
 
@@ -47,6 +49,7 @@ class CheckReport:
     Attributes:
         verdict: a key of ``EXIT_CODES``. ``failed`` means that the script fails on one worker.
         compared: the quantities that were compared in every scenario.
+        compared_at_one_size: the other quantities, if runs with equally many workers were compared in them.
         scenarios: those that were run.
         scenario: the one that has the ``difference``.
         logs: the scenarios' directory, which is kept unless the verdict is ``same``.
@@ -57,6 +60,7 @@ class CheckReport:
     epochs: int = 0
     global_batch: int | None = None
     compared: list[str] = field(default_factory=list[str])
+    compared_at_one_size: list[str] = field(default_factory=list[str])
     scenarios: list[str] = field(default_factory=list[str])
     scenario: str | None = None
     difference: Difference | None = None
@@ -104,6 +108,20 @@ def check_script(
     return check.report
 
 
+@dataclass
+class _Reference:
+    """An undisturbed run that others are compared with.
+
+    Attributes:
+        repeat: the same run again, once a difference has made that necessary.
+    """
+
+    workers: int
+    steps: list[Row]
+    files: dict[str, Row]
+    repeat: Outcome | None = None
+
+
 def _first_worker(steps: Sequence[Row]) -> list[Row]:
     return [row for row in steps if row["worker"] == "w0"]
 
@@ -129,14 +147,14 @@ class _ScriptCheck:
         self._announce = announce
         self._instructions = Instructions()
         self._setup: Row = {}
-        self._reference: list[Row] = []
-        self._files: dict[str, Row] = {}
-        self._repeat: Outcome | None = None
-        self._reference_workers = 1
+        self._reference = _Reference(1, [], {})
+        self._two_workers: list[Row] = []
         self._has_own_randomness = False
         # Quantities and state entries that cannot be compared at all, or across worker counts.
         self._skipped: set[str] = set()
-        self._skipped_across_workers: set[str] = set()
+        self._skipped_across_workers = {RANK}
+        # Variables that differed after a restart, until the script set them again.
+        self._temporaries: set[str] = set()
 
     def run(self, steps: int | None) -> None:
         report = self.report
@@ -151,37 +169,76 @@ class _ScriptCheck:
             )
         self._setup = setups[0]
         self._has_own_randomness = bool(survey.of_kind("own_randomness"))
-        plan = plan_check(self._setup, steps)
-        self._instructions = Instructions(total_samples=plan.total_samples)
-        overrides = RunOverrides(
-            is_trial=True, global_batch=plan.global_batch, epoch_steps=plan.epoch_steps
-        )
-        self._config = replace(self._config, overrides=overrides)
 
         # A DDP or Accelerate script derives its rates from the world size, so all its runs start with
         # two workers. One of them still trains alone between the kill and the join.
-        self._reference_workers = 2 if self._setup["follows_start_size"] else 1
-        name = "reference on two workers" if self._reference_workers == 2 else "one worker"
-        reference = self._launch(name, self._reference_workers, [None], finish_step=plan.steps)
+        workers = 2 if self._setup["follows_start_size"] else 1
+        plan = plan_check(self._setup, steps)
+        reference = self._launch_reference(plan, workers)
+        if plan.global_batch and reference.find_error() and not survey.find_error():
+            # The survey had the script's own batch, so the check's may be what the script fails on.
+            workers = 2
+            plan = plan_check(self._setup, steps, keeps_batch=True)
+            reference = self._launch_reference(plan, workers)
+            if not reference.find_error():
+                self._keep_own_batch()
         error = reference.find_error()
         if error or not reference.steps:
             nothing = Difference(step=1, quantity=ERROR, detail="no step was committed")
             self._conclude("failed", error or nothing)
             return
-        self._reference = [row for row in reference.steps if row["step"] <= plan.steps]
-        self._files = reference.files
-        changed = {name for row in self._reference for name in row.get("variables", ())}
-        self._instructions = replace(self._instructions, variables=sorted(changed))
-        report.steps = max(row["step"] for row in self._reference)
-        report.epochs = len({row["epoch"] for row in _first_worker(self._reference)})
+        report.steps = min(plan.steps, reference.last_step)
+        self._reference = self._make_reference(reference, workers)
+        report.epochs = len({row["epoch"] for row in _first_worker(self._reference.steps)})
         report.global_batch = plan.global_batch
-        traces = map(_first_worker, (survey.steps, self._reference))
+        traces = map(_first_worker, (survey.steps, self._reference.steps))
         self._warn(*hazards.find_unfinished_schedules(self._setup, *traces))
         self._skip_expected_differences()
         if self._follows_seed(survey, reference):
             self._run_scenarios()
-        skipped = self._skipped | self._skipped_across_workers
-        report.compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in skipped]
+        if self._temporaries and report.difference is None:
+            text = (
+                f"After a restart, {join_names(sorted(self._temporaries))} had other values "
+                "until the next step or epoch. That changed nothing else that was compared. Register "
+                "what you need, and name the rest in fleet.ignore_state."
+            )
+            self._warn(Hazard("note", text))
+        compared = [name for name in (SAMPLES, LR, LOSS, STATE) if name not in self._skipped]
+        report.compared = [name for name in compared if name not in self._skipped_across_workers]
+        report.compared_at_one_size = [name for name in compared if name not in report.compared]
+
+    def _launch_reference(self, plan: CheckPlan, workers: int) -> Outcome:
+        """Apply a plan to all further scenarios, and run the first of them."""
+        self._instructions = Instructions(total_samples=plan.total_samples)
+        overrides = RunOverrides(
+            is_trial=True, global_batch=plan.global_batch, epoch_steps=plan.epoch_steps
+        )
+        self._config = replace(self._config, overrides=overrides)
+        name = "reference on two workers" if workers == 2 else "one worker"
+        return self._launch(name, workers, [None], finish_step=plan.steps)
+
+    def _make_reference(self, outcome: Outcome, workers: int) -> _Reference:
+        """Return an undisturbed run's steps, and have later runs record the variables that it changed."""
+        steps = [row for row in outcome.steps if row["step"] <= self.report.steps]
+        changed = {
+            name: variable["holder"]
+            for row in steps
+            for name, variable in row.get("variables", {}).items()
+        }
+        variables = {**changed, **self._instructions.variables}
+        self._instructions = replace(self._instructions, variables=variables)
+        return _Reference(workers, steps, outcome.files)
+
+    def _keep_own_batch(self) -> None:
+        """Stop imposing a global batch. Runs of different sizes then take different steps."""
+        overrides = replace(self._config.overrides, global_batch=None)
+        self._config = replace(self._config, overrides=overrides)
+        self._skipped_across_workers |= {SAMPLES, LR, LOSS, STATE}
+        text = (
+            "This script does not run with the check's constant global batch, so it kept its own. Runs "
+            "on two workers were compared with each other, and a resize was checked only for errors."
+        )
+        self._warn(Hazard("note", text))
 
     def _follows_seed(self, survey: Outcome, reference: Outcome) -> bool:
         """Check that the survey, which had other seeds, drew other numbers in its first forward pass."""
@@ -206,39 +263,69 @@ class _ScriptCheck:
 
     def _run_scenarios(self) -> None:
         last = self.report.steps
-        boundary, middle = choose_fault_steps(_first_worker(self._reference))
-        late = choose_late_step(_first_worker(self._reference), max(boundary, middle)) or last
+        boundary, middle = choose_fault_steps(_first_worker(self._reference.steps))
 
-        two = self._launch("two workers", 2, [None], finish_step=last)
-        self._warn(*hazards.find_worker_hazards(two))
-        if not self._agrees(two, two.find_error(), None):
+        outcome = self._launch("two workers", 2, [None], finish_step=last)
+        self._two_workers = outcome.steps
+        self._warn(*hazards.find_worker_hazards(outcome))
+        if self._reference.workers == 2:
+            self._reference.repeat = outcome
+        if not self._agrees(self._reference, outcome, outcome.find_error(), None):
             return
+        two = self._make_reference(outcome, 2)
+        if self._reference.workers == 2:
+            two = self._reference
+        if self._survives_resume(boundary, middle) and self._survives_replacement(two, boundary):
+            self._check_resize(middle)
 
+    def _survives_resume(self, boundary: int, middle: int) -> bool:
+        last = self.report.steps
+        reference = self._reference
+        late = choose_late_step(_first_worker(reference.steps), max(boundary, middle)) or last
         # A worker announces its leave in one more step.
         stops = sorted({max(1, step - 1) for step in (middle, boundary, late) if step < last})
         resumed = self._launch(
-            "stop and resume", self._reference_workers, [*stops, None], finish_step=last
+            "stop and resume", reference.workers, [*stops, None], finish_step=last
         )
         error = resumed.find_error()
         starts = sum(row["step"] == 1 for row in resumed.steps)
-        if error is None and starts > self._reference_workers and not self._setup["sync_rule"]:
+        if error is None and starts > reference.workers and not self._setup["sync_rule"]:
             detail = "the resumed run started again from the first step"
             error = Difference(step=stops[0] + 1, quantity=ERROR, detail=detail)
-        if not self._agrees(resumed, error, min(stops, default=last) + 2):
-            return
+        return self._agrees(reference, resumed, error, min(stops, default=last) + 2)
 
-        kill = min(2, middle)
-        joined = self._launch(
-            "kill and join", 2, [None], kill_step=kill, join_step=middle, finish_step=last
+    def _survives_replacement(self, two: _Reference, boundary: int) -> bool:
+        """Kill rank 0 after it has ended epochs. The other worker waits, so every rank has a counterpart."""
+        if STATE in self._skipped:
+            return True
+        last = self.report.steps
+        kill = max(1, min(boundary + 2, last - 2))
+        replaced = self._launch(
+            "kill and replace rank 0", 2, [None], minimum=2, kill_step=kill, finish_step=last
         )
+        return self._agrees(two, replaced, replaced.find_error(is_kill_planned=True), kill)
+
+    def _check_resize(self, middle: int) -> None:
+        last = self.report.steps
+        steps = {"kill_step": min(2, middle), "join_step": middle, "finish_step": last}
+        joined = self._launch("kill and join", 2, [None], **steps)
+        if joined.is_refused and self._config.overrides.global_batch:
+            # A worker that trains alone has had two micro-batches per step only because of the check.
+            self._keep_own_batch()
+            joined = self._launch("kill and join", 2, [None], **steps)
         joins = [row["step"] for row in joined.steps if row["worker"] not in ("w0", "w1")]
         error = joined.find_error(is_kill_planned=True)
-        if self._agrees(joined, error, min(joins, default=None)) and not joins:
+        if self._agrees(self._reference, joined, error, min(joins, default=None)) and not joins:
             text = f"No worker joined within {last} steps, so joins are not checked. Raise --steps."
             self._warn(Hazard("note", text))
 
     def _launch(
-        self, name: str, workers: int, stop_steps: Sequence[int | None], **instructions: object
+        self,
+        name: str,
+        workers: int,
+        stop_steps: Sequence[int | None],
+        minimum: int = 1,
+        **instructions: object,
     ) -> Outcome:
         self._announce(name)
         self.report.scenarios.append(name)
@@ -247,6 +334,7 @@ class _ScriptCheck:
             self._config,
             run_dir=directory / "run",
             start=workers,
+            minimum=minimum,
             max_restarts=int("kill_step" in instructions),
         )
         try:
@@ -281,37 +369,38 @@ class _ScriptCheck:
                 'With replayable=False, worker_data= or shards="fixed", the samples depend '
                 "on the workers.",
             )
-        changed = {name for row in self._reference for name in row.get("changed_buffers", ())}
-        self._skipped_across_workers |= changed
+        for row in self._reference.steps:
+            self._skipped_across_workers.update(row.get("changed_buffers", ()))
 
-    def _agrees(self, outcome: Outcome, error: Difference | None, restart_step: int | None) -> bool:
-        """Compare the latest scenario with the reference, and conclude if it differs.
+    def _agrees(
+        self,
+        reference: _Reference,
+        outcome: Outcome,
+        error: Difference | None,
+        restart_step: int | None,
+    ) -> bool:
+        """Compare the latest scenario with a reference, and conclude if it differs.
 
         Args:
             restart_step: the first step of a worker that joined or resumed.
         """
         scenario = self.report.scenarios[-1]
-        has_other_size = any(row["workers"] != self._reference_workers for row in outcome.steps)
-        while difference := comparison.find_difference(
-            self._reference,
-            outcome.steps,
-            self._skipped | (self._skipped_across_workers if has_other_size else set()),
-        ):
+        has_other_size = any(row["workers"] != reference.workers for row in outcome.steps)
+        while difference := self._find_difference(reference, outcome, has_other_size):
             if error is not None and error.step <= difference.step:
                 break
             after_restart = restart_step is not None and difference.step >= restart_step
-            if difference.name.startswith(VARIABLE) and has_other_size and not after_restart:
-                self._skipped_across_workers.add(difference.name)  # such as a worker's own sum
-            elif not self._is_excused(difference, has_other_size=has_other_size):
-                cause = comparison.likely_cause(
-                    difference, self._reference, after_restart=after_restart
-                )
-                if self._repeat_differs(difference):
-                    cause = _NOT_REPEATABLE
-                self._conclude("different", replace(difference, cause=cause), scenario)
-                return False
-        is_short = outcome.last_step < self.report.steps and not self._setup["sync_rule"]
-        if error is None and is_short:
+            if self._is_excused(difference, reference, has_other_size=has_other_size):
+                continue
+            if has_other_size and not after_restart and self._is_imposed(difference, outcome):
+                continue
+            cause = self._explain(difference, reference, outcome, after_restart=after_restart)
+            self._conclude("different", replace(difference, cause=cause), scenario)
+            return False
+        has_other_steps = self._setup["sync_rule"] or (
+            has_other_size and not self._config.overrides.global_batch
+        )
+        if error is None and outcome.last_step < self.report.steps and not has_other_steps:
             error = Difference(
                 step=outcome.last_step + 1,
                 quantity=ERROR,
@@ -320,29 +409,88 @@ class _ScriptCheck:
             )
         if error is not None:
             self._conclude("different", error, scenario)
-        return error is None and self._files_agree(outcome, restart_step, has_other_size)
+            return False
+        # Variables and files may depend on the workers, but not on a restart.
+        if has_other_size or restart_step is None or STATE in self._skipped:
+            return True
+        self._temporaries.update(self._name_unequal_variables(reference, outcome.steps))
+        return self._files_agree(reference, outcome, scenario)
 
-    def _files_agree(
-        self, outcome: Outcome, restart_step: int | None, has_other_size: bool
-    ) -> bool:
-        """Compare what the script wrote. A value may depend on the workers, but not on a restart."""
-        scenario = self.report.scenarios[-1]
+    def _find_difference(
+        self, reference: _Reference, outcome: Outcome, has_other_size: bool
+    ) -> Difference | None:
         skipped = self._skipped | (self._skipped_across_workers if has_other_size else set())
-        for difference in comparison.compare_files(self._files, outcome.files, self.report.steps):
-            if restart_step is None:
-                self._skipped_across_workers.add(difference.name)
-            elif {STATE, difference.name} & skipped or self._repeat_differs(difference):
+        return next(comparison.list_differences(reference.steps, outcome.steps, skipped), None)
+
+    def _name_unequal_variables(
+        self, reference: _Reference, steps: Sequence[Row], *, only_lasting: bool = False
+    ) -> list[str]:
+        """Return the variables that differ in some steps, other than those known to differ in any run."""
+        repeated = reference.repeat.steps if reference.repeat else []
+        unrepeatable = comparison.name_unequal_variables(reference.steps, repeated)
+        names = comparison.name_unequal_variables(reference.steps, steps, only_lasting=only_lasting)
+        return [name for name in names if name not in unrepeatable]
+
+    def _explain(
+        self,
+        difference: Difference,
+        reference: _Reference,
+        outcome: Outcome,
+        *,
+        after_restart: bool,
+    ) -> str:
+        if self._repeat_differs(difference, reference):
+            return _NOT_REPEATABLE
+        is_split = comparison.is_split_by_rank(self._two_workers, difference)
+        cause = comparison.likely_cause(difference, after_restart=after_restart, is_split=is_split)
+        if not after_restart or any(row["workers"] != reference.workers for row in outcome.steps):
+            return cause
+        if difference.name.startswith(VARIABLE):
+            names = self._name_unequal_variables(reference, outcome.steps, only_lasting=True)
+            others = [name for name in names if f"{VARIABLE} {name}" != difference.name]
+            return f"{cause} Also different: {join_names(others)}." if others else cause
+        steps = [row for row in outcome.steps if row["step"] <= difference.step]
+        if names := self._name_unequal_variables(reference, steps):
+            return f"{cause} Variables that differ by then: {join_names(names)}."
+        return cause
+
+    def _files_agree(self, reference: _Reference, outcome: Outcome, scenario: str) -> bool:
+        """Compare what the script wrote."""
+        last = self.report.steps
+        for difference in comparison.compare_files(reference.files, outcome.files, last):
+            if self._repeat_differs(difference, reference):
                 continue
-            elif difference.name.endswith(TEXT):  # Rounded times cannot be told from results.
+            if difference.name.endswith(TEXT):  # Rounded times cannot be told from results.
                 path = difference.name.removesuffix(f": {TEXT}").partition(" ")[2]
                 self._warn(Hazard("file", f"After a resume or a join, {path} has other numbers."))
-            else:
-                cause = comparison.likely_cause(difference, self._reference, after_restart=True)
-                self._conclude("different", replace(difference, cause=cause), scenario)
-                return False
+                continue
+            cause = self._explain(difference, reference, outcome, after_restart=True)
+            self._conclude("different", replace(difference, cause=cause), scenario)
+            return False
         return True
 
-    def _is_excused(self, difference: Difference, *, has_other_size: bool) -> bool:
+    def _is_imposed(self, difference: Difference, outcome: Outcome) -> bool:
+        """If the check's own batch can explain a difference between sizes, warn and return True.
+
+        That batch gives a lone worker two micro-batches per step, which some scripts never have.
+        """
+        if self._setup["accumulates"] or difference.quantity == SAMPLES:
+            return False
+        if comparison.is_split_by_rank(outcome.steps, difference):
+            return False
+        is_part = difference.name.startswith("registered")
+        self._skipped_across_workers |= {difference.name} if is_part else {LR, LOSS, STATE}
+        text = (
+            "The result changes when one worker takes both micro-batches of a step, which this "
+            "script's settings never ask for. With a batch_policy or a micro_batch, look for code that "
+            "runs once per micro-batch. What it affects was compared only between runs of one size."
+        )
+        self._warn(Hazard("note", text))
+        return True
+
+    def _is_excused(
+        self, difference: Difference, reference: _Reference, *, has_other_size: bool
+    ) -> bool:
         """If a difference is no fault of the script, stop comparing what it affects and return True."""
         if difference.quantity == SAMPLES and self._has_own_randomness:
             self._skip(
@@ -356,8 +504,8 @@ class _ScriptCheck:
             return True
         if difference.quantity not in (LOSS, STATE):
             return False
-        if self._repeat_differs(difference):
-            if difference.name.startswith(("registered", VARIABLE)):  # such as a timer
+        if self._repeat_differs(difference, reference):
+            if difference.name.startswith(_MAY_HOLD_TIMERS):
                 text = (
                     f"The {difference.name} differs between identical runs, and was not compared."
                 )
@@ -369,27 +517,39 @@ class _ScriptCheck:
         reasons = sorted(name for name in self._skipped_across_workers if name.startswith("buffer"))
         if self._setup["batch_norm"] == "sync":
             reasons = ['batch_norm="sync"']
-        if any(row.get("has_collectives") for row in self._reference):
+        reasons += self._list_changing_rank_state(difference.step)
+        if any(row.get("has_collectives") for row in reference.steps):
             reasons = ["a torch.distributed collective"]
         if not (has_other_size and reasons):
             return False
         self._skipped_across_workers |= {LOSS, STATE}
         text = (
             f"The step depends on the number of workers through {reasons[0]}, as it does under "
-            "DDP. Losses and state were compared only through a resume."
+            "DDP. Losses and state were compared only between runs of one size."
         )
         self._warn(Hazard("note", text))
         return True
 
-    def _repeat_differs(self, difference: Difference) -> bool:
-        """Return whether the reference shows such a difference when it is merely run again."""
-        if self._repeat is None:
-            self._repeat = self._launch(
-                "reference again", self._reference_workers, [None], finish_step=self.report.steps
+    def _list_changing_rank_state(self, step: int) -> list[str]:
+        """Return the entries of per-rank parts that differ between ranks, and that ``step`` changes."""
+        states = {(r["step"], r["rank"]): r.get("rank_state", {}) for r in self._two_workers}
+        before, after, other = (states.get(at, {}) for at in [(step, 0), (step + 1, 0), (step, 1)])
+        return [
+            name
+            for name, value in before.items()
+            if name.startswith(RANK) and after.get(name, value) != value != other.get(name)
+        ]
+
+    def _repeat_differs(self, difference: Difference, reference: _Reference) -> bool:
+        """Return whether a reference shows such a difference when it is merely run again."""
+        last = self.report.steps
+        if reference.repeat is None:
+            reference.repeat = self._launch(
+                "reference again", reference.workers, [None], finish_step=last
             )
         others = itertools.chain(
-            comparison.list_differences(self._reference, self._repeat.steps, self._skipped),
-            comparison.compare_files(self._files, self._repeat.files, self.report.steps),
+            comparison.list_differences(reference.steps, reference.repeat.steps, self._skipped),
+            comparison.compare_files(reference.files, reference.repeat.files, last),
         )
         return any(
             (other.quantity, other.name) == (difference.quantity, difference.name)

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -19,6 +19,11 @@ from shoal._support.journal import encode, read
 Row = dict[str, Any]
 TEXT = "numbers in the text"
 """The only entry of a file that has no known format."""
+# The first words of the names of state entries that are compared only between runs of one size.
+VARIABLE = "variable"
+RANK = "per-rank"
+FRAMEWORK = "framework"
+FILE = "file"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +37,8 @@ class Instructions:
         join_step: before this step, the survivor waits for the replacement.
         finish_step: call ``fleet.stop()`` after this step, so that the rest of the script runs.
         total_samples: the real run's length, which schedules keep although epochs are cut short.
-        variables: those that the reference changed. One that is restored before the loop shows no change.
+        variables: those that an undisturbed run changed, each with the name of its holder. One that is
+            restored before the loop shows no change.
     """
 
     is_survey: bool = False
@@ -40,7 +46,7 @@ class Instructions:
     join_step: int | None = None
     finish_step: int | None = None
     total_samples: int | None = None
-    variables: Sequence[str] = ()
+    variables: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def write(self, directory: Path) -> None:
         (directory / "trace").mkdir(parents=True, exist_ok=True)

@@ -18,6 +18,7 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.overrides.scheduler_length import find_decay_steps
 from shoal.fleet.session import Lifecycle, WorkerSession
 from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.step.batch_policy import Proportional
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.training_step import TrainingStep
 
@@ -44,6 +45,7 @@ class FleetTracer:
         self._pauses = iter(_JOIN_PAUSES_SECONDS)
         # What this worker saw of the open step. It is written only if the step is committed.
         self._attempt: Row = {}
+        self._has_just_committed = False
 
     def install(self) -> None:
         begin_step = Fleet.begin_step
@@ -110,6 +112,8 @@ class FleetTracer:
             "setup",
             micro_batch=batching.micro_batch,
             global_batch=batching.policy.global_batch(batching.local_batch, 2),
+            accumulates=batching.micro_batch < batching.local_batch
+            or not isinstance(batching.policy, Proportional),
             epoch_samples=source.length,
             limit_steps=source.limit_steps,
             max_epochs=session.max_epochs,
@@ -166,17 +170,20 @@ class FleetTracer:
         if kill and self._trace.worker == "w0" and session.executor.progress.step + 1 >= kill:
             os.kill(os.getpid(), signal.SIGKILL)
         with fleet.long_operation():
-            is_all_reduce = fleet._rounds is None
-            names = self._instructions.variables
             self._attempt = {
                 "epoch": fleet.epoch,
                 "samples": {},
-                "state": digests.sketch_state(session) if is_all_reduce else {},
-                "variables": digests.sketch_variables(fleet._variables, names)
-                if is_all_reduce
-                else {},
+                "is_first_or_retry": not self._has_just_committed,
                 "schedulers": self._read_schedulers(session),
             }
+            self._has_just_committed = False
+            if fleet._rounds is None:
+                names = self._instructions.variables
+                self._attempt |= {
+                    "state": digests.sketch_state(session),
+                    "rank_state": digests.sketch_rank_state(session),
+                    "variables": digests.sketch_variables(fleet._variables, names),
+                }
 
     def _read_schedulers(self, session: WorkerSession) -> dict[str, list[int]]:
         """Return the position and length of each scheduler that has an end."""
@@ -194,6 +201,7 @@ class FleetTracer:
         session = self._fleet._session
         number = session.executor.progress.step
         attempt, self._attempt = self._attempt, {}
+        self._has_just_committed = True
         if attempt.get("state"):
             buffers = digests.sketch_buffers(session.executor.model)
             attempt["changed_buffers"] = [

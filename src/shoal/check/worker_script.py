@@ -18,7 +18,7 @@ from typing import Any
 from shoal._support.patches import Patch
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, UsageError
 from shoal.launcher.worker.worker_main import (
     RESUMABLE,
     START_SEED_VARIABLE,
@@ -131,7 +131,10 @@ def main() -> None:
         if not isinstance(error, ShoalError):
             frame = traceback.extract_tb(error.__traceback__)[-1]
             text = f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
-        trace.write("error", text=text, after_training=trace.is_training_over())
+        is_over = trace.is_training_over()
+        trace.write(
+            "error", text=text, after_training=is_over, is_refusal=isinstance(error, UsageError)
+        )
         raise
 
 

@@ -36,7 +36,7 @@ def check(
     ] = False,
     is_module: ModuleFlag = False,
 ) -> None:
-    """Run a script's first steps on one worker, on two, through a resume and through a kill and a join.
+    """Run a script's first steps on one worker, on two, through a resume, kills of rank 0 and a join.
 
     Compares samples, learning rates, losses and state. Exits with 1 on a difference, and with 3 if the
     script's randomness prevents the comparison.
@@ -76,9 +76,13 @@ def _describe(report: CheckReport) -> str:
         lines += [f"Likely cause: {difference.cause}"] if difference.cause else []
     else:
         batch = f" at a global batch of {report.global_batch}" if report.global_batch else ""
+        compared = ", ".join(report.compared)
+        if report.compared_at_one_size:
+            others = f"between runs of one size, {', '.join(report.compared_at_one_size)}"
+            compared = f"{compared}; {others}" if compared else others
         lines.append(
             f"{report.verdict.upper()}: {report.steps} steps in {report.epochs} epoch(s){batch} agree "
-            f"in every run. Compared: {', '.join(report.compared) or 'only that training continues'}."
+            f"in every run. Compared: {compared or 'only that training continues'}."
         )
     lines += [f"Logs: {report.logs}"] if report.logs else []
     return "\n".join(lines)

@@ -115,7 +115,22 @@ class RankEntries:
         has_state = self._hooks is not SaveHooks.NONE or self._framework.list_stateful()
         if has_state and _NAME not in parts:
             ownership = Ownership.RANK_IF_DIFFERENT
-            parts.add(Part(_NAME, self._save, self._load, ownership, is_undone=False))
+            parts.add(
+                Part(
+                    _NAME, self._save, self._load, ownership, is_undone=False, inspect=self._inspect
+                )
+            )
+
+    def _inspect(self) -> dict[str, Any]:
+        """Return all of this rank's state. Only rank 0's result of the save hooks is meant to survive."""
+        with self._isolating():
+            stateful = self._framework.list_stateful()
+            states = {name: _read_state(obj) for name, obj in stateful.items()}
+        if self._hooks is SaveHooks.COMPARABLE and self._session.rank_state.held_rank == 0:
+            with suppress(Exception):  # The framework would not have called them yet.
+                saved = self._run.run_save_hooks()
+                states["save hooks"] = self._framework.select_hook_results(saved)
+        return states
 
     # Saving
 

@@ -65,6 +65,7 @@ class Part:
         list_objects: returns the script's objects that it covers.
         on_unequal: replaces the replica check's warning. It gets the entry that differs.
         source: the registered object, if there is one.
+        inspect: returns what ``shoal check`` compares, if ``save`` does more than read the state.
     """
 
     name: str
@@ -79,6 +80,7 @@ class Part:
     list_objects: Callable[[], Iterable[object]] = tuple
     on_unequal: Callable[[str], None] | None = None
     source: object = None
+    inspect: Callable[[], Any] | None = None
 
     @classmethod
     def from_object(cls, name: str, obj: Any, **options: Any) -> Part:

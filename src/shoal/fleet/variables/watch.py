@@ -7,7 +7,8 @@ goes on. Every worker compares its own, since only one rank may change a variabl
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Literal
 
 from torch import nn
@@ -21,7 +22,7 @@ from shoal.fleet.variables import report
 from shoal.fleet.variables.carried import RANK_NAME, REGISTERED_NAME, CarriedVariables
 from shoal.fleet.variables.coverage import SavedLeaves
 from shoal.fleet.variables.objects import MISSING
-from shoal.fleet.variables.search import MAX_RECORDS, Baseline, Change
+from shoal.fleet.variables.search import MAX_RECORDS, Baseline, Change, Record
 from shoal.fleet.variables.tracker import ChangeTracker
 from shoal.fleet.variables.zipped import is_zipped
 
@@ -38,6 +39,21 @@ def _has_extra_state(module: nn.Module) -> bool:
     """Whether torch both saves and loads a module's extra state."""
     names = "get_extra_state", "set_extra_state"
     return all(getattr(type(module), name) is not getattr(nn.Module, name) for name in names)
+
+
+@dataclass(frozen=True)
+class Variable:
+    """The present value of a location.
+
+    Attributes:
+        value: ``MISSING`` if the holder has no such attribute or item.
+        holder: the name of the object that has it as an attribute or item, or else "".
+        is_in_epoch: whether the script sets it again for each epoch.
+    """
+
+    value: Any
+    holder: str
+    is_in_epoch: bool
 
 
 class ScriptVariables:
@@ -205,33 +221,48 @@ class ScriptVariables:
 
     # For other checks
 
-    def list_state(self, also: Container[str] = ()) -> dict[str, Any]:
+    def list_state(self, also: Mapping[str, str]) -> dict[str, Variable]:
         """Return what training has changed and no other part holds, by name, without a copy.
 
         A name is a location, such as ``ema.module.weight``, ``self.best`` or ``helper.global_step``. Timers
         and the names of ``ignore_state`` are left out. The result is the same with ``carry_variables``.
 
         Args:
-            also: names to return even if they are unchanged.
+            also: the holders of names to return even if they are unchanged or missing here.
         """
         tracker = self._tracker
-        state = {
-            change.name: change.value
-            for _, change in tracker.compare()
-            if change.value is not MISSING and not tracker.is_timer(change)
-        }
+        state: dict[str, Variable] = {}
         for baseline in tracker.baselines if also else ():
             for record in baseline.records:
-                if not record.is_compared or record.get() is MISSING:
-                    continue
-                if record.scope is None and record.name in also:
-                    state.setdefault(record.name, record.get())
-                for field in record.fields:
-                    name = record.name_field(field)
-                    value = baseline.read(record).get(field, MISSING) if name in also else MISSING
-                    if value is not MISSING:
-                        state.setdefault(name, value)
+                if record.is_compared and record.get() is not MISSING:
+                    state |= self._read_wanted(baseline, record, also)
+        for baseline, change in tracker.compare():
+            if tracker.is_timer(change):
+                state.pop(change.name, None)
+                continue
+            has_holder = change.field is not None and change.record.scope is None
+            holder = change.record.name if has_holder else ""
+            state[change.name] = Variable(change.value, holder, baseline is tracker.epoch_baseline)
         return state
+
+    def _read_wanted(
+        self, baseline: Baseline, record: Record, wanted: Mapping[str, str]
+    ) -> dict[str, Variable]:
+        values: dict[str, Any] = {}
+        if record.scope is None:
+            if record.name in wanted:
+                values[record.name] = record.get()
+            values |= {name: MISSING for name, holder in wanted.items() if holder == record.name}
+        for field, value in baseline.read(record).items():
+            is_recorded = record.scope is None or field in record.fields
+            if is_recorded and (name := record.name_field(field)) in wanted:
+                values[name] = value
+        is_in_epoch = baseline is self._tracker.epoch_baseline
+        return {name: Variable(value, wanted[name], is_in_epoch) for name, value in values.items()}
+
+    def is_covered(self, value: Any) -> bool:
+        """Whether the run's state holds an object. Call this right after :meth:`list_state`."""
+        return self._tracker.is_covered(value)
 
     def take_baseline(self) -> Baseline:
         """Record the present values, for :meth:`list_changes`."""
