@@ -89,6 +89,8 @@ def train(
     )
     meter = SocketMeter.of(fleet)
     sent, payload, steps, started, waited, waiting = meter.look(), 0, 0, 0.0, 0.0, 0.0
+    # These measure this process, so a new worker starts them again.
+    fleet.ignore_state("sent", "payload", "steps", "started", "waited", "waiting")
     for epoch in fleet.epochs(epochs):
         for images, labels in fleet.batches(task.train, local_batch=LOCAL_BATCH):
             loss = functional.cross_entropy(model(images), labels)
