@@ -184,6 +184,46 @@ def test_a_large_variable_that_differs_between_workers_is_named(caplog):
     assert "small differs" not in caplog.text
 
 
+def test_a_variable_that_grows_large_after_it_has_differed_is_named(caplog):
+    def worker(world):
+        model, _, fleet = start(world=world, carry_variables=True)
+        bank = []
+        run_steps(fleet, model, lambda: bank.append(torch.full((5000,), float(fleet.rank))), 6)
+
+    run_workers(2, worker)
+    assert "fleet.register('bank', bank, per_rank=True)" in caplog.text
+
+
+class CachingImages(torch.utils.data.Dataset):
+    """Keeps the images that this worker has read, and their sizes in a second list."""
+
+    def __init__(self):
+        self.images = [None] * 8
+        self.sizes = [None] * 8
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        if self.images[index] is None:
+            self.images[index] = torch.full((200, 200), float(index))
+            self.sizes[index] = 200
+        return self.images[index][0, :1] / self.sizes[index]
+
+
+def test_a_data_sets_cache_and_its_index_come_from_the_same_worker(tmp_path):
+    def train(world, steps, **options):
+        model, _, fleet = start(world=world, carry_variables=True, **options)
+        images = CachingImages()
+        run_steps(fleet, model, lambda: None, steps, data=images)
+        assert [each is None for each in images.images] == [each is None for each in images.sizes]
+        return model.state_dict()
+
+    run_workers(2, lambda world: train(world, 3, run_dir=tmp_path))
+    resumed = run_workers(2, lambda world: train(world, 8, run_dir=tmp_path, resume=True))
+    torch.testing.assert_close(resumed, run_workers(2, lambda world: train(world, 8)))
+
+
 def test_each_rank_resumes_with_its_own_small_variables(tmp_path):
     def train(world, stop, **options):
         model, _, fleet = start(world=world, carry_variables=True, **options)

@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from torch import nn
+from torch.utils.data import Dataset
 
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.session import WorkerSession
@@ -163,7 +164,9 @@ class CarriedVariables:
         self._changed = {change.record: baseline for baseline, change in found}
         self._tensors = RecordedTensors(r for each in self._tracker.baselines for r in each.records)
         self._large = set()
-        return self._encode(found)
+        entries = self._encode(found)
+        self._settle_large(found)
+        return entries
 
     def _encode(self, found: list[tuple[Baseline, Change]], limit: float = math.inf) -> Entries:
         """Return the entries of the changes that can be carried, and note which are large."""
@@ -193,6 +196,19 @@ class CarriedVariables:
         # A model's copy is large as a whole, although many of its tensors are small.
         self._large.update(k for k in weight_keys if weights[self._subjects[k]] > SMALL_BYTES)
         return entries
+
+    def _settle_large(self, found: list[tuple[Baseline, Change]]) -> None:
+        """Handle the large values that differ between workers, and so cannot follow their rank.
+
+        If one belongs to a data set, all changes of that data set count as large. Its cache would otherwise
+        come from one worker, and the small index of that cache from another.
+        """
+        if not (mixed := self._large & self._unequal):
+            return
+        datasets = {change.key: _find_dataset(change.record) for _, change in found}
+        affected = {datasets.get(key) for key in mixed} - {None}
+        self._large.update(key for key, dataset in datasets.items() if dataset in affected)
+        self._warn_about_unequal()
 
     def _encode_change(
         self, encoder: Encoder, baseline: Baseline, change: Change, limit: float
@@ -268,6 +284,8 @@ class CarriedVariables:
             self._encode_all()
         found = self._list_watched_changes()
         entries = self._encode([f for f in found if f[1].key not in self._large], SMALL_BYTES)
+        self._settle_large(found)
+        entries = {key: entry for key, entry in entries.items() if key not in self._large}
         if not (self.is_in_step or self._session.is_alone):
             self._large_before_step = self._list_large(found)
         waiting = {k: v for k, v in self._waiting.items() if is_scalar(v.get("value", MISSING))}
@@ -308,15 +326,20 @@ class CarriedVariables:
         if not key or key in self._unequal:
             return
         self._unequal.add(key)
-        name = self._subjects.get(key)
-        if key in self._large and f"unequal {name}" not in self._reported:
-            self._reported.add(f"unequal {name}")
-            _log.warning(
-                "%s differs between workers, and is too large for carry_variables=True to keep for each "
-                "rank. A replacement gets another worker's value. To keep each rank's own, add "
-                "fleet.register(%r, %s, per_rank=True).",
-                *(name, name, name),
-            )
+        self._warn_about_unequal()
+
+    def _warn_about_unequal(self) -> None:
+        """A value may grow large long after it has first differed."""
+        for key in sorted(self._large & self._unequal):
+            name = self._subjects[key]
+            if self._reported.isdisjoint((f"unequal {name}", f"not {name}")):
+                self._reported.add(f"unequal {name}")
+                _log.warning(
+                    "%s differs between workers, and is too large for carry_variables=True to keep for "
+                    "each rank. A replacement gets another worker's value. To keep each rank's own, add "
+                    "fleet.register(%r, %s, per_rank=True).",
+                    *(name, name, name),
+                )
 
     # Loading
 
@@ -487,6 +510,14 @@ def _never(_: Any) -> bool:
 
 def _is_small(value: Any) -> bool:
     return objects.layout_of(value).container is None or objects.count_items(value) <= 64
+
+
+def _find_dataset(record: Record) -> Record | None:
+    """Return the innermost data set that a record belongs to."""
+    ancestors = record.list_ancestors()
+    return next(
+        (each for each in ancestors if Dataset in objects.list_bases(type(each.get()))), None
+    )
 
 
 def _is_weight(record: Record) -> bool:
