@@ -80,6 +80,46 @@ def test_a_stop_does_not_save_swapped_weights(
     torch.testing.assert_close(run("run"), expected)
 
 
+def count_around_validation(world, run_dir, *, saves_in=None):
+    """Change a shared part, a rank's part and a number in the model between the batches and collectives."""
+    model, fleet = start(world, run_dir=run_dir, resume=True, seed=0)
+    model.temperature = 1.0
+    average = fleet.register("average", torch.zeros(1, 4))
+    history = fleet.register("history", [], per_rank=True)
+    with fleet:
+        for epoch in fleet.epochs(2):
+            for x in fleet.batches(X, local_batch=4):
+                fleet.backward((model(x) * model.temperature - 1).square().mean())
+                fleet.step()
+            average.lerp_(model.weight.detach(), 0.5)
+            model.temperature *= 0.5
+            for call in range(10):
+                history.append([fleet.rank, epoch, call])
+                fleet.gather(1)
+            if epoch == saves_in:
+                fleet.checkpoint()
+                raise InterruptedError
+    return model.weight.detach(), average, history
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("exchange", [1, 10])
+def test_a_stop_in_a_validation_does_not_repeat_what_preceded_it(tmp_path, exchange):
+    def run(name, script=None):
+        return run_workers(2, lambda world: count_around_validation(world, tmp_path / name), script)
+
+    run("run", ThreadScript(leaves={0: exchange, 1: exchange}))
+    run("run", ThreadScript(leaves={0: 2, 1: 2}))
+    torch.testing.assert_close(run("run"), run("whole"), rtol=0, atol=0)
+
+
+def test_a_checkpoint_after_the_batches_does_not_repeat_what_preceded_it(tmp_path):
+    with pytest.raises(InterruptedError):
+        count_around_validation(None, tmp_path / "run", saves_in=0)
+    resumed = count_around_validation(None, tmp_path / "run")
+    torch.testing.assert_close(resumed, count_around_validation(None, tmp_path / "whole"))
+
+
 def sum_each_epoch(world, total, **options):
     model, fleet = start(world, **options)
     sums = []

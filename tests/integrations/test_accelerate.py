@@ -404,6 +404,28 @@ def test_what_survives_accelerates_resume_survives_a_resume_and_a_join(caplog):
     assert not support.list_warnings(caplog)
 
 
+def test_a_checkpoint_after_the_batches_does_not_repeat_an_update_of_the_teacher():
+    def run(fleet, *, is_interrupted=False):
+        accelerator, model, optimizer, loader, _, _ = prepare(fleet)
+        teacher = accelerator.prepare(copy.deepcopy(model).requires_grad_(False))
+        for _ in getattr(accelerator, "epochs", range)(2):
+            for x, y in loader:
+                accelerator.backward(nn.functional.mse_loss(model(x), y + teacher(x)))
+                optimizer.step()
+                optimizer.zero_grad()
+            teacher.weight.lerp_(model.weight.detach(), 0.3)
+            if is_interrupted:
+                with accelerator.fleet:
+                    accelerator.fleet.checkpoint()
+                    raise InterruptedError
+        accelerator.end_training()
+        return [model.weight, teacher.weight]
+
+    with pytest.raises(InterruptedError):
+        run({"run_dir": "run"}, is_interrupted=True)
+    assert_close(run({"run_dir": "run", "resume": True}), run(None))
+
+
 def test_a_teacher_is_not_updated_by_a_step_that_is_repeated():
     def run(fleet, size):
         data = TensorDataset(*DATA[:32])

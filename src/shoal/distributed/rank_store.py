@@ -20,6 +20,8 @@ _LENGTHS = struct.Struct("<IQQ")
 # A lost worker's last record is compared with a peer's from the same place, which may be several back.
 _KEPT_RECORDS = 8
 _KEPT_WHOLE = 3
+BATCHES_END = 2
+"""The place after an epoch's last step. Its record is kept until the next step, for a checkpoint."""
 
 
 class Stamp(NamedTuple):
@@ -85,6 +87,7 @@ class RankStore:
         self.reached: Stamp | None = None
         self._lock = threading.RLock()
         self._records: dict[int, list[RankRecord]] = {}
+        self._at_batches_end: dict[int, RankRecord] = {}
 
     def add(self, records: Iterable[RankRecord]) -> None:
         with self._lock:
@@ -95,17 +98,29 @@ class RankStore:
                 if len(history) > _KEPT_WHOLE:
                     history[-_KEPT_WHOLE - 1] = replace(history[-_KEPT_WHOLE - 1], declared=b"")
                 del history[:-_KEPT_RECORDS]
+                self._keep_batches_end(record)
+
+    def _keep_batches_end(self, record: RankRecord) -> None:
+        kept = self._at_batches_end.get(record.rank)
+        if record.stamp.place == BATCHES_END and record.declared:
+            self._at_batches_end[record.rank] = record
+        elif kept is not None and kept.stamp.step < record.stamp.step:
+            del self._at_batches_end[record.rank]
 
     def list_records(self) -> list[RankRecord]:
         """Return the records, each rank's from old to new."""
         with self._lock:
-            return [record for history in self._records.values() for record in history]
+            latest = [record for history in self._records.values() for record in history]
+            kept = [record for record in self._at_batches_end.values() if record not in latest]
+            return kept + latest
 
     def discard_after(self, commits: int) -> None:
         """Forget the records of a lost worker that had committed a step which the others now retry."""
         with self._lock:
             for history in self._records.values():
                 history[:] = [record for record in history if record.stamp.commits <= commits]
+            kept = self._at_batches_end.items()
+            self._at_batches_end = {rank: r for rank, r in kept if r.stamp.commits <= commits}
 
     def check_use(self) -> bool:
         """Return ``is_in_use``, after asking the peers if they do not tell this worker themselves."""

@@ -969,9 +969,10 @@ class Fleet:
 
         In a plain loop's batch that has made no update, it is written before the next batch.
 
-        Call it after a per-step ``scheduler.step()``, because a resume repeats the code between the batches
-        and this call. Under a leader rule it holds the leader of the last round or evaluation, so between
-        epochs evaluate first.
+        Call it after a per-step ``scheduler.step()``. After an epoch's batches, it holds the registered
+        parts as the last step left them, because a resume runs the rest of that epoch's body again.
+        Under a leader rule it holds the leader of the last round or evaluation, so between epochs evaluate
+        first.
         """
         if self._plain.is_in_batch:
             self._loop.wants_checkpoint = self._is_writer

@@ -225,6 +225,7 @@ class TrainingLoop:
             if session.pending_error:
                 session.raise_pending_error()
             self.break_epoch()
+            session.drop_batches_end()
             session.complete_leave()
             if not session.has_left:
                 session.epochs.complete()
@@ -439,6 +440,8 @@ class TrainingLoop:
         self._generators.end_batches()
         self._prepare_to_undo_if_behind()
         session.end_batches()
+        if self._has_body:
+            session.keep_batches_end()
         is_stopped = progress.stopped is StopPoint.IN_EPOCH
         if self._has_body and is_stopped and progress.epoch == session.epochs.current:
             session.publish_rank_state()
@@ -534,6 +537,7 @@ class TrainingLoop:
         """Handle a ``break`` or an exception that left the loop over the epochs."""
         session = self.session
         self.break_epoch()
+        session.drop_batches_end()
         # Check this first: at interpreter exit, the module's globals may be gone.
         if session.in_collective:
             return

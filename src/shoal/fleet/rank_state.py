@@ -33,7 +33,7 @@ import torch
 
 from shoal._support.trees import read_bytes
 from shoal.distributed.base import Membership, World
-from shoal.distributed.rank_store import RankRecord, RankStore, Stamp, take_records
+from shoal.distributed.rank_store import BATCHES_END, RankRecord, RankStore, Stamp, take_records
 from shoal.distributed.transfer.serialization import (
     allocate_tensors,
     flatten_state,
@@ -58,8 +58,9 @@ class Place(enum.IntEnum):
 
     IN_STEP = 0
     STEP_END = 1
-    AFTER_BATCHES = 2
-    COLLECTIVE = 3
+    BATCHES_END = BATCHES_END
+    AFTER_BATCHES = 3
+    COLLECTIVE = 4
 
 
 def _encode(state: Any) -> bytes:
@@ -252,6 +253,11 @@ class RankState:
             compared=_encode(compared),
         )
 
+    def publish_batches_end(self) -> Stamp:
+        """Publish after an epoch's last step, and return that place for :meth:`collect_for_checkpoint`."""
+        self.publish(Place.BATCHES_END)
+        return self._stamp(Place.BATCHES_END)
+
     def begin_collective(self, kind: str) -> None:
         """Publish, and tell the peers that nothing more comes before :meth:`follow`."""
         self.publish(Place.COLLECTIVE, kind)
@@ -304,10 +310,10 @@ class RankState:
             self._collect(None, 0.0)
             self._restore_own_values()
 
-    def collect_for_checkpoint(self) -> None:
-        """Bring the table up to the place of this worker's last :meth:`publish`."""
+    def collect_for_checkpoint(self, place: Stamp | None = None) -> None:
+        """Bring the table to ``place``, by default that of this worker's last :meth:`publish`."""
         if self._is_in_use or self._store.check_use():
-            wanted = self._store.reached or self._stamp(Place.COLLECTIVE)
+            wanted = place or self._store.reached or self._stamp(Place.COLLECTIVE)
             records = self._collect(wanted, _CHECKPOINT_PATIENCE_SECONDS)
             self._table.update(records, wanted if self._is_in_lockstep else None)
 

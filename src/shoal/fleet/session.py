@@ -6,6 +6,7 @@ import enum
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec
 
 import torch
@@ -15,6 +16,8 @@ from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import Span
 from shoal.distributed.base import Membership, World
 from shoal.distributed.control.failover import check_supervisor
+from shoal.distributed.rank_store import Stamp
+from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ResumableStop, UsageError
 from shoal.fleet.rank_state import Place, RankState
 from shoal.fleet.records.recorder import RunRecorder, describe, resize_on_resume
@@ -23,6 +26,7 @@ from shoal.fleet.rollback import Rollback
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.parts import save_parts
 from shoal.fleet.state.progress import StopPoint, TrainingProgress
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.local import LocalStepExecutor
@@ -62,6 +66,14 @@ class Callbacks(list[Callable[P, object]]):
     def call(self, *args: P.args, **kwargs: P.kwargs) -> None:
         for callback in self:
             callback(*args, **kwargs)
+
+
+@dataclass(frozen=True)
+class BatchesEnd:
+    """The shared parts' states after an epoch's last step, and the place of the ranks' own."""
+
+    stamp: Stamp
+    parts: dict[str, Any]
 
 
 class EpochTracker:
@@ -168,6 +180,8 @@ class WorkerSession:
         departed: the workers that have left, and that the membership lists until the next collective.
         rest_of_leave: the part of a leave that waits for peers. It runs at the script's next call, so
             that a failing process can exit at once.
+        repeats_epoch_end: whether a resume runs all the code that follows an epoch's batches again. A
+            trainer may instead continue from the place that its own state records.
         on_ranks_used: called before the script runs a step, or code between epochs, with the current ranks.
     """
 
@@ -219,6 +233,8 @@ class WorkerSession:
         self.on_disconnect: Callbacks[[]] = Callbacks()
         self.on_exit: Callable[[], None] = lambda: None
         self.departed: frozenset[str] = frozenset()
+        self.repeats_epoch_end = True
+        self._batches_end: BatchesEnd | None = None
         self._trained_checksums: list[int] | None = None
         self._deferred_stop: ResumableStop | None = None
         # The lines that were warned about, or None while every worker that trained this epoch is here.
@@ -253,6 +269,7 @@ class WorkerSession:
         """Leave the last loop body, which fulfills a request to stop."""
         self.epochs.current = None
         self.stop_requested = False
+        self.drop_batches_end()
 
     def begin_leave(self) -> None:
         """Announce a graceful leave in the next collective."""
@@ -382,6 +399,7 @@ class WorkerSession:
             if not self.in_step:
                 self.on_ranks_used.call()
         if progress.lineage != lineage:
+            self._drop_outdated_batches_end()
             self.on_state_loaded.call()
 
     def _note_lost_workers(self, previous: Membership | None, membership: Membership) -> None:
@@ -441,6 +459,30 @@ class WorkerSession:
         if self.checkpoints is not None:
             self._trained_checksums = _sum_parameters(self.executor.model)
         self.on_ranks_used.call()
+
+    def keep_batches_end(self) -> None:
+        """Copy the parts for the checkpoints that are taken in the rest of this epoch's body.
+
+        A resume runs that code again, so such a checkpoint must not hold what it has done. Every worker
+        copies, since any may be the last to leave.
+        """
+        progress = self.progress
+        is_body_open = self.epochs.current == progress.completed_epochs < progress.epoch
+        if self.checkpoints is None or not (is_body_open and self.repeats_epoch_end):
+            return
+        parts = [p for p in self.replica.parts if p.is_shared and p.is_undone and not p.runs_hooks]
+        with self.recorder.busy():
+            states = copy_to_host(save_parts(parts))
+        self._batches_end = BatchesEnd(self.rank_state.publish_batches_end(), states)
+
+    def drop_batches_end(self) -> None:
+        self._batches_end = None
+
+    def _drop_outdated_batches_end(self) -> None:
+        """This worker may have been healed by peers that have ended the epoch."""
+        kept = self._batches_end
+        if kept is not None and (self.epochs.is_behind or kept.stamp.step != self.progress.step):
+            self.drop_batches_end()
 
     def checkpoint_before_stop(self) -> None:
         """Save this worker's state when it cannot continue. Any of its peers may be gone."""
@@ -627,8 +669,13 @@ class WorkerSession:
 
     def take_checkpoint(self, *, share_frozen: bool = True) -> dict[str, Any]:
         """Copy the replica's state, with that of every rank at this worker's last step boundary."""
-        self.rank_state.collect_for_checkpoint()
-        return self.replica.snapshot(share_frozen=share_frozen)
+        kept = self._batches_end
+        self.rank_state.collect_for_checkpoint(kept and kept.stamp)
+        state = self.replica.snapshot(share_frozen=share_frozen)
+        if kept is not None:
+            extra: Any = state["extra"]
+            extra.update(kept.parts)
+        return state
 
     def publish_rank_state(self) -> None:
         """Make this place in the script a boundary for the state of this worker's rank."""

@@ -180,6 +180,7 @@ class Accelerator(FleetAccelerator):
             device=self.device,
             is_manual=is_manual,
             scaler=self.scaler,
+            repeats_epoch_end=True,
             precision="fp32" if is_manual else self.hand_over_scaler(),
         )
         self._run = run

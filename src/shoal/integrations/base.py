@@ -294,12 +294,15 @@ class TrainerRun:
         *,
         is_manual: bool = False,
         scaler: Any = None,
+        repeats_epoch_end: bool = False,
         **defaults: Any,
     ) -> None:
         """Create the fleet. ``defaults`` are arguments of ``shoal.init`` that the options override.
 
         Args:
             is_manual: whether the script's optimizers, and its loss ``scaler``, make the updates.
+            repeats_epoch_end: whether the loop is the script's, so that a resume runs all the code after
+                an epoch's batches again.
         """
         check_unwrapped(model)
         self._trainer = trainer
@@ -314,6 +317,7 @@ class TrainerRun:
             optimizer = self.updates.fleet_optimizer
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
         with self._closing_on_error():
+            self.fleet._session.repeats_epoch_end = repeats_epoch_end
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             if self.updates is not None:
                 self.updates.attach(self.fleet._session)
