@@ -19,12 +19,12 @@ from shoal._support.patches import Patch
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
 from shoal.errors import ShoalError, UsageError
+from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.worker_main import (
     RESUMABLE,
     START_SEED_VARIABLE,
     after_import,
     run_as_main,
-    seed_generators,
 )
 
 # These libraries work without a process group, by themselves or through an adapter.

@@ -33,6 +33,7 @@ from shoal.launcher.worker.module_main import find_module_file
 _GROUPS = "Groups"
 _RUN_DIRECTORY = "Run directory"
 _FAILURES = "Failures"
+_RESTART_MODE = "Scripts that do not call shoal"
 _MACHINES = "Several machines"
 _PREEMPTION = "Preemption"
 _TRAINING = "Training settings"
@@ -41,7 +42,8 @@ _TORCHRUN = "torchrun's options, also with underscores"
 # Scripts and their libraries often have options of these names.
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
-    "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule"
+    "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule "
+    "--resume-from"
 )
 
 
@@ -211,6 +213,28 @@ def run(
             rich_help_panel=_FAILURES,
         ),
     ] = LaunchConfig.max_restarts,
+    resume_arguments: Annotated[
+        str | None,
+        typer.Option(
+            "--resume-args",
+            metavar="ARGS",
+            help=(
+                "Add these arguments when the script is restarted. They may hold {checkpoint}, its "
+                "{directory}, and {step}, the last number in its path. Pass '' if the script resumes "
+                "by itself."
+            ),
+            rich_help_panel=_RESTART_MODE,
+        ),
+    ] = None,
+    resume_pattern: Annotated[
+        str | None,
+        typer.Option(
+            "--resume-from",
+            metavar="GLOB",
+            help="The script's checkpoints. Until one exists, a restart adds no arguments.",
+            rich_help_panel=_RESTART_MODE,
+        ),
+    ] = None,
     hang_seconds: Annotated[
         float,
         typer.Option(
@@ -600,8 +624,7 @@ def run(
         )
 
     # The default join timeout is ignored, because it would evict a worker in `fleet.long_operation()`.
-    source = context.get_parameter_source("join_timeout")
-    is_unlimited = source is not None and source.name == "DEFAULT"
+    is_unlimited = not _is_given(context, "join_timeout")
     timeouts = parse_timeouts(timeout or ())
     program = find_program(train_script, arguments, is_module=is_module, data=data, smoke=smoke)
     start, minimum, maximum = parse_workers(workers)
@@ -638,6 +661,9 @@ def run(
         advertise=advertise,
         port=port,
         max_restarts=max_restarts,
+        is_max_restarts_given=_is_given(context, "max_restarts"),
+        resume_arguments=resume_arguments,
+        resume_pattern=resume_pattern,
         hang_seconds=hang_seconds,
         gather_seconds=gather_seconds,
         drain_seconds=drain_seconds,
@@ -686,6 +712,11 @@ def run(
             if not is_listening(*endpoint):
                 raise
     raise typer.Exit(launch(config, join_address(*endpoint)))
+
+
+def _is_given(context: typer.Context, parameter: str) -> bool:
+    source = context.get_parameter_source(parameter)
+    return source is None or source.name != "DEFAULT"
 
 
 def _add_schedule(overrides: RunOverrides, schedule: Path) -> RunOverrides:

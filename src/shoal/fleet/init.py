@@ -14,6 +14,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
+from shoal._support.first_use import note_use
 from shoal._support.limits import require_open_files
 from shoal._support.patches import Patch
 from shoal._support.urls import parse_url
@@ -212,6 +213,8 @@ def init(
         # torch reads this once, at the first matrix product on a GPU.
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     is_launched = world is None and "SHOAL_CONTROL" in os.environ
+    if is_launched:
+        note_use()
     close_fleets_of(None if is_launched else model)
     world = world if world is not None else _world(device, model)
     adopt_released_methods(world)

@@ -31,6 +31,7 @@ from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
+from shoal.launcher.membership.mode import Mode
 from shoal.launcher.membership.registry import get_number
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
@@ -97,7 +98,8 @@ class SupervisorLink:
     Attributes:
         launch: The lease of the connected supervisor, or "".
         orders: Its last reply to a poll.
-        table, setup: The copies of its table of workers and of its set-up exchange. They outlast it.
+        table, setup, mode: The copies of its table of workers, its set-up exchange and the run's mode.
+            They outlast it.
         valid_until: The end of its lease, once the primary runs the final code.
         awaits_result: A worker has run the script's current fleet to its end.
     """
@@ -112,6 +114,7 @@ class SupervisorLink:
         self.orders: dict[str, Any] = {}
         self.table: dict[str, Any] = {"version": -1, "workers": []}
         self.setup: dict[str, Any] = {}
+        self.mode = Mode.UNDECIDED
         self.valid_until = math.inf
         self.awaits_result = False
         self.polled_at = self.answered_at = self.warned_at = -math.inf
@@ -133,6 +136,7 @@ class SupervisorLink:
     def store_orders(self, orders: dict[str, Any]) -> None:
         self.awaits_result &= orders["fleet"] == self.orders.get("fleet", orders["fleet"])
         self.orders = orders
+        self.mode = Mode(orders["mode"])
         self.valid_until = self.polled_at + orders.get("valid_seconds", math.inf)
         self.answered_at = time.monotonic()
         self.table = orders.pop("table", None) or self.table
@@ -156,6 +160,7 @@ class _WorkerExits:
         self.unreported: dict[str, int] = {}
         self.final_errors: dict[str, str] = {}  # those that make a replacement pointless
         self.cancelled: set[str] = set()  # terminated before they connected
+        self.restarting: set[str] = set()  # replaced together, once all have exited
         self.own_code = RESUMABLE
         self.message = ""
         self._config = config
@@ -187,7 +192,7 @@ class _WorkerExits:
     def take_restart(self, name: str, code: int, *, rejoin: bool, is_stopping: bool) -> bool:
         """Return whether a reported exit gets one of the restarts. A failure that gets none is the agent's."""
         log = rundir.log_file(self._config.run_dir, name)
-        if name in self.cancelled:
+        if name in self.cancelled or name in self.restarting:
             return False
         if name in self.final_errors:
             self.own_code, self.message = FAILURE, self.final_errors[name]
@@ -265,7 +270,8 @@ class NodeAgent:
     def supervisor_state(self) -> dict[str, Any]:
         """The supervisor's tables, without the workers that have exited here."""
         workers = [w for w in self.link.table["workers"] if w["name"] not in self._exits.codes]
-        return {"table": self.link.table | {"workers": workers}, "setup": self.link.setup}
+        table = self.link.table | {"workers": workers}
+        return {"table": table, "setup": self.link.setup, "mode": self.link.mode}
 
     @property
     def survivors(self) -> list[str]:
@@ -352,6 +358,7 @@ class NodeAgent:
         self._machine.workers.set_endpoint(config, endpoint, may_change=is_shared)
         while self._exits.unreported:
             self._report_exit(*self._exits.unreported.popitem())
+        self._exits.restarting.clear()
         self.has_given_up = False
         if self.processes or self.is_stopping:
             self.needs_workers = False
@@ -587,7 +594,7 @@ class NodeAgent:
         self.is_stopping |= orders["stopping"]
         for name in orders["kill"]:
             self._machine.workers.kill(name)
-        for name in orders["end"]:
+        for name in set(orders["end"]) - self._exits.cancelled:
             self._exits.cancelled.add(name)
             self._machine.workers.terminate(name)
         for name in self.processes:
@@ -617,6 +624,8 @@ class NodeAgent:
             self._exits.record(name, code)
             has_succeeded = code in (SUCCESS, RESUMABLE)
             console.finish(name, is_ending=self.is_stopping or code == SUCCESS)
+            if self.link.mode is Mode.RESTART:
+                continue  # The supervisor finds the cause, and counts the restarts.
             if code > 0 and not has_succeeded:
                 console.print_traceback(name)
             if not has_succeeded and not (self.is_stopping and code == -signal.SIGTERM):
@@ -636,6 +645,11 @@ class NodeAgent:
                 self._replace_worker()
             if rejoin and code != DIVERGED and not self.is_stopping:
                 self._replace_worker()
+        if self._exits.restarting and not (self.processes or self._exits.unreported):
+            count = len(self._exits.restarting)
+            self._exits.restarting.clear()
+            if not self.is_stopping:
+                self._replace_worker(count)
 
     def _report_exit(self, name: str, code: int) -> bool | None:
         """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
@@ -649,11 +663,13 @@ class NodeAgent:
         except OSError:
             return None
         self.link.awaits_result |= reply["has_completed"]
+        if reply["restart"]:
+            self._exits.restarting.add(name)
         return reply["rejoin"]
 
-    def _replace_worker(self) -> None:
+    def _replace_worker(self, count: int = 1) -> None:
         try:
-            self._start(self._register(1))
+            self._start(self._register(count))
         except UsageError as error:
             self._machine.print(f"The worker is not replaced: {error}")
             # The next supervisor, or this one later, may take it.

@@ -23,6 +23,7 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.launcher.membership.grouping import GROUP_BY, LEAVE, MACHINE, NEVER, REBALANCE, SIZE
 from shoal.launcher.membership.registry import NO_LIMIT
+from shoal.launcher.resume_arguments import check_declaration
 from shoal.launcher.worker import module_main
 
 MIN_HANG_SECONDS = 2.0
@@ -111,6 +112,8 @@ class LaunchConfig:
         machine_group: The group that this machine was in before, when grouping by machine.
         joins_training: The run had trained when this machine joined it.
         started_at: When the run first started, in Unix seconds.
+        resume_arguments, resume_pattern: ``--resume-args`` and ``--resume-from``.
+        is_max_restarts_given: The user has passed ``--max-restarts``, as torchrun needs it to restart.
         python: The interpreter that runs the workers.
         start_seed: Seeds every worker's global generators before the script runs.
         hash_seed: Every worker's ``PYTHONHASHSEED``. It is the launcher's, if that is set.
@@ -139,6 +142,9 @@ class LaunchConfig:
     hang_seconds: float = 60.0
     drain_seconds: float = 60.0
     max_restarts: int = 10
+    is_max_restarts_given: bool = False
+    resume_arguments: str | None = None
+    resume_pattern: str | None = None
     checkpoint_seconds: float = 60.0
     lease_seconds: float = 10.0
     takeover: bool = False
@@ -199,12 +205,25 @@ class LaunchConfig:
         return self.bucket_url or self.run_dir
 
     @property
+    def torchrun_variables(self) -> dict[str, str]:
+        """Those that are the same on all machines, and after a restart or a resume."""
+        return {
+            "TORCHELASTIC_MAX_RESTARTS": str(self.max_restarts),
+            "TORCHELASTIC_RUN_ID": f"shoal-{round(1000 * self.started_at):x}",
+        }
+
+    @property
     def command(self) -> list[str]:
         """The script that a worker runs, and its arguments."""
         if self.module is not None:
             return [module_main.__file__, self.module, *self.arguments]
         runner = [str(self.runner)] if self.runner else []
         return [*runner, str(self.train_script), *self.arguments]
+
+    @property
+    def may_restart(self) -> bool:
+        """Whether the user has allowed a script that does not call shoal to be restarted."""
+        return self.resume_arguments is not None or self.is_max_restarts_given
 
     @property
     def worker_timeouts(self) -> dict[str, float]:
@@ -245,7 +264,7 @@ class LaunchConfig:
                 f"--max-restarts {self.max_restarts} is negative. Use 0 to disable restarts, or "
                 "omit it for the default of 10."
             )
-
+        check_declaration(self.resume_arguments, self.resume_pattern)
         self._check_groups()
 
     def _check_groups(self) -> None:
@@ -292,7 +311,8 @@ class LaunchConfig:
     def fleet_settings(self) -> dict[str, object]:
         """The fields that a machine inherits when it takes over as the supervisor."""
         names = ("minimum", "maximum", "groups", "group_by", "rebalance", "max_restarts")
-        return {name: getattr(self, name) for name in (*names, "timeouts", *_DURATION_OPTIONS)}
+        names += ("is_max_restarts_given", "resume_arguments", "resume_pattern", "timeouts")
+        return {name: getattr(self, name) for name in (*names, *_DURATION_OPTIONS)}
 
     @property
     def explicit_address(self) -> str:

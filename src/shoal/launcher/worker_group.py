@@ -20,6 +20,7 @@ from shoal.distributed.control.failover import LEASE_VARIABLE
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
+from shoal.launcher.forking.preload import RESUME_ARGUMENTS_VARIABLE
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.membership.registry import NO_LIMIT
 from shoal.launcher.rundir import has_trained, log_file
@@ -204,6 +205,9 @@ def worker_environment(
         "SHOAL_WORKER": name,
         "LOCAL_RANK": str(local_rank),
         "LOCAL_WORLD_SIZE": str(max(config.start, local_rank + 1)),
+        "TORCHELASTIC_ERROR_FILE": str(
+            log_file(config.run_dir.resolve(), name).with_suffix(".json")
+        ),
         "SHOAL_ADVERTISE": config.reachable,
         "SHOAL_RUN_DIR": str(config.run_dir.resolve()),
         "SHOAL_BUCKET_URL": config.bucket_url,
@@ -211,13 +215,20 @@ def worker_environment(
         "SHOAL_PATIENCE_SECONDS": str(config.patience_seconds),
         "SHOAL_CHECKPOINT_SECONDS": str(config.checkpoint_seconds),
     }
-    optional = (SUPERVISOR_FILE_VARIABLE, LEASE_VARIABLE, RUN_FILES_VARIABLE)
+    optional = (
+        SUPERVISOR_FILE_VARIABLE,
+        LEASE_VARIABLE,
+        RUN_FILES_VARIABLE,
+        RESUME_ARGUMENTS_VARIABLE,
+    )
     for key in ("SHOAL_RESUME", "SHOAL_GROUP", *optional):
         environment.pop(key, None)  # These would be an enclosing run's.
     if config.joins_training or has_trained(config.run_dir):
         environment[RUN_FILES_VARIABLE] = describe_run(config.run_dir, config.started_at)
     if group is not None:
         environment["SHOAL_GROUP"] = str(group)
+    if config.resume_arguments:
+        environment[RESUME_ARGUMENTS_VARIABLE] = "1"
     if not config.forks:
         environment[FORK_VARIABLE] = "0"
     if config.resume:

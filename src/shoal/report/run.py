@@ -37,6 +37,7 @@ class RunData:
         finished: Whether the run ended cleanly.
         rounds: Sync round events. Empty under all-reduce.
         decisions: Events of the advised batch policy.
+        attempts: In restart mode, each start of all ranks that has ended.
         noise_scale: What the gradient noise says about other worker counts, if it was measured.
         counts: Samples ``used``, ``repeated`` and ``missed``, or empty if unknown.
         notes: Warnings about incomplete data.
@@ -55,6 +56,7 @@ class RunData:
     notes: tuple[str, ...] = ()
     decisions: tuple[Row, ...] = ()
     noise_scale: Row | None = None
+    attempts: tuple[Row, ...] = ()
 
     @property
     def name(self) -> str:
@@ -127,6 +129,7 @@ def load_run(directory: Path) -> RunData:
         counts=_counts(summary, chain),
         notes=tuple(notes),
         decisions=select("advice", "release"),
+        attempts=select("attempt_end"),
         noise_scale=summarize_noise(lineage, chain),
     )
 

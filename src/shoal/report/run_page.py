@@ -54,6 +54,7 @@ def write_run_page(
         csv=steps_csv(run),
         csv_every=_csv_every(run),
         events=Table([row for row in run.events if row["kind"] != "checkpoint"], _EVENT_COLUMNS),
+        attempts=Table(list(run.attempts), _ATTEMPT_COLUMNS),
         noise=format_noise(run.noise_scale) if run.noise_scale else [],
         leaders=Counter(str(row.get("leader")) for row in run.rounds if row["kind"] == "round"),
         sample_range=sample_range(run),
@@ -138,3 +139,13 @@ def _format_value(value: object) -> str:
     if isinstance(value, (list, tuple)):
         return ", ".join(_format_value(part) for part in value)
     return str(value)
+
+
+_ATTEMPT_COLUMNS: list[Column[Row]] = [
+    Column("Ended at", _read("seconds"), format_elapsed),
+    Column("Ended by", lambda row: row.get("reason")),
+    Column("Workers", _read("workers"), format_count),
+    Column("Optimizer steps", _read("steps"), format_count),
+    Column("Duration", _read("duration_seconds"), format_duration),
+    Column("Resumed from", lambda row: row.get("checkpoint")),
+]

@@ -85,6 +85,9 @@ def summarize_run(run: RunData) -> str:
 
 def _describe_training(run: RunData) -> str:
     steps = run.steps
+    if run.attempts:
+        restarts = len(run.attempts) - 1
+        return f"Ran in restart mode, with {restarts} restart{'' if restarts == 1 else 's'}"
     if not len(steps):
         return "No step has been committed"
     # After a resume, the first step's total includes earlier samples.

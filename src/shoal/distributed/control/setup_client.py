@@ -10,6 +10,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from shoal._support.first_use import note_use
 from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.supervisor_client import call_as_worker
 from shoal.errors import ResumableStop
@@ -106,5 +107,6 @@ def wait_for_fleet(number: int) -> int:
 
 
 def _call(route: str, body: Mapping[str, object]) -> dict[str, Any]:
+    note_use()
     client = ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
     return call_as_worker(client, os.environ["SHOAL_WORKER"], route, **body)

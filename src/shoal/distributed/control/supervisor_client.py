@@ -20,6 +20,7 @@ from dataclasses import dataclass, fields
 from functools import cached_property, partial
 from typing import Any
 
+from shoal._support.first_use import note_use
 from shoal.distributed.control.client import (
     BackgroundCaller,
     ControlClient,
@@ -288,6 +289,7 @@ def connect() -> HttpSupervisorClient:
         raise UsageError(
             f"Missing environment variables: {', '.join(missing)}. Start workers with `shoal run`."
         )
+    note_use()
     address, token, name = (os.environ[key] for key in keys)
     return HttpSupervisorClient(
         address, token, name, os.environ.get("SHOAL_ADVERTISE", "127.0.0.1")

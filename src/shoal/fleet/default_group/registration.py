@@ -10,13 +10,14 @@ import sys
 import threading
 from collections.abc import Callable
 from functools import partial
-from types import FrameType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
+from shoal._support.first_use import note_use
 from shoal._support.patches import Patch, Undo
+from shoal._support.rank_reads import VARIABLES, Places, add_read, early_reads, watch_reads
 from shoal._support.torch_internals import c10d
 from shoal.distributed.control.overrides import is_started_by_shoal, is_under_torchrun
 from shoal.distributed.control.setup_client import SetupClient
@@ -26,34 +27,28 @@ from shoal.fleet.default_group.overrides import override_torch
 from shoal.fleet.default_group.peers import FleetPeers, Peers, SetupPeers
 from shoal.fleet.default_group.wrappers import assign_wrappers, find_peers, release_wrappers
 from shoal.fleet.loop import TrainingLoop
-from shoal.fleet.script.caller import describe_frame, list_frames
+from shoal.fleet.script.caller import list_frames
 from shoal.fleet.sequence import FinishedWorld, reserve_worker_name, sequence
 from shoal.fleet.session import WorkerSession
 
 _log = logging.getLogger(__name__)
 
 ENVIRONMENT = Patch(
-    "`RANK` and `WORLD_SIZE` in `os.environ`, and its `__getitem__`",
-    active="under `shoal run`, from `shoal.init_process_group()` to `destroy_process_group()`",
-    purpose="DDP scripts read these variables, and a warning names the line when one no longer holds.",
+    "`RANK` and `WORLD_SIZE` in `os.environ`",
+    active="from `shoal.init_process_group()` to `destroy_process_group()`, if shoal started the process",
+    purpose="DDP scripts read these variables, also in a study's trials.",
 )
 
-_VARIABLES = {"RANK": "rank", "WORLD_SIZE": "world size"}
 _GETTERS = ("get_rank", "get_world_size", "rank", "size")
-_NOT_THE_SCRIPT = ("os", "collections", "_collections_abc", "torch", "shoal")
 
 
 class StartupReads:
-    """The values that the script may have stored.
-
-    Attributes:
-        places: For each ``"rank"`` or ``"world size"`` and line, the ids of the objects whose constructor
-            read it there. None stands for any other code.
-    """
+    """The values that the script may have stored, and the ``places`` where it read them."""
 
     def __init__(self, rank: int = 0, size: int = 1) -> None:
         self._values = {"rank": rank, "world size": size}
-        self.places: dict[tuple[str, str], set[int | None]] = {}
+        self.places: Places = {place: set(owners) for place, owners in early_reads.items()}
+        self.is_exported = False
         self._reported: set[str] = set()
         self._has_become_rank_zero = False
         self._has_warned_about_unseen_rank = False
@@ -62,39 +57,24 @@ class StartupReads:
         """Note a read through ``torch.distributed``, unless a collective needed it for itself."""
         *_, called, frame = list_frames()
         if called.f_code.co_name == "__init__":
-            self._record(what, frame, called)
+            add_read(self.places, what, frame, called)
         elif called.f_code.co_name in _GETTERS:
             while frame.f_code.co_name in _GETTERS and frame.f_back:  # the script's own wrappers
                 frame = frame.f_back
-            self._record(what, frame, frame)
+            add_read(self.places, what, frame, frame)
 
     def export(self) -> list[Undo]:
         """Set ``RANK`` and ``WORLD_SIZE``, and note the lines that read them."""
-        read = type(os.environ).__getitem__
+        earlier = {name: os.environ[name] for name in VARIABLES if name in os.environ}
 
-        def read_and_record(environment: Any, name: str) -> str:
-            if name in _VARIABLES:
-                self._record_variable(_VARIABLES[name])
-            return read(environment, name)
+        def restore() -> None:
+            for name in VARIABLES:
+                os.environ.pop(name, None)
+            os.environ.update(earlier)
 
-        os.environ.update({name: str(self._values[what]) for name, what in _VARIABLES.items()})
-        return [
-            ENVIRONMENT.track(lambda: [os.environ.pop(name, None) for name in _VARIABLES]),
-            ENVIRONMENT.set(type(os.environ), "__getitem__", read_and_record),
-        ]
-
-    def _record_variable(self, what: str) -> None:
-        *_, called, frame = list_frames()
-        while frame.f_code.co_name in ("get", "getenv") and frame.f_back:
-            frame = frame.f_back
-        # Leave out a copy of the environment, a test for the name, and reads by torch and shoal.
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if called.f_code.co_name == "read_and_record" and package not in _NOT_THE_SCRIPT:
-            self._record(what, frame, frame)
-
-    def _record(self, what: str, line: FrameType, reader: FrameType) -> None:
-        owner = id(reader.f_locals.get("self")) if reader.f_code.co_name == "__init__" else None
-        self.places.setdefault((what, describe_frame(line)), set()).add(owner)
+        os.environ.update({name: str(self._values[what]) for name, what in VARIABLES.items()})
+        self.is_exported = True
+        return [ENVIRONMENT.track(restore), watch_reads(self.places)]
 
     def check(self, session: WorkerSession) -> None:
         """Warn once about each value that differs from the fleet's."""
@@ -202,8 +182,8 @@ def init_process_group() -> None:
     Before training starts they cover the workers that the run started with, and a later worker gets the
     recorded results. A replacement trains with the rank of the worker that it replaces.
 
-    Call it on every worker, before the script first uses ``torch.distributed``. Under ``shoal run`` it sets
-    ``RANK`` and ``WORLD_SIZE``. Until ``destroy_process_group()``, torch's own ``init_process_group`` does
+    Call it on every worker, before the script first uses ``torch.distributed``.
+    Until ``destroy_process_group()``, torch's own ``init_process_group`` does
     nothing. ``DistributedDataParallel`` broadcasts rank 0's weights, and shoal averages its gradients, also
     if it wraps a module outside the fleet's model.
 
@@ -232,7 +212,7 @@ def init_process_group() -> None:
         >>> dist.destroy_process_group()
     """
     install()
-    if is_started_by_shoal() and "RANK" not in os.environ:
+    if is_started_by_shoal() and not _registration.reads.is_exported:
         _registration.undo += _registration.reads.export()
 
 
@@ -241,6 +221,7 @@ def install() -> None:
     state = _registration
     if state.group is not None:
         return
+    note_use()
     is_torchrun = is_under_torchrun()
     if dist.is_initialized() and not is_torchrun:
         raise UsageError(
@@ -300,6 +281,9 @@ def list_early_reads() -> list[tuple[str, str]]:
 
 def attach(loop: TrainingLoop) -> FleetPeers:
     """Serve the group's calls from a new fleet, now or once the group is installed."""
+    if early_reads and _registration.group is None and not sequence.number:
+        # Asking for its rank also makes this worker train with the one that it has read.
+        _registration.reads = StartupReads(*outside_peers().position())
     assign_wrappers(loop.session)
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
     loop.session.on_ranks_used.append(lambda: _registration.reads.check(loop.session))

@@ -23,20 +23,30 @@ from shoal._support.patches import Patch
 _log = logging.getLogger(__name__)
 # jemalloc, which pyarrow uses, stops using its thread in a fork.
 _FORK_SAFE_THREADS = {"jemalloc_bg_thd"}
-# These copy LOCAL_RANK into ``rank_zero_only.rank``, where a fork can correct it. An import by any
-# other module that reads it is left to the forks.
+# These copy the first of their variables that is set into ``rank_zero_only.rank``, where a fork can
+# correct it. An import by any other module that reads one is left to the forks.
 _RANK_HOLDERS = {
-    "lightning.fabric.utilities.rank_zero",
-    "lightning_fabric.utilities.rank_zero",
-    "torchmetrics.utilities.prints",
+    "lightning.fabric.utilities.rank_zero": ("RANK", "LOCAL_RANK"),
+    "lightning_fabric.utilities.rank_zero": ("RANK", "LOCAL_RANK"),
+    "torchmetrics.utilities.prints": ("LOCAL_RANK",),
 }
+_TORCHRUN_VARIABLES = {
+    *("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "ROLE_NAME", "MASTER_ADDR", "MASTER_PORT"),
+    *("WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE"),
+    *("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID"),
+    *("TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_ERROR_FILE"),
+}
+# Set if a restart adds arguments to the script's.
+RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
+ARGUMENT_MACROS = {"${local_rank}": "LOCAL_RANK", "${SHOAL_RUN_DIR}": "SHOAL_RUN_DIR"}
+"""What a worker replaces in the script's arguments, and the variable that it puts there."""
 # In torch 2.9, its temporary directory serves only RPC's remote modules.
 _UNUSED_DIRECTORY_OWNER = "torch.distributed.nn.jit.instantiator"
 _PROBE_SECONDS = 120
 NEVER = -1
 
 _WATCHES = Patch(
-    "Reads of `os.environ`, the entropy sources of `random`, `tempfile.mkdtemp`, and "
+    "Reads of `os.environ` and `sys.argv`, the entropy sources of `random`, `tempfile.mkdtemp`, and "
     "`PYTORCH_NVML_BASED_CUDA_CHECK`",
     active="In a fork server, during its imports",
     purpose="Finds imports whose result differs between workers, and keeps CUDA's driver from starting.",
@@ -51,8 +61,38 @@ _FORK = Patch(
 
 def is_per_process(name: str) -> bool:
     """Return whether a variable may differ between the forks of one server."""
-    is_shoals = name.startswith("SHOAL_") and name != "SHOAL_START_SEED"
-    return is_shoals or name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")
+    is_common = name in ("SHOAL_START_SEED", RESUME_ARGUMENTS_VARIABLE)
+    return (name.startswith("SHOAL_") and not is_common) or name in _TORCHRUN_VARIABLES
+
+
+def correct_rank_holders() -> None:
+    """Give the libraries that the fork server has imported this process's rank."""
+    for name in _RANK_HOLDERS.keys() & sys.modules.keys():
+        values = filter(None, map(os.environ.get, _RANK_HOLDERS[name]))
+        _FORK.set(sys.modules[name].rank_zero_only, "rank", int(next(values, "0")))
+
+
+class _WatchedArguments(list[str]):
+    """``sys.argv`` in a fork server whose forks get other arguments. Only the script's name is common."""
+
+    on_read: Callable[[], None] = staticmethod(lambda: None)
+
+    def __getitem__(self, index: Any) -> Any:
+        if index != 0:
+            self.on_read()
+        return super().__getitem__(index)
+
+    def __iter__(self) -> Iterator[str]:
+        self.on_read()
+        return super().__iter__()
+
+    def __contains__(self, value: object) -> bool:
+        self.on_read()
+        return super().__contains__(value)
+
+    def __len__(self) -> int:
+        self.on_read()
+        return super().__len__()
 
 
 class UnsafeImport(Exception):
@@ -66,8 +106,8 @@ class UnsafeImport(Exception):
 class Preload:
     """The imports of a fork server.
 
-    A statement is unsafe if it fails, reads a variable that differs between forks, or leaves behind a
-    thread, an open file, a temporary directory, a copy of the environment or an unseeded NumPy
+    A statement is unsafe if it fails, reads a variable or argument that differs between forks, or leaves
+    behind a thread, an open file, a temporary directory, a copy of the environment or an unseeded NumPy
     generator. So is one of ``ahead`` that reads a variable with ``assignments``. The forks run it, and
     all that follow, themselves.
     """
@@ -89,7 +129,6 @@ class Preload:
         # The variables that were read self.ahead of the program's own order.
         self._read_ahead: set[str] = set()
         self._is_ahead = False
-        self._rank_holders: set[str] = set()
         self._unseeded: list[random.Random] = []
         self._entropy: set[int] = set()
         self._directories: list[str] = []
@@ -118,9 +157,7 @@ class Preload:
         """Correct what the imports have copied. Call it in a fork that has its own environment."""
         for generator in self._unseeded:
             generator.seed()
-        for name in self._rank_holders:
-            rank = int(os.environ.get("LOCAL_RANK", "0"))
-            _FORK.set(sys.modules[name].rank_zero_only, "rank", rank)
+        correct_rank_holders()
         if "__mp_main__" in sys.modules:
             # multiprocessing made this an alias of ``__main__``, which is not yet the script.
             alias = sys.modules["__mp_main__"] = ModuleType("__mp_main__")
@@ -197,9 +234,7 @@ class Preload:
                 self._read_ahead.add(name)
                 if self.assignments.get(name):
                     self._hazard = f"reads {name}, which the script sets"
-            if is_per_process(name) and caller.module in _RANK_HOLDERS:
-                self._rank_holders.add(caller.module)
-            elif is_per_process(name):
+            if is_per_process(name) and caller.module not in _RANK_HOLDERS:
                 self._hazard = f"reads {name} in {caller.module}"
             return read(environment, key)
 
@@ -230,10 +265,24 @@ class Preload:
         _WATCHES.set(random.Random, "seed", seed_generator)
         _WATCHES.set(tempfile, "mkdtemp", create_directory)
         _WATCHES.set(random, "_urandom", draw_entropy)
+        self._watch_arguments()
         try:
             yield
         finally:
             _WATCHES.undo()
+
+    def _watch_arguments(self) -> None:
+        def note_read() -> None:
+            self._hazard = "reads the script's arguments"
+
+        is_extended = RESUME_ARGUMENTS_VARIABLE in os.environ
+        has_macro = any(macro in argument for macro in ARGUMENT_MACROS for argument in sys.argv)
+        if (is_extended or has_macro) and not isinstance(sys.argv, _WatchedArguments):
+            sys.argv = _WatchedArguments(
+                sys.argv
+            )  # It stays, since an import may keep a reference.
+        if isinstance(arguments := sys.argv, _WatchedArguments):
+            _WATCHES.set(arguments, "on_read", note_read)
 
 
 class _Caller(NamedTuple):

@@ -60,6 +60,8 @@ class WorkerRecord:
     is_running: bool = True  # False while it is stopped, and until its exit is recorded
     leave_requested_at: float | None = None
     rebalancing: bool = False  # leaving so that a replacement can start in a smaller group
+    is_restarting: bool = False  # it was told to end because all ranks restart
+    will_return: bool = False  # its agent was told to replace it in the next attempt
     closed: bool = False  # it disconnected cleanly
     killed: str | None = None  # why the supervisor killed it: "script", "hang", "drain"
     is_victim: bool = False  # killed as hung while another worker caused the stall

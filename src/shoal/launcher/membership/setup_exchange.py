@@ -53,7 +53,7 @@ class SetupExchange:
         self._results = described["results"]
         self._is_inherited = True
 
-    def position(self, name: str) -> tuple[int, int]:
+    def place(self, name: str) -> tuple[int, int]:
         """Return a worker's rank and the size. Workers beyond it share the last rank, but never 0."""
         with self._changed:
             if not any(map(self._registry.is_alive, [*self._holders, *self._placed])):
@@ -62,11 +62,22 @@ class SetupExchange:
                 self._results.clear()
                 self._generation = secrets.token_hex(8)
             holders = self._fill_ranks()
-            member = self._registry.get(name)
-            if name in holders and member is not None and member.group is None:
-                member.start_rank = holders.index(name)
             rank = holders.index(name) if name in holders else max(1, len(holders) - 1)
             return self._placed.setdefault(name, rank), len(holders)
+
+    def position(self, name: str) -> tuple[int, int]:
+        """Like :meth:`place`, for a script that has read its rank. Its worker will train with that rank."""
+        with self._changed:
+            position = self.place(name)
+            member = self._registry.get(name)
+            if name in self._holders and member is not None and member.group is None:
+                member.start_rank = self._holders.index(name)
+            return position
+
+    def list_holders(self) -> list[str]:
+        """Return each rank's worker, or an empty name if it has had none."""
+        with self._changed:
+            return list(self._holders)
 
     def gather(
         self, key: str, rank: int, payload: str, names: Sequence[str], seconds: float

@@ -22,6 +22,8 @@ _CHANGES = {"join": "joined", "leave": "left", "kill": "failed"}
 _EVENT_SENTENCES = {
     "respawn": "Starting a replacement for {worker}.",
     "note": "{text}",
+    "mode": "{text}",
+    "restart": "{text}",
     "script_changed": "{text}",
     "advice": "{reason}",
     "resume": "Resumed from step {step}.",
@@ -77,9 +79,7 @@ class RunStatusTracker:
 
     def update(self, members: Sequence[WorkerRecord], now: float) -> RunStatus:
         """Return the status at ``now``, based on the most advanced report."""
-        row: Row = max(
-            (m.row for m in members), key=lambda r: get_number(r, "samples", -1), default={}
-        )
+        row: Row = max((m.row for m in members), key=_measure_progress, default={})
         samples = get_number(row, "samples", 0)
         # Under a sync rule, `samples` moves only at sync points, which can be an epoch apart.
         estimates = (get_number(m.row, "estimated_samples", 0) for m in members)
@@ -111,7 +111,15 @@ class RunStatusTracker:
         return self.latest
 
 
+def _measure_progress(row: Row) -> float:
+    """In restart mode, workers count only steps."""
+    return get_number(row, "step" if "attempt" in row else "samples", -1)
+
+
 def progress_line(status: RunStatus) -> str:
+    if "attempt" in status.row:
+        since = f" since restart {status.row['attempt']}" if status.row["attempt"] else ""
+        return f"step {status.step:.0f}{since} · workers {status.row['size']}"
     parts = [f"step {status.step:.0f}", f"samples {status.samples:,.0f}"]
     if status.total_samples:
         parts[-1] += f" of {status.total_samples:,.0f}"
@@ -205,6 +213,9 @@ def _describe_change(row: Row, names: str) -> str:
 
 
 def describe_finish(summary: Row) -> str:
+    if attempts := summary.get("attempts"):
+        restarts = f"{len(attempts) - 1} restart{'' if len(attempts) == 2 else 's'}"
+        return f"Finished in {format_duration(summary['seconds'])}, with {restarts}."
     steps, samples, seconds = (summary[key] for key in ("steps", "samples_used", "seconds"))
     return f"Finished after {steps:,} steps on {samples:,} samples, in {format_duration(seconds)}."
 

@@ -31,9 +31,11 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     uploads = _read_uploads(run_dir)
     checkpoint = uploads["checkpoint"]
     summary = build_summary(run_dir, RESUMABLE)
+    events = rundir.read_events(run_dir)
+    attempts = [event for event in events if event.get("kind") == "attempt_end"]
     status: dict[str, Any] = {
         "state": _describe_state(run_dir, live, is_held=uploads.get("is_held", False)),
-        "step": summary["steps"],
+        "step": attempts[-1]["steps"] if attempts else summary["steps"],
         "samples": summary["samples_used"],
         "total_samples": summary["samples_expected"],
         "samples_per_second": None,
@@ -43,6 +45,8 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "checkpoint_age_seconds": checkpoint and max(0.0, time.time() - checkpoint["time"]),
         "upload_error": uploads["error"] or None,
         "read_error": None,
+        "mode": next((e["mode"] for e in reversed(events) if e.get("kind") == "mode"), None),
+        "restarts": sum(event.get("kind") == "restart" for event in events),
         "workers": [],
     }
     if live is not None:
@@ -116,7 +120,12 @@ def _read_uploads(run_dir: Path) -> dict[str, Any]:
 def format_status(status: dict[str, Any]) -> str:
     parts = [status["state"], f"step {status['step']:,.0f}"]
     total = f" of {status['total_samples']:,.0f}" if status["total_samples"] else ""
-    parts.append(f"{status['samples']:,.0f}{total} samples")
+    is_restart_mode = status.get("mode") == "restart"
+    if is_restart_mode:
+        parts[-1] += " since the last start" if status["restarts"] else ""
+        parts.append(f"restart mode · restarts {status['restarts']}")
+    else:
+        parts.append(f"{status['samples']:,.0f}{total} samples")
     if status["samples_per_second"]:
         parts.append(f"{status['samples_per_second']:,.0f} samples/s")
     if status["remaining_seconds"] is not None:
@@ -130,7 +139,9 @@ def format_status(status: dict[str, Any]) -> str:
         lines.append("No supervisor answers. It is writing the report, handing over, or lost.")
     elif status["state"] == "running" and not status["workers"]:
         lines.append("No worker is listed. That needs a connection to the supervisor.")
-    if status["checkpoint_step"] is None:
+    if is_restart_mode:
+        lines.append("The script writes its own checkpoints.")
+    elif status["checkpoint_step"] is None:
         lines.append("No durable checkpoint yet.")
     else:
         age = format_duration(status["checkpoint_age_seconds"])

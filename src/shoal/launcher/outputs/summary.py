@@ -127,6 +127,7 @@ def build_summary(
     changes = _select(events, *MEMBERSHIP_KINDS)
     goal = check_goal(run_dir, events, chain)
     noise = summarize_noise(metrics, chain)
+    attempts = [_without(event, "kind") for event in _select(events, "attempt_end")]
     return {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
@@ -143,10 +144,11 @@ def build_summary(
         **_summarize_pauses(events, chain),
         "restarts_of_survivors": sum(event.get("survivor") is True for event in events),
         "respawns": len(_select(events, "respawn")),
-        "events": [{key: value for key, value in e.items() if key != "worker"} for e in changes],
+        "events": [_without(event, "worker") for event in changes],
         **({"groups": groups} if groups else {}),
         "workers": {str(e["worker"]): e.get("code") for e in _select(events, "worker_exited")},
         "evaluations": _select(events, "evaluate"),
+        **({"attempts": attempts} if attempts else {}),
         **({"goal": goal} if goal else {}),
         **({"noise_scale": noise} if noise else {}),
         "resumable": exit_code == RESUMABLE,
@@ -156,6 +158,10 @@ def build_summary(
 
 def _select(events: Iterable[Row], *kinds: str) -> list[Row]:
     return [event for event in events if event.get("kind") in kinds]
+
+
+def _without(row: Row, omitted: str) -> dict[str, object]:
+    return {key: value for key, value in row.items() if key != omitted}
 
 
 def _summarize_pauses(events: Sequence[Row], chain: Sequence[Row]) -> dict[str, object]:

@@ -100,7 +100,8 @@ class RunOutputs:
             self.print(
                 f"Training starts once other machines bring the run to {config.minimum} workers."
             )
-        if config.resume and not any(self._run_dir.glob("checkpoints/**/step-*")):
+        has_checkpoint = any(self._run_dir.glob("checkpoints/**/step-*"))
+        if config.resume and not has_checkpoint and config.resume_arguments is None:
             self.print(f"{where} has no checkpoint, so training starts at step 0.")
 
     def write_metrics(self, rows: Iterable[tuple[str, Mapping[str, object]]]) -> None:
@@ -145,7 +146,7 @@ class RunOutputs:
             journal.close()
         self._write_summary(exit_code)
         results = self.summary if exit_code == 0 and self.summary else {}
-        if results.get("steps"):
+        if results.get("steps") or results.get("attempts"):
             self.print(describe_finish(results))
         if isinstance(goal := results.get("goal"), dict):
             self.print(format_goal(goal))

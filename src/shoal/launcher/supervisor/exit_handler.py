@@ -311,8 +311,9 @@ class ExitHandler:
         if copies > 1 and all(m.connected_at is None for m in members):
             self.fail(
                 FAILURE,
-                f"The script never called shoal.init, so {copies} workers each ran all of it and "
-                "may have overwritten each other's files. Port it, or run it with --workers 1.",
+                f"The script never called shoal.init or created a process group, so {copies} workers each "
+                "ran all of it and may have overwritten each other's files. Port it, or run it with "
+                "--workers 1.",
             )
         if self._missing_model is not None and self.shutdown.exit_code is None:
             since, message = self._missing_model
@@ -321,7 +322,7 @@ class ExitHandler:
                     return
             self.shutdown.fail(FAILURE, message, already_stopping=False)
 
-    def record_exit(self, member: WorkerRecord, reason: str, *, error: str = "") -> None:
+    def log_exit(self, member: WorkerRecord, reason: str, *, error: str = "") -> None:
         fields: dict[str, object] = {"host": member.host} if member.host else {}
         if error:
             fields["error"] = error
@@ -338,6 +339,10 @@ class ExitHandler:
             reason=reason,
             **fields,
         )
+
+    def record_exit(self, member: WorkerRecord, reason: str, *, error: str = "") -> None:
+        """Log an exit, and warn if the worker never called shoal."""
+        self.log_exit(member, reason, error=error)
         ran_alone = member.code == SUCCESS or member.killed == "hang"
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
             if member.code == SUCCESS and self.registry.state.ever_committed:

@@ -16,12 +16,14 @@ from shoal.distributed.control.event_script import ScriptedEvent
 from shoal.errors import ResumableStop
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership import grouping
+from shoal.launcher.membership.mode import ModeService
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
 from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog, is_running
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.supervisor.restarts import RestartCoordinator
 from shoal.launcher.worker_group import LocalWorkerGroup, WorkerGroup
 
 SWITCH_SECONDS = 0.005  # Python's default
@@ -115,6 +117,7 @@ class FleetKeeper:
         self,
         config: LaunchConfig,
         registry: WorkerRegistry,
+        modes: ModeService,
         outputs: RunOutputs,
         workers: WorkerGroup[Any],
         local: LocalWorkerGroup,
@@ -130,6 +133,7 @@ class FleetKeeper:
 
         self.shutdown = RunShutdown()
         self.exits = ExitHandler(config, registry, outputs, self.shutdown, workers)
+        self.restarts = RestartCoordinator(config, registry, modes, outputs, self.exits, workers)
         self.script = ScriptChangeWatcher(config.train_script)
         self.has_logged_finish = False
         self._player = EventScriptPlayer(config.events, registry, workers, address, outputs)
@@ -141,6 +145,7 @@ class FleetKeeper:
 
     def collect_exits(self, now: float) -> None:
         """Handle the workers that have exited or fallen silent, and log what was lost with them."""
+        self.restarts.announce_mode()
         self._reserve_workers()
         self._reap(now)
         self._log_losses()
@@ -150,6 +155,7 @@ class FleetKeeper:
         self._replace_preempted()
         self._watch_script(now)
         self._player.play()
+        self.restarts.update(now)
         self._terminate_cancelled()
         self._kill_hung(now)
         self._kill_overdue(now)
@@ -160,6 +166,7 @@ class FleetKeeper:
         # wake-ups alone can use up this process's share of a busy machine.
         sys.setswitchinterval(SWITCH_SECONDS * self.registry.timing.timeout_scale**2)
         self._start_missing(now)
+        self.restarts.begin_if_ready(now)
         self._check_minimum(now)
 
     def finish(self) -> None:
@@ -167,7 +174,9 @@ class FleetKeeper:
         self.handle_events()
         self._handle_remote_exits()
         self._log_early_finish()
-        if not self.registry.state.is_handing_over:
+        if self.restarts.is_active:
+            self.restarts.record_stop()
+        elif not self.registry.state.is_handing_over:
             self.exits.on_last_exit()
 
     def note_suspension(self, now: float, *, may_run: bool) -> None:
@@ -241,7 +250,10 @@ class FleetKeeper:
             self.handle_events()  # log its last events before its exit
             member = self.registry.record_exit(name, code)
             assert member is not None
-            self.exits.on_local_exit(member, code, now)
+            if self.restarts.is_active:
+                self.restarts.on_exit(member)
+            else:
+                self.exits.on_local_exit(member, code, now)
             self._reserve_workers()  # its node may have been excluded
         self._handle_remote_exits()
         for member in self.registry.alive():
@@ -261,6 +273,9 @@ class FleetKeeper:
     def _handle_remote_exits(self, lost: str = "") -> None:
         for member in self.registry.pop_remote_exits():
             self.handle_events()
+            if self.restarts.is_active:
+                self.restarts.on_exit(member)
+                continue
             reason = "lost" if member.name == lost else "elsewhere"
             self.exits.on_remote_exit(member, alone=not self.workers.processes, reason=reason)
 
@@ -313,7 +328,7 @@ class FleetKeeper:
                 self.workers.terminate(member.name)
 
     def _kill_hung(self, now: float) -> None:
-        if now - self._lapsed_at < self.config.hang_seconds:
+        if self.restarts.is_active or now - self._lapsed_at < self.config.hang_seconds:
             return
         is_over = self.registry.state.finished
         watched = [m for m in self.registry.alive() if m.name not in self.outputs.console.debugged]
@@ -338,7 +353,8 @@ class FleetKeeper:
             )
             if (alone or self.shutdown.is_overdue(now)) and member.killed is None:
                 member.killed = "drain"
-                self.shutdown.record_forced_kill()
+                if self.registry.state.stopping or not self.restarts.is_active:
+                    self.shutdown.record_forced_kill()
                 self.outputs.record("kill_overdue", worker=member.name)
                 if not self.workers.kill(member.name):  # its machine is not responding
                     self.registry.record_exit(member.name, -signal.SIGKILL)
@@ -351,6 +367,8 @@ class FleetKeeper:
 
     def _start_missing(self, now: float) -> None:
         if self.registry.state.is_ending or self.registry.state.is_handing_over:
+            return
+        if not self.restarts.allows_starts(now):
             return
         # A leaving worker keeps its LOCAL_RANK, and so its GPU, until it exits.
         self._local_slots = max(self._local_slots, self.registry.target_local)
@@ -386,6 +404,7 @@ class FleetKeeper:
         """Stop a fleet that is too small and whose workers failed to time out themselves."""
         config = self.config
         enough = len(self.registry.active()) >= config.minimum or self.registry.state.finished
+        enough = enough or self.restarts.has_finished_rank
         can_grow = self.count_missing() > 0 and self.registry.local_capacity >= config.minimum
         if enough or self.registry.state.stopping or can_grow:
             self._below_minimum_since = None

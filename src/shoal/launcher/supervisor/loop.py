@@ -22,6 +22,7 @@ from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
+from shoal.launcher.membership.mode import Attempt, Mode
 from shoal.launcher.membership.registry import FleetTiming, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE, SUCCESS, USER_ERROR
 from shoal.launcher.outputs.display import RunStatusTracker
@@ -94,7 +95,12 @@ class Supervisor:
             self.registry, self._status, self._join_config, self._count_valid_seconds
         )
         self._has_survivors = supervisor_state is not None
+        modes = self._handlers.modes
+        modes.run_variables = config.torchrun_variables
+        if config.resume_arguments is not None:
+            modes.begin(Mode.RESTART, Attempt(is_open=False))
         if supervisor_state is not None:
+            modes.begin(supervisor_state["mode"], Attempt())
             self.registry.adopt(supervisor_state["table"], machine.workers.processes)
             self._handlers.setup.inherit(supervisor_state["setup"])
             self.registry.state.awaits_checkpoints = storage.is_mirrored
@@ -191,8 +197,18 @@ class Supervisor:
         self._transfer(lambda: local.set_endpoint(config, self.endpoint))
         outputs = RunOutputs(config, self.machine.console, self.storage.created, self._lease.check)
         workers = create_workers(self.endpoint, outputs) if create_workers else local
+        modes = self._handlers.modes
+        modes.run_variables = config.torchrun_variables  # A resume has the stored run's.
+        modes.has_node_per_worker = workers.spans_nodes
         self._keeper = FleetKeeper(
-            config, registry, outputs, workers, local, self.endpoint.address, self._started_at
+            config,
+            registry,
+            modes,
+            outputs,
+            workers,
+            local,
+            self.endpoint.address,
+            self._started_at,
         )
 
     def _transfer(self, action: Callable[[], None]) -> None:
@@ -279,7 +295,8 @@ class Supervisor:
             self.registry.state.is_handing_over = False  # Nothing is left to hand over.
         if self.registry.state.is_handing_over:
             return not keeper.workers.processes
-        ending = self.registry.state.is_ending or keeper.count_missing() <= 0
+        is_complete = keeper.count_missing() <= 0 and not keeper.restarts.is_active
+        ending = self.registry.state.is_ending or is_complete
         return not alive and not keeper.exits.pending_restarts(now) and ending
 
     def _fetch_checkpoints(self) -> None:

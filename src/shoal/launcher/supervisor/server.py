@@ -15,6 +15,7 @@ from shoal.distributed.control.coordination_client import WAIT_SECONDS
 from shoal.distributed.control.http import HttpError, HttpServer, Route, Text, json_routes
 from shoal.distributed.control.supervisor_client import WATCH_SECONDS
 from shoal.errors import UsageError
+from shoal.launcher.membership.mode import Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.setup_exchange import SetupExchange
 from shoal.launcher.worker.worker_main import DIVERGED
@@ -30,7 +31,7 @@ _NO_COPY: Reply = {}
 class ControlHandlers:
     """Each method ``on_NAME`` is a route. See :func:`shoal.distributed.control.http.json_routes`.
 
-    The registry and its quorums serve their own routes in the same way.
+    The registry, its quorums and the mode service serve their own routes in the same way.
 
     The registry must not be called with the store's lock. It holds its own lock when it calls the
     store, so the opposite order would deadlock.
@@ -59,6 +60,7 @@ class ControlHandlers:
 
         self._store = registry.store
         self.setup = SetupExchange(registry)
+        self.modes = ModeService(registry, self.setup)
         self.launch = ""
         self.standby_polled_at = -math.inf
         self._exit_code: int | None = None
@@ -75,7 +77,8 @@ class ControlHandlers:
             self._informed.wait_for(lambda: not self._uninformed, _RESULT_SECONDS)
 
     def routes(self) -> dict[str, Route]:
-        return json_routes(self) | json_routes(self.registry) | json_routes(self.registry.quorums)
+        services = (self, self.registry, self.registry.quorums, self.modes)
+        return {path: route for each in services for path, route in json_routes(each).items()}
 
     # For users.
 
@@ -83,6 +86,8 @@ class ControlHandlers:
         return self.status()
 
     def on_resize(self, workers: int) -> Reply:
+        if self.modes.refusal:
+            raise UsageError(self.modes.refusal)
         before, after = self.registry.resize(workers)
         return {"workers_before": before, "workers_after": after}
 
@@ -168,6 +173,8 @@ class ControlHandlers:
                 f"Cannot add {workers} workers: the fleet allows at most {self.registry.maximum}. "
                 "Join with fewer, or restart the fleet with a larger --workers.",
             )
+        if self.modes.refusal:
+            raise UsageError(self.modes.refusal)
         host = host or "unnamed"
         self.registry.machine_groups.setdefault(host, group)
         members = self.registry.admit(workers, host)
@@ -185,6 +192,9 @@ class ControlHandlers:
             raise UsageError("Only exits of remote workers can be reported.")
         if error:
             self.registry.events.put(name, {"kind": "repeated_error", "error": error})
+        if self.modes.mode is Mode.RESTART and not self.registry.state.is_ending:
+            has_failed = code != 0 and member.leave_requested_at is None
+            member.will_return = member.is_restarting or has_failed
         # This exit may end the run, whose result must then wait for the agent.
         with self._informed:
             self.registry.record_exit(name, code)
@@ -197,6 +207,7 @@ class ControlHandlers:
         )
         return {
             "rejoin": rejoin and not self.registry.state.stopping,
+            "restart": member.will_return,
             "has_completed": has_completed,
         }
 
@@ -218,7 +229,7 @@ class ControlHandlers:
             ORDERS_SECONDS * registry.timing.timeout_scale,
             0 if copy else registry.timing.slow_poll_seconds,
         )
-        reply |= {"fleet": registry.state.fleet, "seconds": seconds}
+        reply |= {"fleet": registry.state.fleet, "seconds": seconds, "mode": self.modes.mode}
         if registry.state.final_step is not None:
             reply["valid_seconds"] = self.count_valid_seconds()
         if copy:

@@ -1,7 +1,7 @@
 """Entry point of a worker: ``python worker_main.py train.py [arguments]``.
 
-Runs the script as ``python train.py`` would, except that the global generators start from the
-run's seed, the process dies with its parent, and shoal's expected errors become one line and an exit
+Runs the script as torchrun would, except that the global generators start from the run's seed, the
+process dies with its parent, and shoal's expected errors become one line and an exit
 code. It is run by path and imports no other library, so that the script can set their variables first.
 The same command is the workers' fork server.
 """
@@ -14,7 +14,6 @@ import gc
 import io
 import logging
 import os
-import random
 import sys
 import traceback
 from types import ModuleType, TracebackType
@@ -26,8 +25,11 @@ from shoal._support.setup_end import end_setup
 from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
+from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
 from shoal.launcher.forking.server import serve
+from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.import_watch import after_import
+from shoal.launcher.worker.script_link import ScriptLink
 from shoal.launcher.worker.setup_files import protect_run_files
 
 if TYPE_CHECKING:
@@ -36,9 +38,8 @@ if TYPE_CHECKING:
 PARENT_VARIABLE = "SHOAL_PARENT_PID"
 START_SEED_VARIABLE = "SHOAL_START_SEED"
 NO_PROCESS_GROUP = (
-    "The script expects torch.distributed's process group, which `shoal run` does not create. Call "
-    "shoal.init_process_group() before it uses RANK, WORLD_SIZE, torch.distributed or "
-    "DistributedDataParallel."
+    "The script calls shoal, and also expects torch.distributed's process group. Call "
+    "shoal.init_process_group() before it uses torch.distributed or DistributedDataParallel."
 )
 USAGE = 2
 RESUMABLE = 75
@@ -57,7 +58,7 @@ _PACKAGE = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
 
 _ACCELERATE_STATE = Patch(
     "`accelerate.PartialState.__init__`",
-    active="Under `shoal run`",
+    active="Under `shoal run`, once the script has called shoal or imported an adapter",
     purpose="Accelerate would take `LOCAL_RANK` for a sign of torchrun, and open its own process group.",
 )
 _OUTPUT = Patch(
@@ -77,29 +78,19 @@ _FINAL_COLLECTION = Patch(
 )
 
 
-def seed_generators(seed: int) -> None:
-    """Seed the global generators of ``random``, NumPy and torch before the script can draw from them.
-
-    The libraries are not imported here, because a script may first set variables that they read.
-    """
-    # All three use one algorithm, so equal seeds would correlate their draws.
-    source = random.Random(seed)
-    numpy_seed = source.getrandbits(32)
-    torch_seed = source.getrandbits(32)
-    random.seed(source.getrandbits(64))
-    after_import("numpy.random", lambda module: module.seed(numpy_seed))
-    after_import("torch", lambda module: module.manual_seed(torch_seed))
+_link = ScriptLink()
 
 
 def hide_ranks_from_accelerate(module: Any) -> None:
-    """Keep Accelerate from taking ``LOCAL_RANK`` for a sign of torchrun and opening a process group.
+    """In a script that uses shoal, keep Accelerate from opening a process group as under torchrun.
 
-    The variable itself has to stay, because scripts choose their GPU by it.
+    The variables themselves have to stay, because scripts read them.
     """
     initialize = module.PartialState.__init__
 
     def initialize_alone(state: Any, *args: Any, **kwargs: Any) -> None:
-        # shoal.init_process_group() exports WORLD_SIZE, which Accelerate reads in the same way.
+        if _link.may_be_unported and "shoal.integrations.base" not in sys.modules:
+            return initialize(state, *args, **kwargs)
         hidden = {n: os.environ.pop(n) for n in ("LOCAL_RANK", "WORLD_SIZE") if n in os.environ}
         try:
             initialize(state, *args, **kwargs)
@@ -154,6 +145,7 @@ class BestEffortOutput(io.FileIO):
 
     def write(self, data: Buffer) -> int:
         rest = memoryview(data).cast("B")
+        _link.writes += 1
         with contextlib.suppress(OSError):
             while rest:
                 rest = rest[super().write(rest) or 0 :]
@@ -223,13 +215,25 @@ def prepare() -> None:
     """Do what must precede the script's imports."""
     ignore_output_errors()
     _WARNINGS.set(logging.lastResort, "formatter", WarningFormatter())
+    after_import("torch.distributed.distributed_c10d", _link.watch_process_group)
     after_import("accelerate.state", hide_ranks_from_accelerate)
     after_import("transformers.training_args", use_own_gpu)
     # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
     for name in ("torch", *TRAINING_MODULES):
         after_import(name, lambda _module: None)
-    if seed := os.environ.get(START_SEED_VARIABLE):
-        seed_generators(int(seed))
+    if (seed := read_start_seed()) is not None:
+        seed_generators(seed)
+
+
+def read_start_seed() -> int | None:
+    text = os.environ.get(START_SEED_VARIABLE)
+    return int(text) if text else None
+
+
+def expand_macros(argument: str) -> str:
+    for macro, variable in ARGUMENT_MACROS.items():
+        argument = argument.replace(macro, os.environ.get(variable, macro))
+    return argument
 
 
 def main(script: str, arguments: list[str]) -> int:
@@ -238,10 +242,14 @@ def main(script: str, arguments: list[str]) -> int:
     protect_run_files()  # A fork server runs the script's imports, which may write files too.
     preload_and_fork([script, *arguments])
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
-    sys.argv = [script, *arguments]
     sys.path[0] = find_import_root(script)
     protect_run_files()
     try:
+        if "SHOAL_CONTROL" in os.environ:
+            arguments = [*arguments, *_link.start(read_start_seed())]
+            correct_rank_holders()
+        # In place, because the fork server's imports may refer to this list.
+        sys.argv[:] = [script, *map(expand_macros, arguments)]
         run_as_main(script)
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code not in (None, 0):
@@ -254,8 +262,10 @@ def main(script: str, arguments: list[str]) -> int:
         # DDP scripts often replace print to silence all ranks but 0, and traceback calls print too.
         if status is None:
             trace = strip_launcher_frames(error.__traceback__)
-            sys.stderr.writelines(traceback.format_exception(type(error), error, trace))
-            if not lacks_process_group(error):
+            text = "".join(traceback.format_exception(type(error), error, trace))
+            sys.stderr.write(text)
+            _link.report_error(text)
+            if not (_link.uses_shoal and lacks_process_group(error)):
                 return 1
             sys.stderr.write(f"shoal: {NO_PROCESS_GROUP}\n")
             return USAGE
@@ -265,6 +275,7 @@ def main(script: str, arguments: list[str]) -> int:
         sys.stderr.write(f"shoal: {error}\n")
         return status
     finally:
+        _link.close()
         end_setup()  # if the script has not trained
         skip_final_collections()
     return 0

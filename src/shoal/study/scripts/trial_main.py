@@ -20,11 +20,11 @@ from shoal.check.file_changes import FileChangeRecorder
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
 from shoal.errors import DivergedError, ShoalError, UsageError
 from shoal.launcher.forking.server import serve
+from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.worker_main import (
     after_import,
     hide_ranks_from_accelerate,
     run_as_main,
-    seed_generators,
 )
 from shoal.study.scripts.originals import (
     ORIGINALS_VARIABLE,

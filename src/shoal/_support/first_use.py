@@ -1,0 +1,13 @@
+"""Tell the worker's entry point that the script uses shoal. The fleet cannot import the launcher."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+on_first_use: list[Callable[[], object]] = []
+
+
+def note_use() -> None:
+    """Call each function of ``on_first_use`` once."""
+    while on_first_use:
+        on_first_use.pop()()

@@ -1,0 +1,55 @@
+"""Note the lines at which a script reads ``RANK`` and ``WORLD_SIZE``. They only serve a warning."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from shoal._support.patches import Patch, Undo
+
+VARIABLES = {"RANK": "rank", "WORLD_SIZE": "world size"}
+# A copy of the environment and a test for a name come from the first three. Adapters correct the rest.
+_NOT_THE_SCRIPT = (
+    *("os", "collections", "_collections_abc", "torch", "shoal"),
+    *("accelerate", "transformers", "lightning", "lightning_fabric", "pytorch_lightning"),
+)
+_READS = Patch(
+    "`os.environ.__getitem__`",
+    active="under `shoal run`, until the script first calls shoal or creates a process group, and from "
+    "`shoal.init_process_group()` to `destroy_process_group()`",
+    purpose="A warning names the line that read `RANK` or `WORLD_SIZE` when the value no longer holds.",
+)
+
+Places = dict[tuple[str, str], set[int | None]]
+"""For each ``"rank"`` or ``"world size"`` and line, the ids of the objects whose constructor read it there.
+
+None stands for any other code.
+"""
+
+early_reads: Places = {}
+"""The reads before the script's first call of shoal."""
+
+
+def add_read(places: Places, what: str, line: FrameType, reader: FrameType) -> None:
+    owner = id(reader.f_locals.get("self")) if reader.f_code.co_name == "__init__" else None
+    place = f"{line.f_code.co_filename}:{line.f_lineno}"
+    places.setdefault((what, place), set()).add(owner)
+
+
+def watch_reads(places: Places) -> Undo:
+    """Add the script's reads to ``places`` until the result is called."""
+    read: Callable[[Any, str], str] = type(os.environ).__getitem__
+
+    def read_and_record(environment: Any, name: str) -> str:
+        if name in VARIABLES:
+            frame = sys._getframe(1)
+            while frame.f_code.co_name in ("get", "getenv") and frame.f_back:
+                frame = frame.f_back
+            if frame.f_globals.get("__name__", "").partition(".")[0] not in _NOT_THE_SCRIPT:
+                add_read(places, VARIABLES[name], frame, frame)
+        return read(environment, name)
+
+    return _READS.set(type(os.environ), "__getitem__", read_and_record)

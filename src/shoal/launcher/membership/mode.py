@@ -1,0 +1,213 @@
+"""Decide a run's mode, and give each starting worker torchrun's variables.
+
+What the script does first decides the mode: it calls shoal, or it creates torch's process group. Until
+then both are possible, so every worker starts with variables that would serve either.
+
+In restart mode, the workers that start together are an *attempt*. It only ever ends as a whole, and
+:mod:`shoal.launcher.supervisor.restarts` begins the next one.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import threading
+from dataclasses import dataclass, field
+from typing import Any
+
+from shoal.distributed.control.http import HttpError, Text
+from shoal.distributed.control.supervisor_client import WATCH_SECONDS
+from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.setup_exchange import SetupExchange
+
+Reply = dict[str, Any]
+
+
+class Mode(enum.StrEnum):
+    """How a run reacts to a failure or a resize."""
+
+    UNDECIDED = enum.auto()
+    """No worker has called shoal or created a process group yet."""
+    ELASTIC = enum.auto()
+    """The script calls shoal. The other workers continue."""
+    ELASTIC_WITHOUT_VARIABLES = enum.auto()
+    """The same, for a script that creates a process group before it calls shoal if it finds ``RANK``."""
+    RESTART = enum.auto()
+    """The script does not call shoal. All ranks start again."""
+
+
+@dataclass(kw_only=True)
+class Attempt:
+    """One start of all ranks. Times are on the registry's clock.
+
+    Attributes:
+        number: The restarts before it.
+        arguments: What is added to the script's command.
+        is_open: Whether workers may start. It is False before all are registered, and once it ends.
+        size: The ``WORLD_SIZE`` that its workers were given.
+        master: The address and port of rank 0's store.
+        has_extra_worker: A worker beyond ``size`` is ready to start.
+        calls_shoal: The script has called shoal after all.
+        errors: The tracebacks that workers have reported, the earliest first.
+        steps: The most optimizer steps that a worker has reported.
+        active_at: When a worker last stepped or printed.
+    """
+
+    number: int = 0
+    arguments: tuple[str, ...] = ()
+    is_open: bool = True
+    size: int = 0
+    master: tuple[str, int] | None = None
+    has_extra_worker: bool = False
+    calls_shoal: bool = False
+    errors: dict[str, str] = field(default_factory=dict[str, str])
+    steps: int = 0
+    active_at: float = math.inf
+
+
+class ModeService:
+    """The mode and the current attempt. Thread-safe. The methods ``on_NAME`` are routes.
+
+    Attributes:
+        run_variables: The variables that are the same for the whole run.
+        has_node_per_worker: Each worker sees only its own device, as under Ray.
+        refusal: Why the size cannot change now, if it cannot.
+    """
+
+    def __init__(self, registry: WorkerRegistry, setup: SetupExchange) -> None:
+        self._registry = registry
+        self._setup = setup
+        self._changed = threading.Condition()
+        self.mode = Mode.UNDECIDED
+        self.attempt = Attempt()
+        self.run_variables: dict[str, str] = {}
+        self.has_node_per_worker = False
+        self.refusal = ""
+
+    def begin(self, mode: Mode, attempt: Attempt) -> None:
+        """Let the waiting workers start as ``attempt``, if it is open."""
+        with self._changed:
+            self.mode = mode
+            self.attempt = attempt
+            self._changed.notify_all()
+
+    def list_ranks(self) -> list[WorkerRecord]:
+        """Return the workers that have a rank, in order."""
+        return list(filter(None, map(self._registry.get, self._setup.list_holders())))
+
+    def on_variables(self, name: str, address: str, port: int) -> Reply:
+        """Return a worker's variables, or nothing if it has to ask again.
+
+        Args:
+            address, port: Where this worker can host torch's store, if it becomes rank 0.
+        """
+        member = self._find(name)
+        with self._changed:
+            return self._changed.wait_for(lambda: self._start(member, address, port), WATCH_SECONDS)
+
+    def _start(self, member: WorkerRecord, address: str, port: int) -> Reply:
+        attempt = self.attempt
+        if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
+            return {"mode": self.mode, "variables": {}, "arguments": []}
+        # The request of a worker of the last attempt may still be waiting here.
+        if not (attempt.is_open and member.alive):
+            return {}
+        rank, attempt.size = self._setup.place(member.name)
+        if self.mode is Mode.RESTART and not self._admits(member.name):
+            return {}
+        if attempt.master is None and (rank == 0 or self.mode is Mode.ELASTIC):
+            attempt.master = address, port
+            self._changed.notify_all()
+        if attempt.master is None:
+            return {}
+        variables = self._list_variables(member, min(rank, attempt.size - 1), *attempt.master)
+        return {"mode": self.mode, "variables": variables, "arguments": attempt.arguments}
+
+    def _list_variables(
+        self, member: WorkerRecord, rank: int, address: str, port: int
+    ) -> dict[str, str]:
+        size = self.attempt.size
+        nodes = [self._name_node(holder) for holder in self.list_ranks()]
+        own = self._name_node(member)
+        distinct = list(dict.fromkeys([*nodes, own]))
+        local_size = max(1, nodes.count(own))
+        # As under torchrun, the machines that have yet to join are taken to be like this one.
+        absent_nodes = math.ceil((size - len(nodes)) / local_size)
+        values = {
+            "RANK": rank,
+            "WORLD_SIZE": size,
+            "ROLE_RANK": rank,
+            "ROLE_WORLD_SIZE": size,
+            "ROLE_NAME": "default",
+            "GROUP_RANK": distinct.index(own),
+            "GROUP_WORLD_SIZE": len(distinct) + absent_nodes,
+            "MASTER_ADDR": address,
+            "MASTER_PORT": port,
+            "TORCHELASTIC_RESTART_COUNT": self.attempt.number,
+            "TORCHELASTIC_USE_AGENT_STORE": False,
+        }
+        if self.mode is not Mode.ELASTIC:
+            values["LOCAL_WORLD_SIZE"] = local_size
+        return self.run_variables | {name: str(value) for name, value in values.items()}
+
+    def _name_node(self, member: WorkerRecord) -> str:
+        return member.name if self.has_node_per_worker else member.host
+
+    def _admits(self, name: str) -> bool:
+        """Return whether a worker has a rank in this attempt. One that has none causes the next."""
+        if name in self._setup.list_holders():
+            return True
+        self.attempt.has_extra_worker = True
+        self._registry.wake()
+        return False
+
+    def on_process_group(self, name: str) -> Reply:
+        """Record that a worker creates torch's process group, and return whether it may."""
+        self._find(name)
+        with self._changed:
+            self._decide(Mode.RESTART)
+            may_create = self.mode is not Mode.RESTART or self._admits(name)
+            return {"may_continue": may_create and self.attempt.is_open}
+
+    def on_calls_shoal(self, name: str) -> Reply:
+        """Record that a worker calls shoal, and return whether it may. Otherwise it will be replaced."""
+        self._find(name)
+        with self._changed:
+            self._decide(Mode.ELASTIC)
+            self.attempt.calls_shoal = True
+            self._registry.wake()
+            return {"may_continue": self.mode is not Mode.RESTART}
+
+    def _decide(self, mode: Mode) -> None:
+        if self.mode is Mode.UNDECIDED:
+            self.mode = mode
+            self._changed.notify_all()
+            self._registry.wake()
+
+    def on_script_progress(self, name: str, steps: int, writes: int) -> None:
+        """Record how many optimizer steps and writes to its output a worker in restart mode has made."""
+        member = self._find(name)
+        with self._changed:
+            attempt = self.attempt
+            row = {"attempt": attempt.number, "size": attempt.size, "step": steps, "writes": writes}
+            if steps:
+                row["phase"] = "training"
+                self._registry.state.ever_committed = True
+            if steps != member.row.get("step", 0):
+                member.advanced_at = self._registry.clock()
+            if row != member.row:
+                attempt.active_at = self._registry.clock()
+            attempt.steps = max(attempt.steps, steps)
+            member.row = dict(row)
+
+    def on_script_error(self, name: str, traceback: Text) -> None:
+        """Record a worker's exception. The first is the cause, since its peers fail when it exits."""
+        self._find(name)
+        with self._changed:
+            self.attempt.errors.setdefault(name, traceback)
+
+    def _find(self, name: str) -> WorkerRecord:
+        member = self._registry.get(name)
+        if member is None or not member.alive:
+            raise HttpError(409, f"No worker named {name!r} is alive in this run.")
+        return member

@@ -1,0 +1,80 @@
+"""Build the arguments with which a restarted script continues from its own checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+import re
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+
+from shoal.errors import UsageError
+
+RUN_DIR_MACRO = "${SHOAL_RUN_DIR}"
+_PLACEHOLDER = re.compile(r"\{(checkpoint|directory|step)\}")
+# A file system has its own clock.
+_CLOCK_SLACK_SECONDS = 2.0
+
+
+class Checkpoint(NamedTuple):
+    """A match of ``--resume-from``. The newest has the highest numbers in its path, or else the latest time."""
+
+    numbers: tuple[int, ...]
+    modified_at: float
+    path: str
+
+
+def check_declaration(arguments: str | None, pattern: str | None) -> None:
+    """Raise ``UsageError`` unless ``--resume-args`` and ``--resume-from`` fit together."""
+    if arguments is None:
+        if pattern is not None:
+            raise UsageError(
+                "--resume-from needs --resume-args, such as '--resume {checkpoint}'. Pass '' if the "
+                "script finds its checkpoint itself."
+            )
+        return
+    try:
+        shlex.split(arguments)
+    except ValueError as error:
+        raise UsageError(f"--resume-args {arguments} cannot be split: {error}.") from None
+    if pattern is None and (placeholder := _PLACEHOLDER.search(arguments)):
+        raise UsageError(
+            f"--resume-args has {placeholder[0]}, which needs --resume-from, such as 'out/step_*.pt'."
+        )
+
+
+def list_checkpoints(pattern: str, run_dir: Path, since: float) -> list[Checkpoint]:
+    """Return the matches that have changed since a Unix time, newest first. Older ones are another run's."""
+    pattern = pattern.replace(RUN_DIR_MACRO, glob.escape(str(run_dir.resolve())))
+    found = []
+    for path in glob.glob(os.path.expanduser(pattern), recursive=True):
+        with contextlib.suppress(OSError):  # The script may delete old checkpoints.
+            # Moving a file into place changes only the second time.
+            status = os.lstat(path)
+            modified_at = max(os.stat(path).st_mtime, status.st_ctime)
+            if modified_at >= since - _CLOCK_SLACK_SECONDS:
+                numbers = tuple(map(int, re.findall(r"\d+", path)))
+                found.append(Checkpoint(numbers, modified_at, path))
+    return sorted(found, reverse=True)
+
+
+def fill_arguments(arguments: str, checkpoint: Checkpoint | None) -> tuple[str, ...]:
+    """Split ``--resume-args``, and put a checkpoint in its placeholders.
+
+    Example:
+        >>> fill_arguments("--load {directory} --at={step}", Checkpoint((20,), 0.0, "a b/020/done"))
+        ('--load', 'a b/020', '--at=20')
+    """
+    words = shlex.split(arguments)
+    if checkpoint is None:
+        return tuple(words)
+    if "{step}" in arguments and not checkpoint.numbers:
+        raise UsageError(f"--resume-args has {{step}}, but {checkpoint.path} has no number.")
+    values = {
+        "checkpoint": checkpoint.path,
+        "directory": os.path.dirname(checkpoint.path) or ".",
+        "step": str(checkpoint.numbers[-1]) if checkpoint.numbers else "",
+    }
+    return tuple(_PLACEHOLDER.sub(lambda found: values[found[1]], word) for word in words)

@@ -1,0 +1,413 @@
+"""Restart mode: end an attempt after a failure or a resize, find its cause, and begin the next one.
+
+Invariant: no worker of an attempt starts before all workers of the previous one have exited. Each machine
+then starts its workers together, so its ranks are consecutive, and the devices' memory is free.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+import shlex
+import signal
+from typing import Any
+
+from shoal._support.fs import last_line
+from shoal.errors import UsageError
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.mode import Attempt, Mode, ModeService
+from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.restart_policy import (
+    FAILURE,
+    RESUMABLE,
+    SUCCESS,
+    USER_ERROR,
+    RestartPolicy,
+)
+from shoal.launcher.outputs.writer import RunOutputs
+from shoal.launcher.resume_arguments import Checkpoint, fill_arguments, list_checkpoints
+from shoal.launcher.supervisor.exit_handler import FAILURE_DRAIN_SECONDS, ExitHandler
+from shoal.launcher.supervisor.stalls import StallDetector
+from shoal.launcher.worker.processes import last_traceback
+from shoal.launcher.worker_group import WorkerGroup
+
+# How long the next attempt waits for another machine to register its new workers.
+RETURN_SECONDS = 5.0
+_HOW_TO_RESUME = (
+    "Pass the arguments that make the script resume, as in --resume-args '--resume {checkpoint}' "
+    "--resume-from 'out/*.pt', or --resume-args '' if it resumes by itself."
+)
+_PORTING = "A script that calls shoal loses one step instead, and restarts only the failed worker."
+
+
+class Phase(enum.Enum):
+    """Where the current attempt is."""
+
+    WAITING = enum.auto()
+    """For the delay after a failure, and then for its workers to be registered."""
+    RUNNING = enum.auto()
+    ENDING = enum.auto()
+    """Its workers were told to end, and some have not exited yet."""
+
+
+class RestartCoordinator:
+    """Takes the place of the exit handler and the hang watchdog in restart mode. Main thread only."""
+
+    def __init__(
+        self,
+        config: LaunchConfig,
+        registry: WorkerRegistry,
+        modes: ModeService,
+        outputs: RunOutputs,
+        exits: ExitHandler,
+        workers: WorkerGroup[Any],
+    ) -> None:
+        self.config = config
+        self.registry = registry
+        self.modes = modes
+        self.outputs = outputs
+        self.exits = exits
+        self.workers = workers
+
+        self._phase = Phase.RUNNING if modes.attempt.is_open else Phase.WAITING
+        self._announced_mode = Mode.UNDECIDED
+        self._policy = RestartPolicy(config.max_restarts)
+        self._stalls = StallDetector(config.hang_seconds, config.lease_seconds)
+        self._began_at = registry.clock()
+        self._due_at = -math.inf  # when the next attempt may begin, or the ending one is killed
+        self._ending: list[WorkerRecord] = []
+        self._exited: list[WorkerRecord] = []  # those of this attempt, the earliest first
+        self._is_stalled = False
+        self._returning: dict[str, float] = {}  # until when each machine is awaited
+        self._checkpoint: Checkpoint | None = None  # from which this attempt has resumed
+        self._unloadable: set[Checkpoint] = set()
+        self._advances = 0  # the attempts that have written a checkpoint
+
+    @property
+    def is_active(self) -> bool:
+        return self.modes.mode is Mode.RESTART
+
+    @property
+    def has_finished_rank(self) -> bool:
+        """Whether a rank's script has reached its end."""
+        return any(m.code == SUCCESS and m.leave_requested_at is None for m in self._exited)
+
+    def allows_starts(self, now: float) -> bool:
+        return not self.is_active or (self._phase is Phase.WAITING and now >= self._due_at)
+
+    def on_exit(self, member: WorkerRecord) -> None:
+        """Log an exit. What it means is decided once all ranks have exited."""
+        is_expected = member.leave_requested_at is not None or self._has_failure()
+        self._exited.append(member)
+        if not member.host:
+            self.outputs.console.finish(member.name, is_ending=True)
+        if member.killed is not None or is_expected:
+            reason = member.killed or "stopped"
+        else:
+            reason = "finished" if member.code == SUCCESS else "failed"
+        self.exits.log_exit(member, reason)
+
+    def update(self, now: float) -> None:
+        """Advance the current attempt. Call it before workers are started."""
+        if not self.is_active or self.registry.state.is_ending:
+            return
+        if self._phase is Phase.WAITING and any(m not in self._ending for m in self._exited):
+            self._end_attempt(now)  # A worker has failed before it got its variables.
+        if self._phase is Phase.RUNNING:
+            self._watch_attempt(now)
+        if self._phase is Phase.ENDING:
+            self._await_exits(now)
+
+    def announce_mode(self) -> None:
+        """Say which mode the run has, once it is decided."""
+        mode = self.modes.mode
+        if mode is self._announced_mode:
+            return
+        self._announced_mode = mode
+        self._began_at = self.registry.clock()
+        if mode is not Mode.RESTART:
+            text = "Elastic mode: the script calls shoal, so a failure restarts only that worker."
+        elif self.config.may_restart:
+            text = f"Restart mode: all ranks restart after a failure or a resize. {_PORTING}"
+        else:
+            text = f"Restart mode: without --resume-args, a failure ends the run. {_PORTING}"
+        self.outputs.record("mode", mode=mode, text=text)
+        if mode is Mode.RESTART and self.config.resume and self.config.resume_arguments is None:
+            self.outputs.note(
+                f"Warning: the script starts at step 0 unless its own arguments say otherwise. {_HOW_TO_RESUME}"
+            )
+
+    def _find_elastic_option(self) -> str:
+        config = self.config
+        if config.runner is not None:
+            return "This command"
+        if config.groups is not None:
+            return "--groups"
+        names = (name for name in config.overrides.to_dict() if name != "seed")
+        return next((f"--{name.replace('_', '-')}" for name in names), "")
+
+    # While an attempt runs
+
+    def _watch_attempt(self, now: float) -> None:
+        registry = self.registry
+        attempt = self.modes.attempt
+        if (attempt.steps or self.has_finished_rank) and (option := self._find_elastic_option()):
+            message = f"{option} needs a script that calls shoal.init, and this one does not."
+            return self.exits.fail(USER_ERROR, message)
+        if attempt.steps and not self.config.may_restart:
+            self.modes.refusal = f"Another size needs a restart of the script. {_HOW_TO_RESUME}"
+        if self._has_failure() or attempt.calls_shoal:
+            self._end_attempt(now)
+        elif self.has_finished_rank:
+            if not any(member.alive for member in self.modes.list_ranks()):
+                self._finish()
+        elif self._is_resized():
+            self._end_attempt(now)
+        if self._phase is Phase.RUNNING and not registry.state.finished:
+            self._handle_stalls(now)
+
+    def _has_failure(self) -> bool:
+        return any(m.code != SUCCESS and m.leave_requested_at is None for m in self._exited)
+
+    def _is_resized(self) -> bool:
+        registry = self.registry
+        attempt = self.modes.attempt
+        alive = registry.alive()
+        if any(m.leave_requested_at is not None for m in [*alive, *self._exited]):
+            return True
+        local = sum(not member.host for member in alive)
+        is_smaller = attempt.size > max(len(alive), registry.minimum)
+        can_grow = attempt.has_extra_worker or local < registry.expected_local
+        return is_smaller or (can_grow and not self.modes.refusal)
+
+    def _handle_stalls(self, now: float) -> None:
+        registry = self.registry
+        alive = registry.alive()
+        if self.outputs.console.debugged:
+            return self._stalls.restart(now)
+        for member in self._stalls.find_unresponsive(alive, registry.live_workers() or set(), now):
+            if member.host and member.is_running:
+                registry.record_exit(member.name, -signal.SIGKILL)  # Its machine is gone.
+            elif member.killed is None:
+                seconds = self.config.hang_seconds
+                self.outputs.record("hang", worker=member.name, phase="stopped", seconds=seconds)
+                self._kill(member, "hang")
+        if seconds := self._stalls.measure_stall(self.modes.attempt, now):
+            self.outputs.note(
+                f"No rank has taken an optimizer step or printed for {seconds:.0f} s. If the script "
+                "was working, raise --hang-seconds."
+            )
+            self._is_stalled = True
+            self._end_attempt(now)
+
+    def _finish(self) -> None:
+        self._record_attempt("finish")
+        self.registry.finish()
+
+    # Ending an attempt
+
+    def _end_attempt(self, now: float) -> None:
+        """Send SIGTERM to all workers, as torchrun does, so that a script can write a checkpoint."""
+        is_failure = self._has_failure() or self._is_stalled
+        drain_seconds = self.config.drain_seconds
+        self._due_at = now + (min(drain_seconds, FAILURE_DRAIN_SECONDS) if is_failure else math.inf)
+        self._phase = Phase.ENDING
+        self.modes.attempt.is_open = False
+        self._ending = [*self._exited, *self.registry.alive()]
+        for member in self._ending:
+            if member.active:
+                member.leave_requested_at = now
+                member.is_restarting = True
+        self.registry.notify()
+
+    def _await_exits(self, now: float) -> None:
+        remaining = [member for member in self._ending if member.alive]
+        live = self.registry.live_workers() or set()
+        for member in remaining if now >= self._due_at else ():
+            if member.host and member.name not in live:
+                self.registry.record_exit(member.name, -signal.SIGKILL)
+            else:
+                self._kill(member, "drain")
+        if not remaining and all(member in self._exited for member in self._ending):
+            self._conclude(now)
+
+    def _kill(self, member: WorkerRecord, reason: str) -> None:
+        member.killed = member.killed or reason
+        self.workers.kill(member.name)  # A remote one is killed at its agent's next poll.
+
+    def _conclude(self, now: float) -> None:
+        """Decide whether another attempt follows the one whose workers have all exited."""
+        attempt = self.modes.attempt
+        if attempt.calls_shoal:
+            return self._become_elastic()
+        culprit = self._find_culprit()
+        is_failure = culprit is not None or self._is_stalled
+        self._record_attempt("failure" if is_failure else "resize")
+        due_at: float | None = now
+        if is_failure:
+            due_at = self._handle_failure(culprit, now)
+        elif attempt.steps and not self.config.may_restart:
+            due_at = None
+            if not self.registry.state.is_handing_over:
+                self.exits.fail(RESUMABLE, f"A worker has left. {_HOW_TO_RESUME}")
+        if due_at is None:
+            return
+        hosts = {m.host for m in self._ending if m.host and m.will_return}
+        self._returning = dict.fromkeys(hosts, now + RETURN_SECONDS)
+        self._exited = [m for m in self._exited if m not in self._ending]
+        self._is_stalled = False
+        self._due_at = due_at
+        self._phase = Phase.WAITING
+        self.modes.begin(Mode.RESTART, Attempt(number=attempt.number + 1, is_open=False))
+
+    def _become_elastic(self) -> None:
+        if self.config.resume_arguments is not None:
+            message = "The script calls shoal, which resumes it. Omit --resume-args."
+            return self.exits.fail(USER_ERROR, message)
+        self.outputs.note(
+            "The script created torch's process group and then called shoal. It starts again without "
+            "RANK and WORLD_SIZE. To avoid that, call shoal.init_process_group() first."
+        )
+        self.registry.state.ever_committed = False
+        self.modes.refusal = ""
+        self.modes.begin(Mode.ELASTIC_WITHOUT_VARIABLES, Attempt())
+
+    def _find_culprit(self) -> WorkerRecord | None:
+        """Return the worker that failed first. Its peers then fail too, and may be reaped earlier."""
+        failed = [m for m in self._ending if m.code != SUCCESS]
+        unasked = [m for m in failed if m.leave_requested_at is None]
+        if not unasked:
+            return None
+        # The supervisor may learn of a kill only after it has told that worker to end.
+        killed = [m for m in failed if m.code == -signal.SIGKILL and m.killed != "drain"]
+        reported = (m for name in self.modes.attempt.errors for m in failed if m.name == name)
+        exited = [m for m in unasked if m.name not in self.modes.attempt.errors]
+        return next(iter([*killed, *exited, *reported]))
+
+    def _handle_failure(self, culprit: WorkerRecord | None, now: float) -> float | None:
+        """Show the cause, and return when to restart. If the run ends instead, return None."""
+        config = self.config
+        has_raised = culprit is not None and (culprit.code or 0) > 0
+        cause = "The ranks hung." if culprit is None else _describe_exit(culprit)
+        error = self._read_error(culprit) if culprit is not None and has_raised else ""
+        self.outputs.note(cause)
+        if error and not self.outputs.console.has_shown(error):
+            self.outputs.print(f"Its last output was:\n{error}")
+        has_advanced = self._find_checkpoint() not in (None, self._checkpoint)
+        self._advances += has_advanced
+        due_at = self._policy.schedule_restart(
+            now, took_part=has_advanced, fleet_commits=self._advances
+        )
+        is_usage_error = culprit is not None and culprit.code == USER_ERROR
+        if self.has_finished_rank:
+            reason = "Another rank had finished, so the script is not restarted."
+        elif not config.may_restart:
+            reason = (
+                f"The script is not restarted, because it may start at step 0. {_HOW_TO_RESUME}"
+            )
+        elif is_usage_error and not self.modes.attempt.steps:
+            reason = "That is the code of wrong arguments, so the script is not restarted."
+        elif due_at is None:
+            reason = f"The script has failed more often than --max-restarts {config.max_restarts} allows."
+        else:
+            if has_raised:
+                self._skip_unloadable_checkpoint()
+            return due_at
+        if is_usage_error:
+            self.exits.fail(USER_ERROR, f"{error}\n{reason}".strip())
+        else:
+            self.exits.fail(FAILURE if has_raised or not config.may_restart else RESUMABLE, reason)
+        return None
+
+    def _read_error(self, member: WorkerRecord) -> str:
+        if reported := self.modes.attempt.errors.get(member.name):
+            return reported.rstrip()
+        log = self.outputs.log_path(member.name)
+        if member.host:
+            return ""
+        return last_line(log) if member.code == USER_ERROR else last_traceback(log)
+
+    def _skip_unloadable_checkpoint(self) -> None:
+        """A kill while the script saved may have left its newest checkpoint incomplete."""
+        checkpoint = self._checkpoint
+        if checkpoint is None or self.modes.attempt.steps or len(self._list_checkpoints()) < 2:
+            return
+        self._unloadable.add(checkpoint)
+        self.outputs.note(
+            f"The script failed before its first step from {checkpoint.path}, which may be incomplete."
+        )
+
+    def _record_attempt(self, reason: str) -> None:
+        attempt = self.modes.attempt
+        self.outputs.record(
+            "attempt_end",
+            number=attempt.number,
+            workers=attempt.size,
+            steps=attempt.steps,
+            duration_seconds=round(self.registry.clock() - self._began_at, 3),
+            checkpoint=self._checkpoint and self._checkpoint.path,
+            reason=reason,
+        )
+
+    def record_stop(self) -> None:
+        """Log the attempt that a stop of the run has ended."""
+        if self._phase is Phase.RUNNING and self.registry.state.stopping:
+            self._record_attempt("stop")
+
+    # Beginning an attempt
+
+    def begin_if_ready(self, now: float) -> None:
+        """Open the waiting attempt once all its workers are registered. Call it after they are started."""
+        registry = self.registry
+        if not (self.is_active and self.allows_starts(now)) or registry.state.is_ending:
+            return
+        active = registry.active()
+        hosts = {member.host for member in active}
+        is_awaited = any(host not in hosts and now < end for host, end in self._returning.items())
+        local = sum(not member.host for member in active)
+        if is_awaited or not active or local < registry.expected_local:
+            return
+        number = self.modes.attempt.number
+        try:
+            arguments = self._choose_arguments(number)
+        except UsageError as error:
+            return self.exits.fail(USER_ERROR, str(error))
+        self._phase = Phase.RUNNING
+        self._began_at = now
+        self._stalls.restart(now)
+        self.modes.begin(Mode.RESTART, Attempt(number=number, arguments=arguments))
+
+    def _choose_arguments(self, number: int) -> tuple[str, ...]:
+        """Return what makes the script resume, and say from where it will continue."""
+        config = self.config
+        if not (number or config.resume):
+            return ()
+        self._checkpoint = self._find_checkpoint()
+        if config.resume_pattern is not None and self._checkpoint is None:
+            arguments = ()
+            how = f"at step 0, because no checkpoint of this run matches {config.resume_pattern}"
+        elif arguments := fill_arguments(config.resume_arguments or "", self._checkpoint):
+            how = f"with {shlex.join(arguments)}"
+        else:
+            how = "with the same arguments: at step 0, unless the script resumes by itself"
+        text = f"Restarting all ranks {how}."
+        self.outputs.record("restart", number=number, arguments=list(arguments), text=text)
+        return arguments
+
+    def _list_checkpoints(self) -> list[Checkpoint]:
+        config = self.config
+        if config.resume_pattern is None:
+            return []
+        found = list_checkpoints(config.resume_pattern, config.run_dir, config.started_at)
+        return [checkpoint for checkpoint in found if checkpoint not in self._unloadable]
+
+    def _find_checkpoint(self) -> Checkpoint | None:
+        return next(iter(self._list_checkpoints()), None)
+
+
+def _describe_exit(member: WorkerRecord) -> str:
+    who = f"Worker {member.name}" + (f" on {member.host}" if member.host else "")
+    code = member.code or 0
+    if code > 0:
+        return f"{who} exited with code {code}."
+    return f"{who} ended with signal {-code} ({signal.strsignal(-code)})."

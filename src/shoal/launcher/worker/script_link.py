@@ -1,0 +1,200 @@
+"""A worker's connection to the supervisor while its script has not called shoal.
+
+It fetches torchrun's variables, and reports what decides the run's mode. In restart mode it stays for
+the whole run, and reports optimizer steps and the script's exception.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import os
+import socket
+import sys
+import time
+from typing import TYPE_CHECKING, Any
+
+from shoal._support.first_use import on_first_use
+from shoal._support.patches import Patch, Undo
+from shoal._support.rank_reads import early_reads, watch_reads
+from shoal._support.setup_end import end_setup
+from shoal.errors import ShoalError
+from shoal.launcher.worker.generators import separate_generators
+from shoal.launcher.worker.import_watch import after_import
+
+if TYPE_CHECKING:
+    from shoal.distributed.control.client import BackgroundCaller, ControlClient
+
+_log = logging.getLogger(__name__)
+
+_REPORT_SECONDS = 0.25
+_RETRY_SECONDS = 1.0
+_MAX_TRACEBACK_CHARACTERS = 1 << 16
+_PROCESS_GROUP = Patch(
+    "`torch.distributed.init_process_group`",
+    active="Under `shoal run`",
+    purpose="A script that calls it without having called shoal runs in restart mode.",
+)
+_STEPS = Patch(
+    "A hook after the step of every optimizer",
+    active="Under `shoal run`, until the script calls shoal",
+    purpose="Shows the progress of a script in restart mode, and whether it hangs.",
+)
+
+
+class ScriptLink:
+    """The link of this process. A fork server creates it, and each worker then calls :meth:`start`.
+
+    Attributes:
+        uses_shoal: The run is elastic, or this worker's script has called shoal.
+        is_restart_mode: The script has torch's own process group, or the user has declared that mode.
+        writes: How often the script has written to its standard output or error.
+    """
+
+    def __init__(self) -> None:
+        self.uses_shoal = False
+        self.is_restart_mode = False
+        self.writes = 0
+        self._pid: int | None = None
+        self._seed: int | None = None
+        self._steps = 0
+        self._optimizer_id: int | None = None
+        self._stop_noting_reads: Undo = lambda: None
+        self._stop_counting: Undo = lambda: None
+        self._reporter: BackgroundCaller | None = None
+
+    @property
+    def may_be_unported(self) -> bool:
+        """Whether this is a worker whose script has not called shoal."""
+        return self._pid is not None and not self.uses_shoal
+
+    @property
+    def _is_watching(self) -> bool:
+        """A fork of the worker, such as a data loader's, does not speak for it."""
+        return self._pid == os.getpid() and not self.uses_shoal
+
+    def watch_process_group(self, module: Any) -> None:
+        """Wrap the function in ``distributed_c10d``, before any other module copies it from there."""
+        create = module.init_process_group
+
+        @functools.wraps(create)
+        def init_process_group(*args: Any, **kwargs: Any) -> Any:
+            if self._is_watching and not self.is_restart_mode:
+                self._ask_to_continue("process_group")
+                self._enter_restart_mode()
+            return create(*args, **kwargs)
+
+        _PROCESS_GROUP.set(module, "init_process_group", init_process_group)
+
+    def start(self, seed: int | None) -> list[str]:
+        """Set torchrun's variables, and return the arguments that a restart adds to the script's."""
+        self._pid = os.getpid()
+        self._seed = seed
+        address = os.environ.get("SHOAL_ADVERTISE", "127.0.0.1")
+        # Holding the port keeps it from the other workers until torch can take it.
+        with socket.socket() as holder:
+            holder.bind(("", 0))
+            port = holder.getsockname()[1]
+            while not (reply := self._call("variables", address=address, port=port)):
+                pass
+        os.environ.update(reply["variables"])
+        on_first_use.append(self._note_use)
+        self.uses_shoal = reply["mode"].startswith("elastic")
+        self._stop_noting_reads = watch_reads(early_reads)
+        if not self.uses_shoal:
+            after_import("torch.optim.optimizer", self._count_steps)
+        if reply["mode"] == "restart":
+            self._enter_restart_mode()
+        return reply["arguments"]
+
+    def _note_use(self) -> None:
+        if self._is_watching:
+            self._ask_to_continue("calls_shoal")
+        self.uses_shoal = True
+        self._stop_noting_reads()
+        self._stop_counting()
+
+    def _enter_restart_mode(self) -> None:
+        from shoal.distributed.control.client import BackgroundCaller
+
+        self.is_restart_mode = True
+        self._stop_noting_reads()
+        end_setup()  # The script's own resume decides what becomes of its files.
+        os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")
+        if self._seed is not None:
+            label = f"{os.environ['RANK']} {os.environ['SHOAL_WORKER']}"
+            separate_generators(self._seed, label)
+        self._reporter = BackgroundCaller(self._connect(), self._report, self._flush)
+
+    def _count_steps(self, module: Any) -> None:
+        def count(optimizer: object, _args: object, _kwargs: object) -> None:
+            # A counter in compiled code would make it compile again at every step.
+            if sys.modules["torch"].compiler.is_compiling():
+                return
+            if self._optimizer_id is None:
+                self._optimizer_id = id(optimizer)
+                self._warn_if_alone()
+            if id(optimizer) == self._optimizer_id:
+                self._steps += 1
+            else:
+                self.writes += 1  # It shows that the script is alive, but is no further step.
+
+        if not self.uses_shoal:
+            hook = module.register_optimizer_step_post_hook(count)
+            self._stop_counting = _STEPS.track(hook.remove)
+
+    def _warn_if_alone(self) -> None:
+        size = int(os.environ.get("WORLD_SIZE", "1"))
+        if not self._is_watching or sys.modules["torch"].distributed.is_initialized():
+            return
+        if size > 1:
+            _log.warning(
+                "The script has taken an optimizer step without a process group and without "
+                "shoal.init, so each of the %d workers trains its own copy. Call one of them before "
+                "training, or run with --workers 1.",
+                size,
+            )
+        elif not self.is_restart_mode:
+            _log.warning(
+                "The script has taken an optimizer step without shoal.init, so a failure would start it "
+                "again at step 0. Pass --resume-args if it has its own checkpoints."
+            )
+
+    def report_error(self, traceback: str) -> None:
+        """Tell the supervisor of the script's exception, before the exit makes the peers fail too."""
+        if self.is_restart_mode and self._is_watching:
+            with contextlib.suppress(ShoalError):
+                self._call("script_error", traceback=traceback[-_MAX_TRACEBACK_CHARACTERS:])
+
+    def close(self) -> None:
+        """Report the last steps."""
+        if self._reporter is not None and self._pid == os.getpid():
+            self._reporter.close()
+
+    def _report(self, client: ControlClient) -> float:
+        from shoal.distributed.control.failover import check_lease
+
+        check_lease()
+        body = {"name": os.environ["SHOAL_WORKER"], "steps": self._steps, "writes": self.writes}
+        client.call("script_progress", body)
+        return _REPORT_SECONDS
+
+    def _flush(self, client: ControlClient) -> None:
+        with contextlib.suppress(OSError, ShoalError):
+            self._report(client)
+
+    def _ask_to_continue(self, route: str) -> None:
+        """Report an event. If this worker may not continue, it waits here for the supervisor to end it."""
+        while not self._call(route)["may_continue"]:
+            time.sleep(_RETRY_SECONDS)
+
+    def _connect(self) -> ControlClient:
+        from shoal.distributed.control.client import ControlClient
+
+        return ControlClient(os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"])
+
+    def _call(self, route: str, **body: object) -> dict[str, Any]:
+        from shoal.distributed.control.supervisor_client import call_as_worker
+
+        return call_as_worker(self._connect(), os.environ["SHOAL_WORKER"], route, **body)

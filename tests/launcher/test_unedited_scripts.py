@@ -1,0 +1,140 @@
+"""Scripts that were written for torchrun, with torchrun as the oracle."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+import torch
+
+from shoal.launcher.membership.mode import Attempt
+from shoal.launcher.supervisor.stalls import StallDetector
+from shoal.report import write_run_report
+
+SHARDED = """
+import json, os, random, signal, sys
+import numpy, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.fsdp import fully_shard
+
+numpy.random.seed(1)
+random.random()
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+draws = [random.random(), numpy.random.rand(), torch.rand(()).item()]
+with open(f"rank{rank}.json", "w") as file:
+    json.dump({"environment": dict(os.environ), "draws": draws}, file)
+torch.manual_seed(0)
+model = fully_shard(torch.nn.Linear(4, 4), mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
+optimizer = torch.optim.Adam(model.parameters(), 0.1)
+data = torch.randn(8, 2, 3, 4)
+first = 0
+if "--load" in sys.argv:
+    state = dict(zip("mo", get_state_dict(model, optimizer)))
+    dcp.load(state, checkpoint_id=sys.argv[-2])
+    set_state_dict(model, optimizer, model_state_dict=state["m"], optim_state_dict=state["o"])
+    first = int(sys.argv[-1])
+for step in range(first, 8):
+    if (step, rank, first) == (5, 0, 0) and "--die" in sys.argv:
+        os.kill(os.getpid(), signal.SIGKILL)
+    model(data[step, rank]).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if step % 2:
+        dcp.save(dict(zip("mo", get_state_dict(model, optimizer))), checkpoint_id=f"out/{step + 1}")
+weight = model.weight.full_tensor()
+if rank == 0:
+    torch.save(weight, "weight.pt")
+dist.destroy_process_group()
+"""
+# Written for a release that set no RANK, and for torchrun.
+FOR_BOTH_LAUNCHERS = """
+import os, torch, shoal
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+model = torch.nn.Linear(1, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), 0.1))
+for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=2):
+    fleet.backward(model(x).mean())
+    fleet.step()
+"""
+ALONE = """
+import torch
+torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()
+"""
+
+
+def launch(directory, script, *command):
+    directory.mkdir(exist_ok=True)
+    (directory / "train.py").write_text(script)
+    done = subprocess.run(
+        [sys.executable, "-m", *command],
+        cwd=directory,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    return done.returncode, done.stdout
+
+
+def launch_with_shoal(directory, script, *arguments):
+    options = ("--no-report", "--run-dir", "run", "--nproc-per-node", "2")
+    return launch(directory, script, "shoal", "run", *options, *arguments)
+
+
+def read_ranks(directory):
+    return [json.loads((directory / f"rank{rank}.json").read_text()) for rank in range(2)]
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_a_sharded_script_equals_torchrun_through_a_kill(tmp_path):
+    theirs, ours = tmp_path / "torchrun", tmp_path / "shoal"
+    torchrun = ("torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d")
+    code, output = launch(theirs, SHARDED, *torchrun, "--rdzv-endpoint=127.0.0.1:0", "train.py")
+    assert code == 0, output
+    resume = ("--resume-args", "--load {directory} {step}", "--resume-from", "out/*/.metadata")
+    code, output = launch_with_shoal(ours, SHARDED, *resume, "train.py", "--die")
+    assert code == 0, output
+    assert "Restarting all ranks with --load out/4 4." in output
+    assert torch.equal(torch.load(ours / "weight.pt"), torch.load(theirs / "weight.pt"))
+
+    for own, expected in zip(read_ranks(ours), read_ranks(theirs), strict=True):
+        added = expected["environment"].keys() - os.environ.keys()
+        assert added - own["environment"].keys() <= {"TORCHELASTIC_SIGNALS_TO_HANDLE"}
+        for name in (name for name in added if name.endswith(("RANK", "SIZE", "ROLE_NAME"))):
+            assert own["environment"][name] == expected["environment"][name], name
+    for directory in (ours, theirs):
+        first, second = (rank["draws"] for rank in read_ranks(directory))
+        assert [a == b for a, b in zip(first, second, strict=True)] == [False, True, False]
+    page = write_run_report(ours / "run").read_text()
+    assert "with 1 restart" in page and "out/4/.metadata" in page
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_a_ported_script_that_would_create_a_process_group_starts_again_without_rank(tmp_path):
+    code, output = launch_with_shoal(tmp_path, FOR_BOTH_LAUNCHERS, "train.py")
+    assert code == 0, output
+    assert json.loads((tmp_path / "run" / "summary.json").read_text())["samples_used"] == 8
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_a_script_without_a_process_group_is_warned_at_its_first_step(tmp_path):
+    code, output = launch_with_shoal(tmp_path, ALONE, "train.py")
+    assert code == 1
+    assert "each of the 2 workers trains its own copy" in output
+
+
+def test_a_stall_is_measured_against_the_longest_pause():
+    stalls = StallDetector(hang_seconds=2.0, silence_seconds=1.0)
+    assert not stalls.measure_stall(Attempt(active_at=0.0), now=1000.0), "set-up has no limit"
+    attempt = Attempt(steps=1, active_at=0.0)
+    assert not stalls.measure_stall(attempt, now=19.0)
+    attempt.active_at = 19.5
+    assert not stalls.measure_stall(attempt, now=20.0)
+    assert not stalls.measure_stall(attempt, now=19.5 + 95)
+    assert stalls.measure_stall(attempt, now=19.5 + 96) == 96
