@@ -44,6 +44,7 @@ nav:
   - Start:
       - tutorial.md
       - concepts.md
+      - restart.md
       - torchrun.md
   - Porting guide:
       - The training loop: porting.md

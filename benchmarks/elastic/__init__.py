@@ -13,6 +13,7 @@ from pathlib import Path
 from benchmarks.elastic.check import check_rows
 from benchmarks.elastic.large import MODELS, checkpoint_rows, large_model_rows, staging_rows
 from benchmarks.elastic.membership import kill_and_join_rows, leave_rows
+from benchmarks.elastic.restart import restart_rows
 from benchmarks.elastic.scale import scale_rows, start_rows
 from benchmarks.elastic.takeover import takeover_rows
 from benchmarks.elastic.upload import upload_rows
@@ -32,6 +33,7 @@ GROUPS = (
     "staging",
     "upload",
     "kill",
+    "restart",
     "leave",
     "join",
     "takeover",
@@ -143,6 +145,10 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
             results += upload_rows(out, pairs=2 if quick else 5)
         if "kill" in groups or "join" in groups:
             results += kill_and_join_rows(out, kills=6 if quick else 24, pairs=1 if quick else 4)
+        if "restart" in groups:
+            results += restart_rows(
+                out, step_pairs=4 if quick else 30, kill_pairs=2 if quick else 8
+            )
         if "leave" in groups:
             results += leave_rows(out, leaves=2 if quick else 8)
         if "scale" in groups:

@@ -2,7 +2,7 @@
 
 It loads no checkpoint after a restart, which favors the baseline. In ``SHOAL_BENCH_SIGNAL_DIR`` it
 obeys ``pause``, writes its pid to ``pid-RANK``, and writes the time of its first step to
-``first-RANK``.
+``first-RANK``. Every few steps, rank 0 writes the step and the time to ``mark``.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.models import BUCKET_BYTES, LAYERS, LOCAL_BATCH, data, mlp
+
+MARK_STEPS = 10
 
 
 def write_atomically(path: Path, value: object) -> None:
@@ -52,6 +54,8 @@ def main() -> None:
             steps += 1
             if steps == 1:
                 write_atomically(signal_dir / f"first-{rank}", time.time())
+            if rank == 0 and steps % MARK_STEPS == 0:
+                write_atomically(signal_dir / "mark", (steps, time.time()))
 
 
 if __name__ == "__main__":
