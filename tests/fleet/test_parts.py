@@ -154,3 +154,20 @@ def test_a_configuration_whose_getattr_raises_key_error_can_be_registered(tmp_pa
         return config.step
 
     assert (train(2), train(5, resume=True)) == (2, 5)
+
+
+@pytest.mark.parametrize(("kill", "warns"), [(0, True), (5, False)])
+def test_an_average_that_is_updated_before_the_step_ends_is_restored(kill, warns, caplog):
+    def worker(world):
+        model, optimizer = build()
+        with shoal.init(model, optimizer, world=world) as fleet:
+            average = fleet.register("average", copy.deepcopy(model))
+            average.bias.data.zero_()
+            for x in fleet.steps(X, local_batch=1, max_steps=8):
+                average.bias.data.add_(1)
+                fleet.backward(model(x).mean())
+                fleet.step()
+        return average.bias.item()
+
+    updates = run_workers(2, worker, ThreadScript(kills={0: kill}))[1]
+    assert (updates, "'average' has parameters" in caplog.text) == (8 + warns, warns)

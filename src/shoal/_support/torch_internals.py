@@ -134,6 +134,15 @@ def name_of_group(group: object) -> str:
     return _attribute("_world")(torch.distributed.distributed_c10d).pg_names[group]
 
 
+def set_group_ranks(group: object, ranks: dict[int, int]) -> None:
+    """Set the mapping from the default group's ranks to those in ``group``."""
+    _attribute("_world")(torch.distributed.distributed_c10d).pg_group_ranks[group] = ranks
+
+
+ZERO_BROADCAST_METHOD = "_sync_params"
+"""The method in which a ``ZeroRedundancyOptimizer`` broadcasts each rank's updated parameters."""
+
+
 _GlooOptions = _find("torch.distributed.ProcessGroupGloo._Options")
 
 

@@ -94,12 +94,6 @@ def _check_optimizer(optimizer: object, model: nn.Module) -> None:
         raise UsageError(
             "LBFGS is not supported, because it needs several gradients per step. Use SGD, Adam or AdamW."
         )
-    is_sharded = "ZeroRedundancyOptimizer" in {kind.__name__ for kind in type(optimizer).__mro__}
-    if is_sharded and getattr(optimizer, "world_size", 1) > 1:
-        raise UsageError(
-            "ZeroRedundancyOptimizer divides its state between fixed ranks, but every shoal worker needs "
-            "all of it. Pass an optimizer of its optimizer_class instead."
-        )
     check_parameters(optimizer, [model, *list_wrappers()])
 
 

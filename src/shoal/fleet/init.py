@@ -37,6 +37,7 @@ from shoal.fleet.step.batch_policy import batch_policy as _policy
 from shoal.fleet.step.combined import combine
 from shoal.fleet.step.device import check_precision, move_to_device, warm_up
 from shoal.fleet.step.norm import check_batch_norm
+from shoal.fleet.step.zero_redundancy import unshard
 from shoal.fleet.strategies.factory import RoundOptions, StrategyFactory
 from shoal.scaling import Measured, Rule, Schedule, Unscaled
 from shoal.sync import AllReduce, SyncRule
@@ -171,6 +172,8 @@ def init(
         )
     given = arguments.as_list(optimizer)
     optimizers = arguments.check_optimizers(given, model, precision)
+    for each in optimizers:
+        unshard(each)
     optimizer = combine(optimizers)
     scaling = arguments.check_scaling(scaling if scaling is not None else Unscaled())
     checked_schedule = arguments.check_schedule(schedule, scaling, sync, optimizers)

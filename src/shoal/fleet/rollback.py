@@ -41,6 +41,7 @@ _MAX_ENTRIES = 2**12
 _VALUES_PER_ENTRY = 16
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _REVIEW_EVERY_STEPS = 256
+_SAMPLED_ELEMENTS = 2**10
 
 
 class _TooLarge(Exception):
@@ -121,6 +122,33 @@ class _BufferCopy:
                     buffer.detach().copy_(saved)
 
 
+class _ParameterCopy:
+    """The parameters of a registered module, such as an average.
+
+    Most change only after the update, so only a sample is copied until one has been seen to change earlier.
+    """
+
+    def __init__(self, module: nn.Module, *, is_whole: bool) -> None:
+        self.is_whole = is_whole
+        parameters = [parameter for parameter in module.parameters() if is_dense(parameter)]
+        self._parameters = parameters if is_whole else parameters[:1] + parameters[-1:]
+        self._saved = [self._read(parameter).clone() for parameter in self._parameters]
+
+    def _read(self, parameter: Tensor) -> Tensor:
+        if self.is_whole or not parameter.is_contiguous():
+            return parameter.detach()
+        return parameter.detach().view(-1)[:: 1 + parameter.numel() // _SAMPLED_ELEMENTS]
+
+    @property
+    def has_changed(self) -> bool:
+        pairs = zip(map(self._read, self._parameters), self._saved, strict=True)
+        return not all(torch.equal(now, saved.to(now.device)) for now, saved in pairs)
+
+    def restore(self) -> None:
+        for parameter, saved in zip(self._parameters, self._saved, strict=True):
+            parameter.data.copy_(saved)
+
+
 class Rollback:
     """Copies and restores one worker's state.
 
@@ -138,6 +166,9 @@ class Rollback:
         self._steps = 0
         self._has_held_rates = False
         self._buffers: list[_BufferCopy] = []
+        self._parameters: dict[str, _ParameterCopy] = {}
+        # The modules whose parameters a step changes before its outcome is known.
+        self._changed_early: set[str] = set()
         self._copies: list[tuple[Part, _QuickCopy]] = []
         # The parts that were empty or too large when they were last looked at.
         self._empty: set[str] = set()
@@ -159,19 +190,32 @@ class Rollback:
             may_be_retried: whether a peer can fail the step. If not, only buffers are ever restored.
         """
         self._steps += 1
-        if self._steps & (self._steps - 1) == 0 or self._steps % _REVIEW_EVERY_STEPS == 0:
+        if self._is_review_due:
             self._empty.clear()
             self._large.clear()
         self.end_step()
         self._may_be_retried = may_be_retried
         for part in self._replica.parts:
-            if isinstance(part.source, nn.Module):  # Its parameters change after the update.
+            if isinstance(part.source, nn.Module):
                 self._buffers.append(_BufferCopy(part.source))
+                if may_be_retried and part.is_undone:
+                    is_whole = part.name in self._changed_early
+                    self._parameters[part.name] = _ParameterCopy(part.source, is_whole=is_whole)
             elif may_be_retried and part.is_undone and part.is_copied_each_step:
                 self._copy_quickly(part)
         self._has_held_rates = may_be_retried and self._rates.is_user_owned
         if self._has_held_rates:
             self._rates.hold(self._progress.completed_epochs, searches=False)
+
+    @property
+    def _is_review_due(self) -> bool:
+        return self._steps & (self._steps - 1) == 0 or self._steps % _REVIEW_EVERY_STEPS == 0
+
+    def note_early_changes(self) -> None:
+        """Call this just before the update. A comparison waits for the device, so most steps make none."""
+        for name, copy in self._parameters.items() if self._is_review_due else ():
+            if name not in self._script_parts and not copy.is_whole and copy.has_changed:
+                self._changed_early.add(name)
 
     def _copy_quickly(self, part: Part) -> None:
         if part.name in self._empty or part.name in self._large:
@@ -197,6 +241,12 @@ class Rollback:
             self._replica.load_changed_parts(copy_to_host(self._script_parts, copy=Tensor.clone))
         for buffers in self._buffers:
             buffers.restore()
+        for name, parameters in self._parameters.items() if is_retried else ():
+            if parameters.is_whole:
+                parameters.restore()
+            elif parameters.has_changed:
+                self._changed_early.add(name)
+                self._warn_about_repeat(name, "has parameters that the step has changed")
         if not (is_retried and self._copies):
             return
         for name in self._large - self._script_parts.keys():
@@ -213,8 +263,8 @@ class Rollback:
         if name not in self._reported:
             self._reported.add(name)
             _log.warning(
-                "Step %d is retried, and the registered %r %s. What the step did to it before the backward "
-                "pass happens twice. Change it after the update instead.",
+                "Step %d is retried, and the registered %r %s. What the step did to it before the "
+                "update happens twice. Change it after the update instead.",
                 self._progress.step,
                 name,
                 reason,
@@ -224,6 +274,7 @@ class Rollback:
         """Release the copy of :meth:`begin_step`."""
         self._may_be_retried = False
         self._buffers = []
+        self._parameters = {}
         self._copies = []
         self._script_parts = {}
 
@@ -235,6 +286,7 @@ class Rollback:
     def keep_changes(self) -> None:
         """Undo only the buffers if the open step is discarded, because it will not be retried."""
         self._copies = []
+        self._parameters = {}
         self._has_held_rates = False
         self._rates.drop_hold()
 

@@ -167,6 +167,7 @@ class TrainingStep:
                 f"Call commit() once, after backward() for each of the step's {len(self)} micro-batches."
             )
         self.state = StepState.ENDED
+        self._session.rollback.note_early_changes()
         self.is_committed = self._strategy.commit_step()
         if self.is_committed:
             self._session.rollback.commit_step()

@@ -154,7 +154,6 @@ def test_a_barrier_on_one_rank_ends_the_run_with_its_line(tmp_path, place):
 UNSUPPORTED = """
 import os, torch, shoal, torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
-from torch.distributed.optim import ZeroRedundancyOptimizer
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 def train(rank=0):
@@ -165,12 +164,9 @@ def train(rank=0):
 """
 PORTED = "shoal.init_process_group(); "
 REFUSALS = {
-    "dist.init_process_group('gloo')": "Call shoal.init_process_group() before",
-    "model = torch.nn.parallel.DistributedDataParallel(model)": "Call shoal.init_process_group() before",
-    "rank = os.environ['RANK']": "Call shoal.init_process_group() before",
+    "dist.init_process_group('gloo')": "call shoal.init_process_group() before",
+    "model = torch.nn.parallel.DistributedDataParallel(model)": "call shoal.init_process_group() before",
     PORTED + "model = FullyShardedDataParallel(model, device_id='cpu')": "sharded with FSDP",
-    PORTED
-    + "optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD)": "fixed ranks",
 }
 
 

@@ -262,10 +262,7 @@ def test_ddp_becomes_a_plain_wrapper_until_the_group_is_destroyed():
     shoal.init_process_group()
 
 
-def test_subgroups_and_point_to_point_messages_are_refused():
-    assert dist.new_group(backend="gloo") is dist.group.WORLD
-    with pytest.raises(shoal.UsageError, match=r"group of ranks \[0, 1\]"):
-        dist.new_group([0, 1])
+def test_point_to_point_messages_are_refused():
     with pytest.raises(shoal.UsageError, match="Cannot send or receive"):
         dist.isend(X, 1)
 

@@ -35,7 +35,7 @@ _OPERATORS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
 
 
 class ElasticDefaultGroup(dist.ProcessGroup):
-    """The default process group. The method names and arguments are torch's. All calls block.
+    """The default process group, or a subgroup. The method names and arguments are torch's. All calls block.
 
     Args:
         peers: Returns the workers of the next collective.
@@ -48,21 +48,23 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     def __init__(self, peers: Callable[[], Peers], on_read: Callable[[str], None]) -> None:
         super().__init__(0, 1)  # pyright: ignore[reportCallIssue, reportArgumentType]
-        self._peers = peers
-        self._on_read = on_read
+        self.peers = peers
+        self.on_read = on_read
         self.transport: dist.ProcessGroup | None = None
         self.on_shutdown: Callable[[], None] = lambda: None
+        self._last_name = ""
 
     def shutdown(self) -> None:
+        self._last_name = self.group_name  # torch asks for it after it has forgotten the group.
         self.on_shutdown()
 
     def rank(self) -> int:
-        self._on_read("rank")
-        return self._peers().position()[0]
+        self.on_read("rank")
+        return self.peers().position()[0]
 
     def size(self) -> int:
-        self._on_read("world size")
-        return self._peers().position()[1]
+        self.on_read("world size")
+        return self.peers().position()[1]
 
     getRank = rank
     getSize = size
@@ -72,11 +74,14 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     @property
     def group_name(self) -> str:
-        return name_of_group(self)
+        return self._last_name or name_of_group(self)
 
     def barrier(self, opts: Any = None) -> Any:
         self._gather_bytes("barrier()", b"")
         return _completed([])
+
+    def monitored_barrier(self, *args: Any, **kwargs: Any) -> None:
+        self.barrier()
 
     def allreduce(self, tensors: Any, opts: Any = None) -> Any:
         for tensor in [tensors] if isinstance(tensors, Tensor) else tensors:
@@ -153,7 +158,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     def all_to_all_single(
         self, output: Tensor, tensor: Tensor, _sizes: Any, input_sizes: Any, opts: Any = None
     ) -> Any:
-        equal = len(tensor) // self._peers().position()[1]
+        equal = len(tensor) // self.peers().position()[1]
         _write(output, torch.cat(self._all_to_all(tensor.split(list(input_sizes) or equal))))
         return _completed([output])
 
@@ -186,11 +191,11 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     @property
     def _rank(self) -> int:
-        return self._peers().position()[0]
+        return self.peers().position()[0]
 
     def _gather_bytes(self, call: str, payload: bytes) -> list[bytes]:
         try:
-            return self._peers().gather(call, payload)
+            return self.peers().gather(call, payload)
         except UsageError as error:
             error.args = (f"{find_caller()}: {call} failed. {error}",)
             raise
@@ -212,7 +217,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         op_name = getattr(op, "op", op).name
         if op_name not in _OPERATORS:
             raise UsageError(f"Cannot reduce with {op_name}. Use one of {', '.join(_OPERATORS)}.")
-        call, peers = f"{name}({_describe(tensor)}, {op_name})", self._peers()
+        call, peers = f"{name}({_describe(tensor)}, {op_name})", self.peers()
         operator, total = _OPERATORS[op_name], None
         if operator is torch.add and tensor.dtype in SUM_DTYPES and tensor.nbytes > INLINE_BYTES:
             total = peers.sum(call, tensor)
@@ -228,7 +233,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     def _fill(self, slots: Sequence[Tensor], parts: Sequence[Tensor]) -> None:
         """Write one part into each slot."""
-        if len(slots) < len(parts) or (len(slots) > len(parts) and self._peers().is_in_step):
+        if len(slots) < len(parts) or (len(slots) > len(parts) and self.peers().is_in_step):
             raise UsageError(
                 f"{find_caller()}: the gather has room for {len(slots)} worker(s), but {len(parts)} take "
                 "part. Call torch.distributed.get_world_size() for every gather instead of storing it."

@@ -7,6 +7,7 @@ created with.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Sequence
 from functools import partialmethod
 from typing import Any
@@ -21,6 +22,7 @@ from shoal._support.torch_internals import ignored_by_ddp
 from shoal._support.trees import checksum
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
+from shoal.fleet.default_group.subgroups import create_subgroup
 from shoal.fleet.default_group.wrappers import adopt
 from shoal.fleet.script.caller import find_caller
 
@@ -31,17 +33,20 @@ FUNCTIONS = Patch(
     purpose="They assume a fixed set of workers.",
 )
 
+_DDP_ARGUMENTS = list(inspect.signature(DistributedDataParallel).parameters)
 
-def _wrap_module(
-    wrapper: Any, group: ElasticDefaultGroup, module: nn.Module, *_: Any, **options: Any
-) -> None:
-    if type(wrapper) is not DistributedDataParallel:
+
+def _wrap_module(wrapper: Any, group: ElasticDefaultGroup, *args: Any, **kwargs: Any) -> None:
+    options = dict(zip(_DDP_ARGUMENTS, args, strict=False)) | kwargs
+    module = options["module"]
+    own_group = options.get("process_group")
+    if own_group is not None and dist.get_world_size(own_group) != group.peers().position()[1]:
         raise UsageError(
-            f"{type(wrapper).__name__} is a DistributedDataParallel, which cannot follow workers that "
-            "join and leave. Pass the plain model to shoal.init."
+            f"{find_caller()}: DistributedDataParallel got a group of only some ranks, but shoal "
+            "averages over all workers. Omit process_group, or run the script unedited."
         )
     buffers = options.get("broadcast_buffers") is not False
-    adopt(wrapper, module, broadcasts_buffers=buffers)
+    adopt(wrapper, module, options, broadcasts_buffers=buffers)
     if options.get("init_sync", True):
         _broadcast_module(group, module, buffers=buffers)
 
@@ -63,57 +68,79 @@ class _Functions:
 
     def __init__(self, group: ElasticDefaultGroup) -> None:
         self._group = group
+        self._new_group = dist.new_group
+        self._list_ranks = dist.get_process_group_ranks
 
     def init_process_group(self, *args: Any, **kwargs: Any) -> None:
         """Do nothing, so that the script's own call can stay."""
 
     def new_group(self, ranks: Sequence[int] | None = None, *args: Any, **kwargs: Any) -> Any:
-        if ranks is not None and sorted(ranks) != self.get_process_group_ranks():
-            raise UsageError(
-                f"{find_caller()}: cannot create a group of ranks {list(ranks)}, because ranks change "
-                "when workers join or leave. Use the default group. shoal does not support FSDP, or "
-                "tensor or pipeline parallelism."
-            )
-        return self._group
+        return create_subgroup(self._group, ranks, self._new_group)
 
     def get_process_group_ranks(self, group: Any = None) -> list[int]:
-        return list(range(self._group.size()))
+        if group is None or group is self._group:
+            return list(range(self._group.size()))
+        return self._list_ranks(group)
 
-    def monitored_barrier(self, *args: Any, **kwargs: Any) -> None:
-        self._group.barrier()
+    def monitored_barrier(self, group: Any = None, *args: Any, **kwargs: Any) -> None:
+        if (members := self._select(group)) is not None:
+            members.barrier()
 
     def all_gather_object(
-        self, object_list: list[Any], obj: Any, *args: Any, **kwargs: Any
+        self, object_list: list[Any], obj: Any, group: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        object_list[:] = self._group.gather_objects("all_gather_object()", obj)
+        if (members := self._select(group)) is not None:
+            object_list[:] = members.gather_objects("all_gather_object()", obj)
 
     def gather_object(
-        self, obj: Any, object_gather_list: list[Any] | None = None, *args: Any, **kwargs: Any
+        self,
+        obj: Any,
+        object_gather_list: list[Any] | None = None,
+        dst: int | None = None,
+        group: Any = None,
+        *args: Any,
+        **kwargs: Any,
     ) -> None:
-        values = self._group.gather_objects("gather_object()", obj)
+        if (members := self._select(group)) is None:
+            return
+        values = members.gather_objects("gather_object()", obj)
         if object_gather_list:
             object_gather_list[:] = values
 
     def broadcast_object_list(
-        self, object_list: list[Any], src: int | None = None, *args: Any, **kwargs: Any
+        self,
+        object_list: list[Any],
+        src: int | None = None,
+        group: Any = None,
+        *args: Any,
+        **kwargs: Any,
     ) -> None:
+        if (members := self._select(group)) is None:
+            return
         source = src or kwargs.get("group_src") or 0
-        object_list[:] = self._group.broadcast_object("broadcast_object_list", object_list, source)
+        object_list[:] = members.broadcast_object("broadcast_object_list", object_list, source)
 
     def scatter_object_list(
         self,
         scatter_object_output_list: list[Any],
         scatter_object_input_list: list[Any] | None = None,
         src: int | None = None,
+        group: Any = None,
         *args: Any,
         **kwargs: Any,
     ) -> None:
+        if (members := self._select(group)) is None:
+            return
         source = src or kwargs.get("group_src") or 0
-        values = self._group.broadcast_object(
-            "scatter_object_list", scatter_object_input_list, source
-        )
+        values = members.broadcast_object("scatter_object_list", scatter_object_input_list, source)
         if values:
-            scatter_object_output_list[0] = values[self._group.rank()]
+            scatter_object_output_list[0] = values[members.rank()]
+
+    def _select(self, group: Any) -> ElasticDefaultGroup | None:
+        """Return the group of a call, or None if this worker is not in it."""
+        if isinstance(group, ElasticDefaultGroup):
+            return group
+        return None if group == dist.GroupMember.NON_GROUP_MEMBER else self._group
 
 
 def override_torch(group: ElasticDefaultGroup) -> list[Undo]:

@@ -7,9 +7,10 @@ here, at the end of each backward pass, unless that pass is the step's own
 
 from __future__ import annotations
 
+import functools
 import logging
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
@@ -157,13 +158,50 @@ def _note_call(wrapper: nn.Module) -> None:
     _averagers[wrapper].note_call(wrapper, find_peers[-1]())
 
 
-def adopt(wrapper: Any, module: nn.Module, *, broadcasts_buffers: bool) -> None:
+@functools.cache
+def _derive_class(original: type, replacement: type) -> type:
+    """Put ``replacement`` between a script's subclass and ``DistributedDataParallel``."""
+    if original is DistributedDataParallel:
+        return replacement
+
+    def reduce(wrapper: nn.Module, _protocol: object) -> tuple[Any, ...]:
+        return _create_wrapper, (original, replacement), wrapper.__getstate__()
+
+    members = {"__reduce_ex__": reduce, "__module__": original.__module__, "shoal_base": original}
+    return type(original.__name__, (original, replacement), members)
+
+
+def _create_wrapper(original: type, replacement: type) -> Any:
+    return object.__new__(_derive_class(original, replacement))
+
+
+def _find_original(wrapper: nn.Module) -> type:
+    """Return the class that the script gave a wrapper."""
+    if type(wrapper) in (AveragedDataParallel, PassThroughDataParallel):
+        return DistributedDataParallel
+    return getattr(type(wrapper), "shoal_base", type(wrapper))
+
+
+def adopt(
+    wrapper: Any,
+    module: nn.Module,
+    options: Mapping[str, Any],
+    *,
+    broadcasts_buffers: bool,
+) -> None:
     """Initialize a new ``DistributedDataParallel``, in place of its own constructor."""
-    WRAPPER_CLASS.set(wrapper, "__class__", AveragedDataParallel)
+    WRAPPER_CLASS.set(wrapper, "__class__", _derive_class(type(wrapper), AveragedDataParallel))
     nn.Module.__init__(wrapper)
     wrapper.module = module
     wrapper.require_backward_grad_sync = True
+    wrapper.require_forward_param_sync = True
     wrapper.broadcast_buffers = broadcasts_buffers
+    # Subclasses read these.
+    wrapper.device_ids = options.get("device_ids")
+    wrapper.output_device = options.get("output_device")
+    wrapper.dim = options.get("dim", 0)
+    wrapper.find_unused_parameters = options.get("find_unused_parameters", False)
+    wrapper.static_graph = options.get("static_graph", False)
     add_wrapper(wrapper)
 
 
@@ -178,16 +216,20 @@ def assign_wrappers(session: WorkerSession) -> None:
     """Leave the wrappers around a new fleet's model to it, and carry those that its optimizer updates."""
     executor = session.executor
     for module in executor.model.modules():
-        if type(module) is DistributedDataParallel:  # It was wrapped under torchrun.
-            WRAPPER_CLASS.set(module, "__class__", PassThroughDataParallel)
+        is_replaced = isinstance(module, PassThroughDataParallel)
+        if isinstance(module, DistributedDataParallel) and not is_replaced:  # as under torchrun
+            WRAPPER_CLASS.set(
+                module, "__class__", _derive_class(type(module), PassThroughDataParallel)
+            )
     unnamed = set(executor.other_modules.in_optimizer)
     carried = 0
     for wrapper in reversed(list_wrappers()):
         if (averager := _averagers.get(wrapper)) is not None:
             averager.remove_hooks()
         outside = executor.other_modules.list_parameters(wrapper)
-        if type(wrapper) in (AveragedDataParallel, PassThroughDataParallel):
-            wrapper.__class__ = AveragedDataParallel if outside else PassThroughDataParallel
+        if isinstance(wrapper, PassThroughDataParallel):
+            replacement = AveragedDataParallel if outside else PassThroughDataParallel
+            wrapper.__class__ = _derive_class(_find_original(wrapper), replacement)
         if unnamed.isdisjoint(outside):
             continue
         carried += 1

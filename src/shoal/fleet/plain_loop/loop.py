@@ -176,6 +176,7 @@ class PlainLoop:
 
         # A scheduler needs a method. GradScaler reads its signature.
         @functools.wraps(type(optimizer).step, updated=())
+        @torch.compiler.disable
         def step(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
             update = functools.partial(original, *args, **kwargs)
             has_closure = any(map(callable, [*args, *kwargs.values()]))
@@ -615,10 +616,12 @@ def _refuse(where: str, alternative: str) -> NoReturn:
 
 
 def _replace_calls() -> None:
+    """The replacements run eagerly also if a compiled function calls them."""
     originals: Any = Tensor.backward, GradScaler.scale, GradScaler.update
     run_backward, run_scale, run_update = originals
 
     @functools.wraps(run_backward)
+    @torch.compiler.disable
     def backward(loss: Tensor, *args: Any, **kwargs: Any) -> None:
         loop = getattr(_thread, "loop", None)
         if isinstance(kwargs.get("inputs"), Iterator):
@@ -627,12 +630,14 @@ def _replace_calls() -> None:
             run_backward(loss, *args, **kwargs)
 
     @functools.wraps(run_scale)
+    @torch.compiler.disable
     def scale(scaler: GradScaler, outputs: Any) -> Any:
         if (loop := getattr(_thread, "loop", None)) is not None and scaler.is_enabled():
             loop.note_scaler(scaler, outputs)
         return run_scale(scaler, outputs)
 
     @functools.wraps(run_update)
+    @torch.compiler.disable
     def update(scaler: GradScaler, *args: Any, **kwargs: Any) -> None:
         if (loop := getattr(_thread, "loop", None)) is not None:
             loop.end_scaled_step(scaler)

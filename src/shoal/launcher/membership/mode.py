@@ -91,6 +91,11 @@ class ModeService:
             self.attempt = attempt
             self._changed.notify_all()
 
+    @property
+    def has_recorded_results(self) -> bool:
+        """Whether a later worker would get the results of collectives from before training."""
+        return self._setup.has_results
+
     def list_ranks(self) -> list[WorkerRecord]:
         """Return the workers that have a rank, in order."""
         return list(filter(None, map(self._registry.get, self._setup.list_holders())))
@@ -107,11 +112,11 @@ class ModeService:
 
     def _start(self, member: WorkerRecord, address: str, port: int) -> Reply:
         attempt = self.attempt
-        if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
-            return {"mode": self.mode, "variables": {}, "arguments": []}
         # The request of a worker of the last attempt may still be waiting here.
         if not (attempt.is_open and member.alive):
             return {}
+        if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
+            return {"mode": self.mode, "variables": {}, "arguments": []}
         rank, attempt.size = self._setup.place(member.name)
         if self.mode is Mode.RESTART and not self._admits(member.name):
             return {}

@@ -74,6 +74,10 @@ class SetupExchange:
                 member.start_rank = self._holders.index(name)
             return position
 
+    @property
+    def has_results(self) -> bool:
+        return bool(self._results)
+
     def list_holders(self) -> list[str]:
         """Return each rank's worker, or an empty name if it has had none."""
         with self._changed:

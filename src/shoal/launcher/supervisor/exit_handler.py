@@ -6,7 +6,7 @@ import contextlib
 import re
 import signal
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from shoal._support.fs import last_line
@@ -111,7 +111,11 @@ class RunShutdown:
 
 
 class ExitHandler:
-    """Logs each worker's exit and then schedules a restart, shrinks the fleet or stops the run."""
+    """Logs each worker's exit and then schedules a restart, shrinks the fleet or stops the run.
+
+    Args:
+        repeat_setup: Restarts all workers if that may cure this one's error, and returns whether.
+    """
 
     def __init__(
         self,
@@ -120,12 +124,14 @@ class ExitHandler:
         outputs: RunOutputs,
         shutdown: RunShutdown,
         workers: WorkerGroup[Any],
+        repeat_setup: Callable[[WorkerRecord], bool] = lambda _failed: False,
     ) -> None:
         self.config = config
         self.registry = registry
         self.outputs = outputs
         self.shutdown = shutdown
         self.workers = workers
+        self.repeat_setup = repeat_setup
 
         self._survivors = SurvivorFailureTracker()
         self._policy = RestartPolicy(config.max_restarts)
@@ -250,7 +256,10 @@ class ExitHandler:
             can_continue = others_train and len(training) >= self.config.minimum
             is_repeated = decision.is_crash and self._is_repeated_error(member, now)
             is_final = (is_repeated and not can_continue) or error == "bdb.BdbQuit"
-            self._replace(member, decision, now, is_unrecoverable=is_final)
+            if is_repeated and not can_continue and self.repeat_setup(member):
+                self._repeated_errors = RepeatedErrorDetector()
+            else:
+                self._replace(member, decision, now, is_unrecoverable=is_final)
         elif decision.reason == "user-error" and self.workers.exclude_node(member.name, training):
             self.outputs.note(f"The node of {member.name} is no longer used: {last_line(log)}")
         elif decision.reason == "user-error":

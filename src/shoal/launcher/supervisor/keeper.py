@@ -23,6 +23,7 @@ from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog, is_ru
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
+from shoal.launcher.supervisor.repeated_setup import SetupRepeater
 from shoal.launcher.supervisor.restarts import RestartCoordinator
 from shoal.launcher.worker_group import LocalWorkerGroup, WorkerGroup
 
@@ -132,7 +133,10 @@ class FleetKeeper:
         self.valid_at = valid_at
 
         self.shutdown = RunShutdown()
-        self.exits = ExitHandler(config, registry, outputs, self.shutdown, workers)
+        self._repeater = SetupRepeater(registry, modes, outputs)
+        self.exits = ExitHandler(
+            config, registry, outputs, self.shutdown, workers, self._repeater.begin
+        )
         self.restarts = RestartCoordinator(config, registry, modes, outputs, self.exits, workers)
         self.script = ScriptChangeWatcher(config.train_script)
         self.has_logged_finish = False
@@ -156,6 +160,7 @@ class FleetKeeper:
         self._watch_script(now)
         self._player.play()
         self.restarts.update(now)
+        self._repeater.update()
         self._terminate_cancelled()
         self._kill_hung(now)
         self._kill_overdue(now)
@@ -368,7 +373,7 @@ class FleetKeeper:
     def _start_missing(self, now: float) -> None:
         if self.registry.state.is_ending or self.registry.state.is_handing_over:
             return
-        if not self.restarts.allows_starts(now):
+        if self._repeater.is_waiting or not self.restarts.allows_starts(now):
             return
         # A leaving worker keeps its LOCAL_RANK, and so its GPU, until it exits.
         self._local_slots = max(self._local_slots, self.registry.target_local)

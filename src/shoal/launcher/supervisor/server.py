@@ -195,6 +195,8 @@ class ControlHandlers:
         if self.modes.mode is Mode.RESTART and not self.registry.state.is_ending:
             has_failed = code != 0 and member.leave_requested_at is None
             member.will_return = member.is_restarting or has_failed
+        elif not self.registry.state.is_ending:
+            member.will_return = member.is_restarting
         # This exit may end the run, whose result must then wait for the agent.
         with self._informed:
             self.registry.record_exit(name, code)

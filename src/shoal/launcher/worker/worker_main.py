@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 PARENT_VARIABLE = "SHOAL_PARENT_PID"
 START_SEED_VARIABLE = "SHOAL_START_SEED"
 NO_PROCESS_GROUP = (
-    "The script calls shoal, and also expects torch.distributed's process group. Call "
+    "The script expects torch.distributed's process group. If it uses shoal, call "
     "shoal.init_process_group() before it uses torch.distributed or DistributedDataParallel."
 )
 USAGE = 2
@@ -265,7 +265,7 @@ def main(script: str, arguments: list[str]) -> int:
             text = "".join(traceback.format_exception(type(error), error, trace))
             sys.stderr.write(text)
             _link.report_error(text)
-            if not (_link.uses_shoal and lacks_process_group(error)):
+            if _link.is_restart_mode or not lacks_process_group(error):
                 return 1
             sys.stderr.write(f"shoal: {NO_PROCESS_GROUP}\n")
             return USAGE
