@@ -194,7 +194,8 @@ class ModeService:
         member = self._find(name)
         with self._changed:
             attempt = self.attempt
-            row = {"attempt": attempt.number, "size": attempt.size, "step": steps, "writes": writes}
+            row: dict[str, object] = {"attempt": attempt.number, "size": attempt.size}
+            row |= {"step": steps, "writes": writes}
             if steps:
                 row["phase"] = "training"
                 self._registry.state.ever_committed = True
@@ -203,7 +204,7 @@ class ModeService:
             if row != member.row:
                 attempt.active_at = self._registry.clock()
             attempt.steps = max(attempt.steps, steps)
-            member.row = dict(row)
+            member.row = row
 
     def on_script_error(self, name: str, traceback: Text) -> None:
         """Record a worker's exception. The first is the cause, since its peers fail when it exits."""

@@ -19,7 +19,7 @@ from shoal._support.first_use import on_first_use
 from shoal._support.patches import Patch, Undo
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
-from shoal.errors import ShoalError
+from shoal.errors import ResumableStop, ShoalError
 from shoal.launcher.worker.generators import separate_generators
 from shoal.launcher.worker.import_watch import after_import
 
@@ -110,7 +110,9 @@ class ScriptLink:
 
     def _note_use(self) -> None:
         if self._is_watching:
-            self._ask_to_continue("calls_shoal")
+            # The call of shoal that follows explains why the supervisor does not answer.
+            with contextlib.suppress(ResumableStop):
+                self._ask_to_continue("calls_shoal")
         self.uses_shoal = True
         self._stop_noting_reads()
         self._stop_counting()
