@@ -106,7 +106,7 @@ def test_study_example_loads(tmp_path):
 def test_commands_and_options_exist():
     root = typer.main.get_command(application())
     text = "".join(block for page in PAGES for block in find_blocks(page, "sh"))
-    for line in re.findall(r"^shoal (.*)", text, flags=re.MULTILINE):
+    for line in re.findall(r"^shoal (.*)", text.replace("\\\n", " "), flags=re.MULTILINE):
         command, words = root, shlex.split(line.removesuffix("&"), comments=True)
         while hasattr(command, "commands"):
             command = command.commands[words.pop(0)]
