@@ -160,6 +160,23 @@ def test_a_failure_after_another_rank_has_finished_is_not_restarted(run):
 
 
 @pytest.mark.processes
+def test_a_run_is_not_finished_if_its_last_rank_has_to_leave(run):
+    launched = run(make_script(after="if rank: sys.exit()"), "--workers", "2", "--resume-args=")
+    launched.until_events("worker_exited", 1)
+    launched.control("leave", name="w0")
+    assert launched.wait() == 75
+
+
+@pytest.mark.processes
+def test_saving_the_same_state_again_is_no_progress(run, tmp_path):
+    script = make_script(after="(here / 'last').write_text('same'); raise ValueError")
+    options = ("--resume-args=-r", "--resume-from", f"{tmp_path}/last", "--max-restarts", "1")
+    launched = run(script, *options)
+    assert launched.wait() == 1
+    assert len(launched.events("restart")) == 2
+
+
+@pytest.mark.processes
 def test_a_suspended_rank_is_killed(run):
     launched = run(make_script(), "--workers", "2", "--hang-seconds", "2", "--resume-args", "")
     os.kill(await_ranks(launched, 0, 2)[1]["pid"], signal.SIGSTOP)

@@ -59,6 +59,18 @@ for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=2):
     fleet.backward(model(x).mean())
     fleet.step()
 """
+GROUP_AFTER_INIT = """
+import os, torch, shoal
+model = torch.nn.Linear(1, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), 0.1))
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=2):
+    if (fleet.step_count, os.environ["SHOAL_WORKER"]) == (1, "w1"):
+        os.kill(os.getpid(), 9)
+    fleet.backward(model(x).mean())
+    fleet.step()
+"""
 ALONE = """
 import torch
 torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()
@@ -115,8 +127,9 @@ def test_a_sharded_script_equals_torchrun_through_a_kill(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_a_ported_script_that_would_create_a_process_group_starts_again_without_rank(tmp_path):
-    code, output = launch_with_shoal(tmp_path, FOR_BOTH_LAUNCHERS, "train.py")
+@pytest.mark.parametrize("script", [FOR_BOTH_LAUNCHERS, GROUP_AFTER_INIT], ids=["before", "after"])
+def test_a_ported_script_may_create_a_process_group_because_it_finds_rank(tmp_path, script):
+    code, output = launch_with_shoal(tmp_path, script, "train.py")
     assert code == 0, output
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["samples_used"] == 8
 

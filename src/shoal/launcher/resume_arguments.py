@@ -45,16 +45,19 @@ def check_declaration(arguments: str | None, pattern: str | None) -> None:
         )
 
 
+def has_placeholder(arguments: str) -> bool:
+    return _PLACEHOLDER.search(arguments) is not None
+
+
 def list_checkpoints(pattern: str, run_dir: Path, since: float) -> list[Checkpoint]:
     """Return the matches that have changed since a Unix time, newest first. Older ones are another run's."""
     pattern = pattern.replace(RUN_DIR_MACRO, glob.escape(str(run_dir.resolve())))
     found = []
     for path in glob.glob(os.path.expanduser(pattern), recursive=True):
         with contextlib.suppress(OSError):  # The script may delete old checkpoints.
-            # Moving a file into place changes only the second time.
-            status = os.lstat(path)
-            modified_at = max(os.stat(path).st_mtime, status.st_ctime)
-            if modified_at >= since - _CLOCK_SLACK_SECONDS:
+            # A file that is downloaded or moved into place keeps its time of modification.
+            modified_at = os.stat(path).st_mtime
+            if max(modified_at, os.lstat(path).st_ctime) >= since - _CLOCK_SLACK_SECONDS:
                 numbers = tuple(map(int, re.findall(r"\d+", path)))
                 found.append(Checkpoint(numbers, modified_at, path))
     return sorted(found, reverse=True)

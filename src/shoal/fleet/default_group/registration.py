@@ -282,8 +282,9 @@ def list_early_reads() -> list[tuple[str, str]]:
 def attach(loop: TrainingLoop) -> FleetPeers:
     """Serve the group's calls from a new fleet, now or once the group is installed."""
     if early_reads and _registration.group is None and not sequence.number:
-        # Asking for its rank also makes this worker train with the one that it has read.
-        _registration.reads = StartupReads(*outside_peers().position())
+        outside_peers()  # This worker then trains with the rank that its script has read.
+        rank, size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+        _registration.reads = StartupReads(rank, size)
     assign_wrappers(loop.session)
     fleet = _registration.fleets[threading.get_ident()] = FleetPeers(loop)
     loop.session.on_ranks_used.append(lambda: _registration.reads.check(loop.session))

@@ -125,13 +125,13 @@ class ModeService:
             self._changed.notify_all()
         if attempt.master is None:
             return {}
-        variables = self._list_variables(member, min(rank, attempt.size - 1), *attempt.master)
+        variables = self._list_variables(member, rank, *attempt.master)
         return {"mode": self.mode, "variables": variables, "arguments": attempt.arguments}
 
     def _list_variables(
         self, member: WorkerRecord, rank: int, address: str, port: int
     ) -> dict[str, str]:
-        size = self.attempt.size
+        size = max(self.attempt.size, rank + 1)  # An additional worker never has rank 0.
         nodes = [self._name_node(holder) for holder in self.list_ranks()]
         own = self._name_node(member)
         distinct = list(dict.fromkeys([*nodes, own]))
@@ -171,6 +171,8 @@ class ModeService:
         self._find(name)
         with self._changed:
             self._decide(Mode.RESTART)
+            # Its steps may not be countable, so its files are worth keeping from now on.
+            self._registry.state.ever_committed |= self.mode is Mode.RESTART
             may_create = self.mode is not Mode.RESTART or self._admits(name)
             return {"may_continue": may_create and self.attempt.is_open}
 

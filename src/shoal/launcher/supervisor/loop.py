@@ -257,6 +257,7 @@ class Supervisor:
                 f"Each machine belongs to one of {config.groups} groups. Waiting up to "
                 f"{config.gather_seconds:g} s for other machines (shoal run --join)."
             )
+        self._keeper.restarts.check_takeover()
         is_over = self._tick()
         if not self._has_survivors:
             self._server.start()  # Only now, so local workers precede those of waiting machines.
@@ -294,7 +295,8 @@ class Supervisor:
         if self.registry.state.is_ending:
             self.registry.state.is_handing_over = False  # Nothing is left to hand over.
         if self.registry.state.is_handing_over:
-            return not keeper.workers.processes
+            # In restart mode, the ranks on other machines may still be saving.
+            return not (alive if keeper.restarts.is_active else keeper.workers.processes)
         is_complete = keeper.count_missing() <= 0 and not keeper.restarts.is_active
         ending = self.registry.state.is_ending or is_complete
         return not alive and not keeper.exits.pending_restarts(now) and ending

@@ -19,13 +19,20 @@ from shoal.launcher.membership.mode import Attempt, Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
+    MIN_PROGRESS_STEPS,
     RESUMABLE,
     SUCCESS,
     USER_ERROR,
     RestartPolicy,
 )
 from shoal.launcher.outputs.writer import RunOutputs
-from shoal.launcher.resume_arguments import Checkpoint, fill_arguments, list_checkpoints
+from shoal.launcher.resume_arguments import (
+    Checkpoint,
+    fill_arguments,
+    has_placeholder,
+    list_checkpoints,
+)
+from shoal.launcher.rundir import read_events
 from shoal.launcher.supervisor.exit_handler import FAILURE_DRAIN_SECONDS, ExitHandler
 from shoal.launcher.supervisor.stalls import StallDetector
 from shoal.launcher.worker.processes import last_traceback
@@ -74,13 +81,16 @@ class RestartCoordinator:
         self._policy = RestartPolicy(config.max_restarts)
         self._stalls = StallDetector(config.hang_seconds, config.lease_seconds)
         self._began_at = registry.clock()
+        self._decided_at = -math.inf
         self._due_at = -math.inf  # when the next attempt may begin, or the ending one is killed
         self._ending: list[WorkerRecord] = []
         self._exited: list[WorkerRecord] = []  # those of this attempt, the earliest first
         self._is_stalled = False
         self._returning: dict[str, float] = {}  # until when each machine is awaited
         self._checkpoint: Checkpoint | None = None  # from which this attempt has resumed
-        self._unloadable: set[Checkpoint] = set()
+        self._skipped: Checkpoint | None = None  # the newest, if it may be incomplete
+        self._doubted: set[Checkpoint] = set()  # all that have been skipped
+        self._steps_at_failure = 0
         self._advances = 0  # the attempts that have written a checkpoint
 
     @property
@@ -109,7 +119,7 @@ class RestartCoordinator:
 
     def update(self, now: float) -> None:
         """Advance the current attempt. Call it before workers are started."""
-        if not self.is_active or self.registry.state.is_ending:
+        if self._announced_mode is not Mode.RESTART or self.registry.state.is_ending:
             return
         if self._phase is Phase.WAITING and any(m not in self._ending for m in self._exited):
             self._end_attempt(now)  # A worker has failed before it got its variables.
@@ -118,18 +128,26 @@ class RestartCoordinator:
         if self._phase is Phase.ENDING:
             self._await_exits(now)
 
+    def check_takeover(self) -> None:
+        """End a run in restart mode whose supervisor was lost, unless it may be restarted."""
+        if self.config.takeover and not self.config.may_restart:
+            modes = [e["mode"] for e in read_events(self.config.run_dir) if e.get("kind") == "mode"]
+            if modes[-1:] == [Mode.RESTART]:
+                self.exits.fail(RESUMABLE, f"The supervisor's ranks were lost. {_HOW_TO_RESUME}")
+
     def announce_mode(self) -> None:
         """Say which mode the run has, once it is decided."""
         mode = self.modes.mode
         if mode is self._announced_mode:
             return
         self._announced_mode = mode
-        self._began_at = self.registry.clock()
+        self._began_at = self._decided_at = self.registry.clock()
         if mode is not Mode.RESTART:
             text = "Elastic mode: the script calls shoal, so a failure restarts only that worker."
         elif self.config.may_restart:
             text = f"Restart mode: all ranks restart after a failure or a resize. {_PORTING}"
         else:
+            self.modes.refusal = f"Another size needs a restart of the script. {_HOW_TO_RESUME}"
             text = f"Restart mode: without --resume-args, a failure ends the run. {_PORTING}"
         self.outputs.record("mode", mode=mode, text=text)
         if mode is Mode.RESTART and self.config.resume and self.config.resume_arguments is None:
@@ -154,16 +172,18 @@ class RestartCoordinator:
         if (attempt.steps or self.has_finished_rank) and (option := self._find_elastic_option()):
             message = f"{option} needs a script that calls shoal.init, and this one does not."
             return self.exits.fail(USER_ERROR, message)
-        if attempt.steps and not self.config.may_restart:
-            self.modes.refusal = f"Another size needs a restart of the script. {_HOW_TO_RESUME}"
+        for member in self.modes.list_ranks():
+            is_early = member.exited_at is not None and member.exited_at < self._decided_at
+            if is_early and attempt.number == 0 and member not in self._exited:
+                self._exited.append(member)  # It ended before the mode was known.
         if self._has_failure() or attempt.calls_shoal:
             self._end_attempt(now)
         elif self.has_finished_rank:
-            if not any(member.alive for member in self.modes.list_ranks()):
+            if all(member in self._exited for member in self.modes.list_ranks()):
                 self._finish()
         elif self._is_resized():
             self._end_attempt(now)
-        if self._phase is Phase.RUNNING and not registry.state.finished:
+        if self._phase is Phase.RUNNING and not registry.state.is_ending:
             self._handle_stalls(now)
 
     def _has_failure(self) -> bool:
@@ -201,6 +221,9 @@ class RestartCoordinator:
             self._end_attempt(now)
 
     def _finish(self) -> None:
+        if any(member.leave_requested_at is not None for member in self.modes.list_ranks()):
+            message = "A rank had to leave after another had finished. Its results may be missing."
+            return self.exits.fail(RESUMABLE, message)
         self._record_attempt("finish")
         self.registry.finish()
 
@@ -246,7 +269,7 @@ class RestartCoordinator:
         due_at: float | None = now
         if is_failure:
             due_at = self._handle_failure(culprit, now)
-        elif attempt.steps and not self.config.may_restart:
+        elif not self.config.may_restart:
             due_at = None
             if not self.registry.state.is_handing_over:
                 self.exits.fail(RESUMABLE, f"A worker has left. {_HOW_TO_RESUME}")
@@ -293,7 +316,8 @@ class RestartCoordinator:
         self.outputs.note(cause)
         if error and not self.outputs.console.has_shown(error):
             self.outputs.print(f"Its last output was:\n{error}")
-        has_advanced = self._find_checkpoint() not in (None, self._checkpoint)
+        has_advanced = self._has_advanced(has_raised=has_raised)
+        self._steps_at_failure = self.modes.attempt.steps
         self._advances += has_advanced
         due_at = self._policy.schedule_restart(
             now, took_part=has_advanced, fleet_commits=self._advances
@@ -319,6 +343,17 @@ class RestartCoordinator:
             self.exits.fail(FAILURE if has_raised or not config.may_restart else RESUMABLE, reason)
         return None
 
+    def _has_advanced(self, *, has_raised: bool) -> bool:
+        """Return whether the attempt has written a later checkpoint than the one that it resumed."""
+        newest, resumed = self._find_checkpoint(), self._checkpoint
+        if newest is None or newest == resumed:
+            return False
+        if resumed is None or newest.path != resumed.path or not has_raised:
+            return True
+        # A script may save the same state again, and then raise at the same step.
+        steps = self.modes.attempt.steps
+        return steps >= MIN_PROGRESS_STEPS and steps != self._steps_at_failure
+
     def _read_error(self, member: WorkerRecord) -> str:
         if reported := self.modes.attempt.errors.get(member.name):
             return reported.rstrip()
@@ -330,9 +365,16 @@ class RestartCoordinator:
     def _skip_unloadable_checkpoint(self) -> None:
         """A kill while the script saved may have left its newest checkpoint incomplete."""
         checkpoint = self._checkpoint
-        if checkpoint is None or self.modes.attempt.steps or len(self._list_checkpoints()) < 2:
+        if checkpoint is None or self.modes.attempt.steps:
             return
-        self._unloadable.add(checkpoint)
+        if self._skipped is not None and self._skipped > checkpoint:
+            self._skipped = None  # The one before fails too, so the cause is another.
+            return
+        can_choose = has_placeholder(self.config.resume_arguments or "")
+        if checkpoint in self._doubted or not can_choose or len(self._list_checkpoints()) < 2:
+            return
+        self._skipped = checkpoint
+        self._doubted.add(checkpoint)
         self.outputs.note(
             f"The script failed before its first step from {checkpoint.path}, which may be incomplete."
         )
@@ -382,6 +424,7 @@ class RestartCoordinator:
         config = self.config
         if not (number or config.resume):
             return ()
+        self.registry.state.ever_committed = True  # An error must not discard the run's directory.
         self._checkpoint = self._find_checkpoint()
         if config.resume_pattern is not None and self._checkpoint is None:
             arguments = ()
@@ -399,7 +442,7 @@ class RestartCoordinator:
         if config.resume_pattern is None:
             return []
         found = list_checkpoints(config.resume_pattern, config.run_dir, config.started_at)
-        return [checkpoint for checkpoint in found if checkpoint not in self._unloadable]
+        return [checkpoint for checkpoint in found if checkpoint != self._skipped]
 
     def _find_checkpoint(self) -> Checkpoint | None:
         return next(iter(self._list_checkpoints()), None)

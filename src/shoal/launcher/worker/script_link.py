@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 import logging
 import os
 import socket
@@ -34,7 +35,8 @@ _MAX_TRACEBACK_CHARACTERS = 1 << 16
 _PROCESS_GROUP = Patch(
     "`torch.distributed.init_process_group`",
     active="Under `shoal run`",
-    purpose="A script that calls it without having called shoal runs in restart mode.",
+    purpose="A script that has not called shoal gets restart mode. In one that has, it acts as "
+    "`shoal.init_process_group()`.",
 )
 _STEPS = Patch(
     "A hook after the step of every optimizer",
@@ -58,6 +60,7 @@ class ScriptLink:
         self.writes = 0
         self._pid: int | None = None
         self._seed: int | None = None
+        self._port: str | None = None
         self._steps = 0
         self._optimizer_id: int | None = None
         self._stop_noting_reads: Undo = lambda: None
@@ -80,12 +83,22 @@ class ScriptLink:
 
         @functools.wraps(create)
         def init_process_group(*args: Any, **kwargs: Any) -> Any:
-            if self._is_watching and not self.is_restart_mode:
+            if self._is_watching:
                 self._ask_to_continue("process_group")
                 self._enter_restart_mode()
+            elif self._pid == os.getpid() and self._uses_given_address(*args, **kwargs):
+                # A fixed group would not admit a replacement.
+                return importlib.import_module("shoal").init_process_group()
             return create(*args, **kwargs)
 
         _PROCESS_GROUP.set(module, "init_process_group", init_process_group)
+
+    def _uses_given_address(
+        self, backend: object = None, init_method: str | None = None, *args: Any, **options: Any
+    ) -> bool:
+        """Return whether these arguments of ``init_process_group`` would connect to rank 0's store."""
+        is_given = self._port is not None and os.environ.get("MASTER_PORT") == self._port
+        return is_given and init_method in (None, "env://") and options.get("store") is None
 
     def start(self, seed: int | None) -> list[str]:
         """Set torchrun's variables, and return the arguments that a restart adds to the script's."""
@@ -99,6 +112,7 @@ class ScriptLink:
             while not (reply := self._call("variables", address=address, port=port)):
                 pass
         os.environ.update(reply["variables"])
+        self._port = reply["variables"].get("MASTER_PORT")
         on_first_use.append(self._note_use)
         self.uses_shoal = reply["mode"].startswith("elastic")
         self._stop_noting_reads = watch_reads(early_reads)
@@ -120,6 +134,8 @@ class ScriptLink:
     def _enter_restart_mode(self) -> None:
         from shoal.distributed.control.client import BackgroundCaller
 
+        if self.is_restart_mode:
+            return
         self.is_restart_mode = True
         self._stop_noting_reads()
         end_setup()  # The script's own resume decides what becomes of its files.

@@ -367,7 +367,8 @@ class RunUploader:
         summary = [_SUMMARY] * (self.directory / _SUMMARY).exists()
         deleted = self._list_deleted()
         names = [name for name in self._list_names() if not is_record(name) and name != _SUMMARY]
-        self._upload_files(sorted(names, key=lambda n: (n not in _RESULTS, n.endswith(".json"))))
+        indexes = (".json", ".metadata")  # Such files say that a checkpoint's others are complete.
+        self._upload_files(sorted(names, key=lambda n: (n not in _RESULTS, n.endswith(indexes))))
         for name in filter(self.is_wanted, deleted):
             self.check_lease()
             self.bucket.delete(_name_key(name))
