@@ -171,3 +171,70 @@ def test_an_average_that_is_updated_before_the_step_ends_is_restored(kill, warns
 
     updates = run_workers(2, worker, ThreadScript(kills={0: kill}))[1]
     assert (updates, "'average' has parameters" in caplog.text) == (8 + warns, warns)
+
+
+@pytest.mark.parametrize("per_rank", [False, True])
+def test_setup_changes_a_part_only_at_the_first_start(tmp_path, per_rank):
+    def train(steps, **options):
+        model, optimizer = build()
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            history = fleet.register("history", [], per_rank=per_rank)
+            assert fleet.is_primary  # This loads the run's state.
+            history.append("start")
+            for x in fleet.steps(X, local_batch=1, max_steps=steps):
+                fleet.backward(model(x).mean())
+                fleet.step()
+                history.append(fleet.step_count)
+        return history
+
+    train(2)
+    assert train(3, resume=True) == ["start", 1, 2, 3]
+
+
+LARGE = {
+    "entries": ({index: index for index in range(5000)}, lambda part: part.update({0: -1})),
+    "array": (np.zeros(70_000), lambda part: part.__setitem__(1, 1.0)),
+    "data": (torch.zeros(70_000), lambda part: part.data.add_(1)),
+}
+
+
+@pytest.mark.parametrize(("value", "change"), LARGE.values(), ids=LARGE)
+def test_a_large_part_is_named_however_the_step_changes_it(value, change, caplog):
+    def worker(world):
+        with shoal.init(*(built := build()), world=world) as fleet:
+            large = fleet.register("large", copy.deepcopy(value))
+            for x in fleet.steps(X, local_batch=1, max_steps=4):
+                change(large)
+                fleet.backward(built[0](x).mean())
+                fleet.step()
+
+    run_workers(2, worker, ThreadScript(kills={0: 2}))
+    assert "Step 2 is retried, and the registered 'large'" in caplog.text
+
+
+def test_a_save_function_may_return_large_and_foreign_arrays(tmp_path):
+    def train(steps, **options):
+        model, optimizer = build()
+        arrays = {"large": np.zeros(70_000), "big-endian": np.zeros(3, ">f4")}
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            fleet.register("arrays", save=lambda: arrays, load=arrays.update)
+            for x in fleet.steps(X, local_batch=1, max_steps=steps):
+                fleet.backward(model(x).mean())
+                fleet.step()
+                for array in arrays.values():
+                    array += 1
+        return [(array[-1], array.itemsize) for array in arrays.values()]
+
+    train(2)
+    assert train(3, resume=True) == [(3, 8), (3, 4)]
+
+
+def test_strict_mode_stops_at_what_cannot_be_carried(tmp_path):
+    model, optimizer = build()
+    numbers = (number for number in range(100))
+    options = {"carry_variables": True, "unregistered_state": "error", "run_dir": tmp_path}
+    fleet = shoal.init(model, optimizer, **options)
+    with pytest.raises(UsageError, match="cannot carry numbers"), fleet:
+        for x in fleet.steps(X, local_batch=1, max_steps=3):
+            fleet.backward(next(numbers) * model(x).mean())
+            fleet.step()

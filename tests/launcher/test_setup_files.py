@@ -139,7 +139,7 @@ def test_an_open_log_continues_with_one_header():
     assert not OTHERS.exists()
 
 
-def test_an_open_binary_file_stays_with_its_writer():
+def test_an_open_binary_file_stays_with_its_writer(caplog):
     Path("samples.bin").write_bytes(b"\0earlier")
     with contextlib.ExitStack() as files:
         with repeated_setup():
@@ -147,6 +147,24 @@ def test_an_open_binary_file_stays_with_its_writer():
         file.write(b"\0new")
     assert Path("samples.bin").read_bytes() == b"\0new"
     assert (OTHERS / "samples.bin").read_bytes() == b"\0earlier"
+    assert "was not put back" in caplog.text
+
+
+@pytest.mark.parametrize("folder", ["run", "run/checkpoints"])
+def test_shoals_checkpoints_cannot_be_removed_with_their_folder(folder):
+    manifest = Path("run/checkpoints/step-000000000100/manifest.json")
+    manifest.parent.mkdir(parents=True)
+    manifest.write_text("{}")
+    with repeated_setup():
+        shutil.rmtree(folder, ignore_errors=True)
+        assert manifest.exists()
+
+
+def test_a_backup_by_renaming_is_a_file_of_its_own():
+    with repeated_setup():
+        os.rename("log.csv", "log.bak")
+    Path("log.csv").write_text("later")
+    assert Path("log.bak").read_text() == LOG
 
 
 def test_a_survivor_keeps_writing_to_its_open_file():
@@ -224,7 +242,13 @@ def test_a_kill_during_setup_loses_nothing(successor):
 
 def test_what_is_not_the_runs_output_is_left_alone(caplog, monkeypatch):
     monkeypatch.setenv("HF_HOME", "cache")
-    names = ["cache/model", "__pycache__/a.pyc", "data.lock", "train.pid", "run/metrics/w0.jsonl"]
+    names = [
+        "cache/hub/model",
+        "__pycache__/a.pyc",
+        "data.lock",
+        "train.pid",
+        "run/metrics/w0.jsonl",
+    ]
     for path in map(Path, names):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("content")

@@ -183,6 +183,7 @@ class RankState:
         self._is_unchanged = False
         self._has_handed_over = False
         replica.parts.on_added.append(self._add_part)
+        replica.on_training_begin.append(self._undo_setup)
 
     @property
     def _store(self) -> RankStore:
@@ -355,6 +356,13 @@ class RankState:
         for part in self._replica.parts:
             if part.name in self._unclaimed:
                 part.load(self._unclaimed.pop(part.name))
+
+    def _undo_setup(self) -> None:
+        """Set-up code may have run over the state that this worker has taken."""
+        states = {} if self._last is None else self._table.read(self._last)
+        for part in self._own_parts:
+            if part.ownership is Ownership.RANK and part.name in states:
+                part.load_if_different(states[part.name])
 
     def _restore_own_values(self) -> None:
         states = {} if self._last is None else self._table.read(self._last)

@@ -372,7 +372,8 @@ class Replica:
         """Undo setup code that ran over the state of a resumed or joined run.
 
         Reading ``fleet.is_primary`` already loads the run's state. A script that then loads
-        pretrained weights or freezes layers would reset this worker to the start of the run.
+        pretrained weights or freezes layers, or initializes a registered average, would reset this worker
+        to the start of the run.
         """
         if self.is_training:
             return
@@ -388,7 +389,10 @@ class Replica:
         state, versions = early
         self.executor.rates.undo_setup()
         self._model.resume_trainable(state)
-        self.load_changed_parts({k: v for k, v in state["extra"].items() if k == PLAIN_LOOP})
+        # The others are schedulers and a framework's state, whose owners handle their set-up.
+        declared = self.parts.list_shared(Origin.SCRIPT)
+        names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
+        self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
         if self._model.undo_setup(state, versions):
             logger.warning(
                 "Ignored the weights that the script set before training, because the run continues "

@@ -42,6 +42,7 @@ _VALUES_PER_ENTRY = 16
 _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 _REVIEW_EVERY_STEPS = 256
 _SAMPLED_ELEMENTS = 2**10
+_SAMPLED_TENSORS = 4
 
 
 class _TooLarge(Exception):
@@ -54,11 +55,14 @@ class _QuickCopy:
 
     Attributes:
         versions: those tensors, each with its count of in-place changes.
+        samples: the first few of them, each with some of its elements. Writes through ``.data`` are not
+            counted.
     """
 
     state: Any = None
     entries: int = 0
     versions: list[tuple[Tensor, int]] = field(default_factory=list)
+    samples: list[tuple[Tensor, Tensor]] = field(default_factory=list)
 
     @classmethod
     def from_state(cls, state: Any) -> _QuickCopy:
@@ -75,6 +79,8 @@ class _QuickCopy:
             if value.numel() <= _MAX_CLONED_ELEMENTS or value.is_inference():
                 return value.detach().clone()
             self.versions.append((value, version_of(value)))
+            if len(self.samples) < _SAMPLED_TENSORS and value.is_contiguous():
+                self.samples.append((value, _sample(value).clone()))
             return value.detach()
         if isinstance(value, Mapping):
             self._count(0, expected=len(value))
@@ -95,7 +101,15 @@ class _QuickCopy:
 
     @property
     def is_intact(self) -> bool:
-        return all(version_of(tensor) == version for tensor, version in self.versions)
+        """False also for a tensor that shares a NumPy array's memory, whose writes nothing counts."""
+        return all(
+            version_of(tensor) == version and tensor.untyped_storage().resizable()
+            for tensor, version in self.versions
+        ) and all(torch.equal(_sample(tensor), sample) for tensor, sample in self.samples)
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    return tensor.detach().view(-1)[:: 1 + tensor.numel() // _SAMPLED_ELEMENTS]
 
 
 class _BufferCopy:
@@ -137,7 +151,7 @@ class _ParameterCopy:
     def _read(self, parameter: Tensor) -> Tensor:
         if self.is_whole or not parameter.is_contiguous():
             return parameter.detach()
-        return parameter.detach().view(-1)[:: 1 + parameter.numel() // _SAMPLED_ELEMENTS]
+        return _sample(parameter)
 
     @property
     def has_changed(self) -> bool:
@@ -177,6 +191,7 @@ class Rollback:
         # The step that the copy of everything was taken at, and that copy.
         self._whole: tuple[int, dict[str, Any]] | None = None
         self._may_be_retried = False
+        self._is_undoable = False
         self._script_parts: dict[str, Any] = {}
         replica.executor.on_roll_back = self.undo_step
         replica.executor.other_modules.on_first_call = self.copy_script_parts
@@ -194,7 +209,7 @@ class Rollback:
             self._empty.clear()
             self._large.clear()
         self.end_step()
-        self._may_be_retried = may_be_retried
+        self._may_be_retried = self._is_undoable = may_be_retried
         for part in self._replica.parts:
             if isinstance(part.source, nn.Module):
                 self._buffers.append(_BufferCopy(part.source))
@@ -247,7 +262,7 @@ class Rollback:
             elif parameters.has_changed:
                 self._changed_early.add(name)
                 self._warn_about_repeat(name, "has parameters that the step has changed")
-        if not (is_retried and self._copies):
+        if not (is_retried and self._is_undoable):
             return
         for name in self._large - self._script_parts.keys():
             self._warn_about_repeat(name, "has too many entries to be copied before every step")
@@ -255,7 +270,9 @@ class Rollback:
             if not copy.is_intact and part.name in self._script_parts:
                 continue
             if not copy.is_intact:
-                self._warn_about_repeat(part.name, "has a large tensor that the step has changed")
+                self._warn_about_repeat(
+                    part.name, "has a large tensor that the step may have changed"
+                )
             # A part may keep what it loads, and a plain loop's step is undone twice.
             part.load_if_different(_QuickCopy.from_state(copy.state).state)
 
@@ -272,7 +289,7 @@ class Rollback:
 
     def end_step(self) -> None:
         """Release the copy of :meth:`begin_step`."""
-        self._may_be_retried = False
+        self._may_be_retried = self._is_undoable = False
         self._buffers = []
         self._parameters = {}
         self._copies = []
@@ -285,6 +302,7 @@ class Rollback:
 
     def keep_changes(self) -> None:
         """Undo only the buffers if the open step is discarded, because it will not be retried."""
+        self._is_undoable = False
         self._copies = []
         self._parameters = {}
         self._has_held_rates = False

@@ -37,7 +37,7 @@ class FunctionState:
     def state_dict(self) -> dict[str, Any]:
         value = self.save()
         try:
-            return {"value": pack(value, self._parameters, marks_devices=True)}
+            return {"saved": pack(value, self._parameters, marks_devices=True)}
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             raise UsageError(
                 f"Cannot store the result of the save function of {self._name!r}: {error}. Return "
@@ -45,9 +45,9 @@ class FunctionState:
             ) from error
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        if state_dict.keys() != {"value"}:
+        if state_dict.keys() != {"saved"}:
             raise UsageError(
                 f"The run's state of {self._name!r} is that of a registered object, but the script now "
                 "passes save= and load=. Register the object, or choose another name."
             )
-        self.load(unpack(state_dict["value"], self._parameters, self._device))
+        self.load(unpack(state_dict["saved"], self._parameters, self._device))

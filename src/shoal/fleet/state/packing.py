@@ -21,6 +21,8 @@ import torch
 from torch import Tensor
 
 _TAG = "shoal.packed"
+_MAX_PICKLED_BYTES = 2**16
+_TENSOR_DTYPES = [np.dtype(code) for code in ("?", "u1", "i1", "i2", "i4", "i8", "f2", "f4", "f8")]
 
 
 def pack(
@@ -43,6 +45,8 @@ def pack(
             return packed
         if value is None or kind in (bool, int, float, str, bytes):
             return value
+        if kind is np.ndarray and _is_large_array(value):
+            return {_TAG: "array", "tensor": torch.from_numpy(value)}
         if kind in (list, tuple):
             return kind(map(visit, value))
         if kind is dict and _TAG in value:
@@ -85,6 +89,8 @@ def unpack(
             return (weights or {})[parts["name"]].detach().to("cpu", copy=True)
         case "on device":
             return parts["tensor"].to(device)
+        case "array":
+            return parts["tensor"].numpy()
         case "ordered":
             vars(ordered := OrderedDict(parts["items"])).update(parts["attributes"])
             return ordered
@@ -143,6 +149,12 @@ def _to_tensor(data: bytes) -> Tensor:
 def _is_dense(value: object) -> bool:
     is_tensor = type(value) in (Tensor, torch.nn.Parameter)
     return is_tensor and getattr(value, "layout", None) == torch.strided
+
+
+def _is_large_array(array: np.ndarray[Any, Any]) -> bool:
+    """Return whether a tensor can share an array's memory, and a copy of it would be slow."""
+    is_shareable = array.dtype in _TENSOR_DTYPES and array.flags.c_contiguous
+    return is_shareable and array.flags.writeable and array.nbytes > _MAX_PICKLED_BYTES
 
 
 def _locate(tensor: Tensor) -> tuple[object, ...]:

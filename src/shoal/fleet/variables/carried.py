@@ -21,6 +21,7 @@ from torch import nn
 from torch.utils.data import Dataset
 
 from shoal.distributed.transfer.serialization import copy_to_host
+from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.plain_values import KEPT
 from shoal.fleet.variables import objects
@@ -53,8 +54,9 @@ class CarriedVariables:
         has_counter: whether an integer is carried.
     """
 
-    def __init__(self, session: WorkerSession, tracker: ChangeTracker) -> None:
+    def __init__(self, session: WorkerSession, tracker: ChangeTracker, *, is_strict: bool) -> None:
         self._session = session
+        self._is_strict = is_strict
         self._tracker = tracker
         self._worker = uuid.uuid4().hex
         self.is_in_step = False
@@ -230,14 +232,16 @@ class CarriedVariables:
         return {"content": node}
 
     def _warn_not_carried(self, name: str, reason: str) -> None:
+        message = (
+            f"carry_variables=True cannot carry {name}, which is or holds {reason}. If training depends "
+            "on it, pass fleet.register() a save= and a load= function for it. Otherwise add "
+            f"fleet.ignore_state({name!r})."
+        )
+        if self._is_strict:
+            raise UsageError(message)
         if f"not {name}" not in self._reported:
             self._reported.add(f"not {name}")
-            _log.warning(
-                "carry_variables=True cannot carry %s, which is or holds %s. If training depends on it, "
-                "pass fleet.register() a save= and a load= function for it. Otherwise add "
-                "fleet.ignore_state(%r).",
-                *(name, reason, name),
-            )
+            _log.warning("%s", message)
 
     def save(self) -> dict[str, Any]:
         """Return every change. The replica check skips those that are known to differ between workers."""

@@ -218,8 +218,9 @@ def _list_leaves(root: Any) -> Iterator[tuple[str, Any]]:
             pending.append((path, [*nn.Module.parameters(value)]))
         elif kind is Kind.ITERATOR and (arguments := objects.read_count(value)):
             yield path, arguments[0]
-        elif kind is Kind.ARRAY and value.dtype.kind in "biuf":
-            pending.append((path, torch.from_numpy(value.copy())))
+        elif kind is Kind.ARRAY and value.dtype.kind in "biuf" and value.itemsize <= 8:
+            native = value.astype(value.dtype.newbyteorder("="), order="C", subok=False)
+            pending.append((path, torch.from_numpy(native)))
         elif objects.find_address(value) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
             pending.append(
                 (path, value.tolist())

@@ -65,7 +65,10 @@ class ScriptVariables:
         self._session = session
         self._unregistered = unregistered
         self._tracker = ChangeTracker(session)
-        self._carried = CarriedVariables(session, self._tracker) if carries else None
+        self._carried: CarriedVariables | None = None
+        if carries:
+            is_strict = unregistered == "error"
+            self._carried = CarriedVariables(session, self._tracker, is_strict=is_strict)
         self._saved = SavedLeaves({})
         self._reported: set[str] = set()
         self._is_zipped = False

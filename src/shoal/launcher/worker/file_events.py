@@ -30,7 +30,12 @@ _NATIVE_WRITERS = (
     ("cv2", "imwrite", 0, "filename"),
 )
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
+# The folders below each variable's directory. Users keep other files beside them.
+_CACHES = {
+    "XDG_CACHE_HOME": (".",),
+    "HF_HOME": ("hub", "datasets", "xet", "assets", "modules", "metrics", "evaluate"),
+    "TORCH_HOME": ("hub",),
+}
 _FILE_EVENTS = Patch(
     "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
     active="During the set-up of a worker that enters a run in progress, and in the processes of "
@@ -95,9 +100,12 @@ def remove_listener(listener: FileListener) -> None:
 
 def list_caches() -> list[Path]:
     """Return the directories in which libraries keep downloads and other files that they can make again."""
-    caches = [Path.home() / ".cache", *filter(None, map(os.environ.get, _CACHE_VARIABLES))]
+    caches = [Path.home() / ".cache"]
+    for variable, folders in _CACHES.items():
+        if root := os.environ.get(variable):
+            caches += [Path(root, folder) for folder in folders]
     resolved = [Path(path).resolve() for path in ("/dev/shm", *caches)]
-    # With HF_HOME=/workspace or TORCH_HOME=., the cache also holds the user's project.
+    # With XDG_CACHE_HOME=/workspace, the cache also holds the user's project.
     return [path for path in resolved if not Path.cwd().is_relative_to(path)]
 
 

@@ -208,7 +208,11 @@ class KeptFiles:
                     self._let_newer_stand(path, earlier)
                     return
             elif is_open and not is_text(earlier):
-                self._let_newer_stand(path, earlier)  # An archive or array cannot be continued.
+                self._move_aside(earlier, path)  # An archive or array cannot be continued.
+                self._failures.append(
+                    f"Set-up ran again and holds a new {_shorten(path)} open, so the run's file was not "
+                    'put back. To continue it, open it with "r+" or "a" if it exists.'
+                )
                 return
             elif is_open:
                 _append_new_rows(path, earlier)

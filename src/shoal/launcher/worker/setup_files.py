@@ -18,11 +18,13 @@ import json
 import logging
 import os
 import re
+import shutil
 import stat
 import threading
 from pathlib import Path
 from typing import Any
 
+from shoal._support.fs import atomic_path
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.worker import file_events
@@ -35,6 +37,8 @@ _SHOALS_OWN = re.compile(
     r"\..*|(metrics|logged)/w\d+\.jsonl|logs/w\d+\.log|checkpoints/(.*/)?(step-\d{12}|\.).*"
     r"|events\.jsonl|(run|advice|summary|control|uploads)\.json"
 )
+_CHECKPOINT = re.compile(r"checkpoints/(.*/)?step-\d{12}")
+_RECORDS = ("events.jsonl", "run.json", "metrics", "logged")
 _NOT_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/(__pycache__|torchinductor_[^/]*|\.triton)/")
 _LOCK_SUFFIXES = (".lock", ".pid")
 
@@ -79,6 +83,7 @@ class SetupGuard:
         self._caches = file_events.list_caches()
         self._created: set[Path] = set()
         self._removed_trees: set[Path] = set()
+        self._renamed: dict[Path, Path] = {}  # the earlier name, by the new one
         self._pending = _Pending()
         # For each kept path that set-up has open for writing: a descriptor, and its file.
         self._open: dict[Path, tuple[int, os.stat_result]] = {}
@@ -99,6 +104,8 @@ class SetupGuard:
                 _continue_log(Path(record.link), numbers)
         self._kept.put_back_all(descriptors)
         self._kept.leave()
+        for backup, path in self._renamed.items():
+            _separate(backup, path)
         if message := self._kept.take_message():
             _log.warning("%s", message)
 
@@ -125,13 +132,14 @@ class SetupGuard:
                 self._removed_trees.add(source)
             for path in (source, *(source.rglob("*") if is_tree else ())):
                 self._prepare(path, Action.REMOVE)
+                self._renamed[change.path / path.relative_to(source)] = path
             if self._kept.read(source) is not None and not os.path.lexists(change.path):
                 return  # The new name leads to the run's file, so it is not set-up's own.
         self._prepare(change.path, change.action)
 
     def _prepare(self, path: Path, action: Action) -> None:
         destroys = action not in (Action.WRITE, Action.CREATE)
-        if destroys and self._kept.holds(path):
+        if destroys and (self._kept.holds(path) or self._is_needed_to_resume(path)):
             reason = "Set-up ran again, and may not delete the run's directory"
             raise PermissionError(errno.EPERM, reason, str(path))
         if not self._may_be_output(path):
@@ -161,6 +169,19 @@ class SetupGuard:
             if action in (Action.OVERWRITE, Action.TRUNCATE):
                 self._kept.detach(record, with_content=action is Action.TRUNCATE)
         self._pending.paths.add(path)
+
+    def _is_needed_to_resume(self, path: Path) -> bool:
+        """Return whether a folder that is being removed holds this checkpoint or record of shoal's.
+
+        They cannot be put back later, because the worker reads them before set-up ends. shoal itself
+        removes only single checkpoints.
+        """
+        inside = [each for each in (path, *path.parents) if self._run_dir in each.parents]
+        for each in inside:
+            name = each.relative_to(self._run_dir).as_posix()
+            if name in _RECORDS or _CHECKPOINT.fullmatch(name):
+                return not self._removed_trees.isdisjoint(each.parents)
+        return False
 
     def _may_be_output(self, path: Path) -> bool:
         if path.suffix in _LOCK_SUFFIXES:
@@ -199,6 +220,14 @@ class SetupGuard:
             with self._kept.locked():
                 if (record := self._kept.read(path)) is not None:
                     self._kept.finish_writing(record)
+
+
+def _separate(backup: Path, path: Path) -> None:
+    """A file that was renamed and put back has two names. A later write must reach only one."""
+    with contextlib.suppress(OSError):
+        if backup.is_file() and os.path.samestat(backup.lstat(), path.lstat()) and backup != path:
+            with atomic_path(backup, fsync=False) as draft:
+                shutil.copy2(path, draft)
 
 
 def _refers_to(descriptor: int, file: os.stat_result) -> bool:
