@@ -127,7 +127,7 @@ database.executescript("insert into runs values (1)")
 
 
 def test_a_cache_variable_does_not_exempt_the_project(project):
-    assert_undone(project, 'Path("target").write_text("new")', HF_HOME=str(project.parent))
+    assert_undone(project, 'Path("target").write_text("new")', XDG_CACHE_HOME=str(project.parent))
 
 
 def test_changes_in_the_temporary_directory_are_undone(project):
@@ -143,7 +143,7 @@ Path("best/incomplete").write_text("download")
 os.rename("best/incomplete", "best/model")
 """
     expected = describe(project) | {project / "best/model": b"download"}
-    undo_changes(run_and_kill(project, script, HF_HOME="best"))
+    undo_changes(run_and_kill(project, script, XDG_CACHE_HOME="best"))
     assert describe(project) == expected
 
 

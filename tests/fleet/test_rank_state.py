@@ -250,3 +250,24 @@ def test_a_checkpoint_under_torchrun_holds_every_rank(tmp_path):
     launcher.append("--nproc-per-node=2")
     assert len(run_script(tmp_path, *launcher, faults=["stop"])[0][0]) == 7
     assert run_script(tmp_path, *launcher) == [expected_draws(0), expected_draws(1)]
+
+
+def test_a_survivor_passes_on_what_it_cannot_load(caplog):
+    def worker(world):
+        model, _, fleet = start(world)
+        state = {"updates": None if world.number == 1 else 0}
+
+        def load(saved):
+            if state["updates"] is not None and saved["updates"] is not None:
+                state.update(saved)
+
+        with fleet:
+            fleet.register("average", save=lambda: state, load=load, per_rank=True)
+            for x in fleet.steps(X, local_batch=1, max_steps=4):
+                fleet.backward(model(x).mean())
+                if fleet.step() and state["updates"] is not None:
+                    state["updates"] += 1
+        return state
+
+    run_workers(2, worker, ThreadScript(kills={0: 2}))
+    assert "its 'average' did not load all of rank 0's state" in caplog.text

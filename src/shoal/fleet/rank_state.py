@@ -31,6 +31,7 @@ from typing import Any
 
 import torch
 
+from shoal._support.tensors import states_equal
 from shoal._support.trees import read_bytes
 from shoal.distributed.base import Membership, World
 from shoal.distributed.rank_store import BATCHES_END, RankRecord, RankStore, Stamp, take_records
@@ -179,6 +180,11 @@ class RankState:
         # Those of this rank's states that have no part here yet.
         self._unclaimed: dict[str, Any] = {}
         self._last: RankRecord | None = None
+        # The states that a survivor's parts could not load, and the step at which it took their rank.
+        self._not_loaded: dict[str, Any] = {}
+        self._taken_at_step = 0
+        # The ranks that this worker gave up in a collective between two steps.
+        self._interrupted: set[int] = set()
         self._last_kind = ""
         self._is_unchanged = False
         self._has_handed_over = False
@@ -241,6 +247,8 @@ class RankState:
         assert self.held_rank is not None
         declared = save_parts(p for p in self._own_parts if p.ownership is Ownership.RANK)
         last, progress = self._last, self._progress
+        if progress.step == self._taken_at_step:
+            declared |= self._not_loaded  # A replacement may come before the next step.
         is_first_here = last is None or last.stamp < stamp or self._last_kind not in (kind, "")
         # While a catch-up is due, some workers have not run the loop body.
         is_comparable = is_first_here and not progress.catch_up_due
@@ -346,6 +354,8 @@ class RankState:
         rank = self._membership.ranks[0]
         if rank == self.held_rank:
             return
+        earlier_rank = self.held_rank
+        self._note_interruption(earlier_rank, rank)
         self.held_rank = rank
         self._is_unchanged = False
         record = self._table.records.get(rank)
@@ -353,9 +363,46 @@ class RankState:
         self._unclaimed = {} if record is None else self._table.read(record)
         if record is not None and self._unclaimed:
             self._warn_if_old(record)
+        self._not_loaded = {}
+        self._taken_at_step = self._progress.step
         for part in self._replica.parts:
             if part.name in self._unclaimed:
                 part.load(self._unclaimed.pop(part.name))
+        if record is not None and earlier_rank is not None:
+            self._check_loaded(record, earlier_rank)
+
+    def _check_loaded(self, record: RankRecord, earlier_rank: int) -> None:
+        """A worker that was set up for another rank may lack an object, such as rank 0's average."""
+        states = self._table.read(record)
+        for part in self._own_parts:
+            state = states.get(part.name)
+            is_declared = part.ownership is Ownership.RANK and part.name in states
+            if is_declared and not states_equal(_decode(_encode(part.save())), state):
+                self._not_loaded[part.name] = state
+                _log.warning(
+                    "This worker had rank %d, and its %r did not load all of rank %d's state. A "
+                    "replacement gets that state only if it comes before the next step. Create the "
+                    "object on every rank.",
+                    earlier_rank,
+                    part.name,
+                    record.rank,
+                )
+
+    def _note_interruption(self, earlier_rank: int | None, rank: int) -> None:
+        """Warn if a rank's state has missed the rest of a loop body, which ran with another's."""
+        names = [part.name for part in self._own_parts if part.ownership is Ownership.RANK]
+        if names and rank in self._interrupted and self._progress.step == self._taken_at_step:
+            _log.warning(
+                "This worker had rank %s from a collective after step %d until now. What the script did "
+                "meanwhile changed that rank's %s instead of rank %d's.",
+                earlier_rank,
+                self._progress.step,
+                ", ".join(map(repr, names)),
+                rank,
+            )
+        self._interrupted.discard(rank)
+        if earlier_rank is not None and self._last_kind not in ("train", ""):
+            self._interrupted.add(earlier_rank)
 
     def _undo_setup(self) -> None:
         """Set-up code may have run over the state that this worker has taken."""
