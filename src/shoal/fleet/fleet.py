@@ -256,6 +256,7 @@ class Fleet:
                 "shoal.init on its model. Train with the fleet that a new shoal.init returns."
             )
         self._earlier_error = getattr(sys, "last_value", None)
+        self._plain.warns_about_step_limit = self._overrides.max_steps is None
         session = self._session
         if self._overrides.schedule and session.last_step is not None and session.wants_stop:
             _log.warning(
@@ -370,8 +371,7 @@ class Fleet:
         except GeneratorExit:
             if restarts == self._loop.restarts:
                 self._batch_index = None
-                if plain.is_manual and self._session.stop_requested:
-                    plain.end_step()
+                plain.break_batch()
                 self._loop.break_epoch()
             raise
 
@@ -421,7 +421,8 @@ class Fleet:
         """Yield micro-batches across epochs until a limit is reached, then end as :meth:`stop` does.
 
         Args:
-            max_steps: optimizer steps of the whole run, including those before a resume.
+            max_steps: optimizer steps of the whole run, including those before a resume. A plain loop
+                counts one for each batch, and warns if it accumulates.
             max_samples: the run ends with the step that reaches this many samples.
             options: as for :meth:`source`.
         """
@@ -967,7 +968,8 @@ class Fleet:
     def checkpoint(self) -> None:
         """Write a checkpoint of the last committed step and wait for it. Only the primary writes.
 
-        In a plain loop's batch that has made no update, it is written before the next batch.
+        In a plain loop's batch that has made no update, it is written before the next batch. Under
+        ``no_sync()``, it is written after the next batch that is averaged.
 
         Call it after a per-step ``scheduler.step()``. After an epoch's batches, it holds the registered
         parts as the last step left them, because a resume runs the rest of that epoch's body again.

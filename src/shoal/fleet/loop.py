@@ -159,11 +159,13 @@ class TrainingLoop:
         self.strategy = strategy
         self.session = strategy.session
         self.step: TrainingStep | None = None
+        # The step that follows a deferred one, until the script asks for it.
+        self._continuation: StepPlan | None = None
         self._rates = self.session.executor.rates
         self._in_epoch = False
         self._evaluations_per_epoch = 0
         self.results = FinalResults(strategy)
-        self._generators = GlobalGenerators(self.session.progress, self.session.device)
+        self.generators = GlobalGenerators(self.session.progress, self.session.device)
         self._rollback = self.session.rollback
         self._has_body = False
         self._is_checked = False
@@ -195,9 +197,9 @@ class TrainingLoop:
         restarts = self.restarts
         earlier_limits = progress.limits
         self._has_body = has_body
-        self._generators.start_loop()
+        self.generators.start_loop()
         if not self._join_loop(total):
-            self._generators.end_loop()
+            self.generators.end_loop()
             return
         if session.last_step is not None and progress.completed_epochs >= total:
             _log.warning(
@@ -215,7 +217,7 @@ class TrainingLoop:
             if may_repeat and not self._rollback.is_pending:
                 self._prepare_to_undo(epoch)
             may_repeat = has_body and session.last_step is None
-            self._generators.start_epoch(epoch)
+            self.generators.start_epoch(epoch)
             try:
                 yield epoch
             except GeneratorExit:
@@ -234,7 +236,7 @@ class TrainingLoop:
             self._warn_about_break()
         self._finish()
         session.epochs.end()
-        self._generators.end_loop()
+        self.generators.end_loop()
 
     def _prepare_to_undo(self, epoch: int) -> None:
         """Copy the state if it already includes what the top of this epoch's body is about to do."""
@@ -342,6 +344,11 @@ class TrainingLoop:
             if not session.is_alone or session.epochs.current is not None:
                 session.raise_pending_error()
             session.pending_error = ""  # alone, the same samples are drawn again
+        if (plan := self._continuation) is not None:
+            self._continuation = None
+            session.report("compute", plan)
+            self.step = TrainingStep(strategy, plan, self.generators)
+            return self.step
         if self.step is not None:
             if self.step.state is not StepState.ENDED:
                 raise UsageError("The last step is still open. Call its commit() or abort() first.")
@@ -351,20 +358,32 @@ class TrainingLoop:
         while (plan := strategy.next_step()) is not None:
             self._settle_held()
             session.epochs.follow_cursor()
-            self._generators.follow(session.epochs.current)
+            self.generators.follow(session.epochs.current)
             self._update_rates(plan.global_batch)
             session.report("compute", plan)
             if plan.micro_batches:
-                self.step = TrainingStep(strategy, plan, self._generators)
+                self.step = TrainingStep(strategy, plan, self.generators)
                 session.enter_step()
                 self._rates.place = "in_step"
                 self._rollback.begin_step(may_be_retried=not session.is_alone)
                 return self.step
-            self._generators.start_update()
+            self.generators.start_update()
             strategy.commit_step()
             strategy.end_step(checkpoint=True)
         self._end_epoch()
         return None
+
+    def defer_step(self) -> bool:
+        """End the open step without a commit, if the next one's can cover it. Call :meth:`begin_step` next.
+
+        No step boundary lies between the two, so they are checkpointed, joined and undone only together.
+        """
+        assert self.step is not None
+        self._continuation = self.strategy.defer_step()
+        if self._continuation is None:
+            return False
+        self.step.state = StepState.ENDED
+        return True
 
     def _end_step(self) -> None:
         session = self.session
@@ -392,6 +411,7 @@ class TrainingLoop:
             return None
         before = failed.plan.membership
         lineage = progress.lineage
+        deferred = len(session.executor.deferred)
         self._end_step()
         now = self.strategy.begin("train")
         if (now.workers, now.ranks, progress.lineage) != (before.workers, before.ranks, lineage):
@@ -402,6 +422,10 @@ class TrainingLoop:
             return None
         held = self._held
         step = self.begin_step(session.source)
+        for _ in range(deferred):
+            self._rollback.copy_script_parts()
+            if self.defer_step():
+                step = self.begin_step(session.source)
         assert step is not None, "the failed step's samples are still there"
         if _describe_split(step.plan) != _describe_split(failed.plan):
             step.abort()
@@ -417,7 +441,7 @@ class TrainingLoop:
         self._rollback.undo_repeat()
         if session.epochs.current is not None:
             session.replica.begun_epoch = session.epochs.current
-        self._generators.start_batches(session.epochs.current)
+        self.generators.start_batches(session.epochs.current)
         evaluations = session.evaluations if session.last_step else self._evaluations_per_epoch
         if not self.strategy.start_epoch(source):
             self._end_epoch()
@@ -437,7 +461,7 @@ class TrainingLoop:
         if session.checkpoints is not None:
             self._rates.finder.search()
         self._rates.end_batches(session.epochs.current)
-        self._generators.end_batches()
+        self.generators.end_batches()
         self._prepare_to_undo_if_behind()
         session.end_batches()
         if self._has_body:
@@ -460,6 +484,7 @@ class TrainingLoop:
 
     def _forget_epoch(self) -> None:
         self.step = None
+        self._continuation = None
         self._in_epoch = False
         self.session.in_step = False
         self.session.is_alone_in_failed_step = False

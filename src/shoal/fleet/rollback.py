@@ -9,7 +9,7 @@ A copy of everything before every step would be too slow, so there are two copie
   code that is known to repeat, such as the rest of a failed step's loop body, and
   :meth:`Rollback.undo_repeat` restores them afterwards. A committed step outdates that copy.
 
-A step that calls a second DDP wrapper may update it before the outcome is known, so
+A step that calls a second DDP wrapper, or is deferred, may change a large part before the outcome is known, so
 :meth:`Rollback.copy_script_parts` adds the script's parts in full to the first copy.
 
 The learning rates are copied with both, but keep the copy themselves, because it travels with the state. A
@@ -244,8 +244,8 @@ class Rollback:
             self._large.add(part.name)
 
     def copy_script_parts(self) -> None:
-        """Copy the script's parts in full for :meth:`undo_step`, on their device."""
-        if self._may_be_retried and not self.is_pending:
+        """Copy the script's parts in full for :meth:`undo_step`, on their device, once per step."""
+        if self._may_be_retried and not (self.is_pending or self._script_parts):
             parts = (p for p in self._replica.parts if p.origin is Origin.SCRIPT and p.is_undone)
             states = save_parts(part for part in parts if part.is_copied_each_step)
             self._script_parts = copy_to_host(states, copy=Tensor.clone)

@@ -92,7 +92,11 @@ class ReplicaCheck:
             self._epoch = progress.epoch
             self._pruned = list_pruned(self._model)
         step = progress.step
-        is_periodic = step & (step - 1) == 0 or step % CHECK_EVERY_STEPS == 0
+        deferred = 0 if last is None else len(last.deferred)
+        is_periodic = any(
+            each & (each - 1) == 0 or each % CHECK_EVERY_STEPS == 0
+            for each in range(step - deferred, step + 1)
+        )
         is_new = last is None or last.plan.membership.token != plan.membership.token
         return (step > 0 and (is_periodic or is_new)) or pruned != self._pruned
 

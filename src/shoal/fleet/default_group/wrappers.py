@@ -2,7 +2,8 @@
 
 The fleet averages its own model, so a wrapper around that only calls its module. Any other wrapper is averaged
 here, at the end of each backward pass, unless that pass is the step's own
-(:mod:`shoal.fleet.step.other_modules`). ``no_sync()`` does nothing: the mean of a sum is the sum of the means.
+(:mod:`shoal.fleet.step.other_modules`). ``no_sync()`` sets DDP's flags, which only a plain loop reads for the
+fleet's model. Ignoring them elsewhere changes no result: the mean of a sum is the sum of the means.
 """
 
 from __future__ import annotations
@@ -11,7 +12,6 @@ import functools
 import logging
 import weakref
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -50,10 +50,9 @@ class PassThroughDataParallel(DistributedDataParallel):
     """A wrapper around the fleet's model, or a part of it."""
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled():
+            self.require_forward_param_sync = self.require_backward_grad_sync
         return self.module(*args, **kwargs)
-
-    def no_sync(self) -> AbstractContextManager[None]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return nullcontext()
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         raise UsageError(
@@ -73,7 +72,7 @@ class AveragedDataParallel(PassThroughDataParallel):
         if torch.is_grad_enabled():
             is_traced = torch.compiler.is_compiling()
             (torch.compiler.disable(_note_call) if is_traced else _note_call)(self)
-        return self.module(*args, **kwargs)
+        return PassThroughDataParallel.forward(self, *args, **kwargs)
 
 
 class _Averager:

@@ -11,9 +11,15 @@ A batch is undone if its step has failed, or if another micro-batch of its step 
 that, so its ``optimizer.step()`` does nothing, and the state is restored after the loop body. Only such a
 batch needs a copy of the state. At a fixed size, :mod:`shoal.fleet.plain_loop.retry` avoids most such undos.
 
-That covers one backward pass per batch. With a second one, a closure, or a step of several of the loader's
-batches, the loop becomes *manual* for the rest of the run. Every step then starts with a copy of the state,
-each backward pass ends with a collective that averages ``p.grad``, and the commit follows its last batch.
+A backward pass under ``no_sync()`` is *local*: it only adds to this worker's ``p.grad``, and the next averaged
+pass sends the sum. A step that had only local passes is deferred (:mod:`shoal.fleet.step.executor`), so a whole
+accumulation is committed or undone at once. Whatever needs a commit sooner, such as the end of an epoch, an
+evaluation or a stop, averages the local gradients first.
+
+That covers one averaged backward pass per batch. With a second one, a closure, or a step of several of the
+loader's batches, the loop becomes *manual* for the rest of the run. Every step then starts with a copy of the
+state, each backward pass that is not local ends with a collective that averages ``p.grad``, and the commit
+follows its last batch.
 """
 
 from __future__ import annotations
@@ -36,6 +42,7 @@ from shoal._support.torch_internals import SCHEDULER_MARK, tree_leaves
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import FleetPeers
 from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.plain_loop.no_sync import NoSyncFlags
 from shoal.fleet.plain_loop.retry import can_retry_in_place, retry_in_place
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.step.combined import split
@@ -73,6 +80,7 @@ class _Counts:
         factors: those of the schedule and the scaling rule in the last step.
         index: the number of the latest batch in its epoch.
         extra_batches: those of a manual loop that were not their step's first.
+        ignores_no_sync: whether the script has made an update from local gradients.
     """
 
     steps_without_update: int = 0
@@ -80,6 +88,7 @@ class _Counts:
     factors: Sequence[float] = (1.0, 1.0)
     index: int = -1
     extra_batches: int = 0
+    ignores_no_sync: bool = False
 
 
 class PlainLoop:
@@ -87,6 +96,7 @@ class PlainLoop:
 
     Attributes:
         is_count_lost: whether a counter in the script has missed a retry, a join or a resume.
+        warns_about_step_limit: whether the script has set ``max_steps``, and may mean updates by it.
     """
 
     differs_by_worker = True  # The replica check compares the weights, which follow from this.
@@ -101,12 +111,17 @@ class PlainLoop:
         self.is_ruled_out = False
         self.is_manual = False
         self.is_count_lost = False
+        self.warns_about_step_limit = False
         self.counts = _Counts()
+        self._no_sync = NoSyncFlags(self._executor.model)
         self._scaler: GradScaler | None = None
         self._scaler_state: dict[str, Any] = {}  # loaded before this worker's first scale()
         self._unscaled_loss: Any = None
-        self._manual_loss: Tensor | None = None
-        self._has_backward = False
+        self._unreported_loss: Tensor | None = None  # The sum over local and manual passes.
+        self._has_backward = False  # One that was not local.
+        self._has_local_backward = False
+        self._has_local_gradients = False
+        self._is_copied_in_step = False
         self._undone_step: int | None = None
         self._may_retry_in_place = False
         self._is_in_backward = False
@@ -115,6 +130,7 @@ class PlainLoop:
         self._undo: list[Undo] = []
         self._session.on_state_loaded.append(self._follow_state)
         self._executor.managed_optimizer.allows_step = self._allows_step
+        self._executor.before_roll_back = self._undo_manual_passes
 
     def _follow_state(self) -> None:
         if PLAIN_LOOP in self._session.replica.parts.unclaimed:
@@ -146,6 +162,15 @@ class PlainLoop:
         self.is_manual = True
         self._executor.reducer.close()
         self._begin_manual_step()
+        self._is_copied_in_step = not self._will_be_undone
+
+    def _undo_manual_passes(self) -> None:
+        """Restore a copy from the middle of the step first, so that the earlier ones count."""
+        if self._is_copied_in_step:
+            self._is_copied_in_step = False
+            with self._executor.buffers.preserved():
+                self._session.rollback.undo_repeat()
+            self._executor.reducer.set_aside()
 
     def _begin_manual_step(self) -> None:
         executor = self._executor
@@ -212,6 +237,7 @@ class PlainLoop:
 
     def begin_batch(self, index: int) -> None:
         self._has_backward = False
+        self._has_local_backward = False
         self._may_retry_in_place = False
         self._undone_step = None
         self.counts.index = index
@@ -224,6 +250,10 @@ class PlainLoop:
         _thread.loop = self
         step = self._loop.step
         assert step is not None
+        if not (step.backward_calls or self._executor.deferred):
+            self._unreported_loss = None
+            self._has_local_gradients = False
+            self._is_copied_in_step = False
         if self.is_manual and not step.backward_calls:
             self._begin_manual_step()
         elif self.is_active and not (self.is_manual or step.sync_gradients):
@@ -231,8 +261,17 @@ class PlainLoop:
             self._executor.reducer.set_aside()
             self._prepare_undo(gradients)
 
-    def end_batch(self) -> None:
-        """Skip a batch without a backward pass, and commit a step that the script did not update in."""
+    def break_batch(self) -> None:
+        """Commit what a ``break`` should not discard."""
+        session = self._session
+        can_communicate = not (session.in_collective or session.pending_error)
+        if self.is_manual and session.stop_requested:
+            self.end_step()
+        elif can_communicate and self._has_local_backward and not self.is_manual:
+            self.end_batch(is_last=True)
+
+    def end_batch(self, *, is_last: bool = False) -> None:
+        """Skip a batch without a backward pass, and end a step that the script did not update in."""
         may_be_manual = not self.is_ruled_out and self._executor.collectives is not None
         if may_be_manual and self.batches_per_step > 1:
             self._become_manual("a local_batch of several micro-batches")
@@ -240,7 +279,14 @@ class PlainLoop:
             self._end_manual_batch()
         if not self.is_active or self.is_manual or (step := self._open_step) is None:
             return
-        if not self._has_backward:
+        if self._has_local_gradients:
+            ends_early = is_last or self._session.stop_requested
+            if self._has_local_backward and not ends_early and self._loop.defer_step():
+                return
+            self._average_local_gradients(step, ends_early=ends_early)
+            if (step := self._open_step) is None:
+                return
+        elif not self._has_backward:
             self._pass_batch(step, None)
             is_reduced = step.state is StepState.REDUCED and self._executor.wait()
             if is_reduced and self._executor.summed_weight:
@@ -281,16 +327,20 @@ class PlainLoop:
         self._executor.reducer.put_back()
 
     def _end_manual_batch(self) -> None:
-        loss = self._manual_loss
-        self._manual_loss = None
+        loss = self._unreported_loss
+        self._unreported_loss = None
         executor = self._executor
+        if self._has_local_gradients and self._is_last_batch:
+            self._average_manually()
         if (step := self._open_step) is not None and step.state is StepState.ACCUMULATING:
             self._pass_batch(step, loss)
         if step is not None and step.state is StepState.REDUCED:
+            is_first = not executor.reducer.is_released
             if step.commit():
                 self.counts.extra_batches += len(step) - 1
+                self.counts.steps_without_update += len(executor.deferred)
             else:
-                if not (executor.reducer.is_released or self._will_be_undone):
+                if is_first and not self._will_be_undone:
                     self._warn_about_repeat("before its second backward pass or its closure")
                 self._session.rollback.undo_repeat()
                 self._loop.undo_rest_of_step()
@@ -315,6 +365,11 @@ class PlainLoop:
         return None if step is None or step.state is StepState.ENDED else step
 
     @property
+    def _is_last_batch(self) -> bool:
+        step = self._open_step
+        return step is None or step.sync_gradients
+
+    @property
     def _will_be_undone(self) -> bool:
         """A worker that is healed in the loop body has its peers' committed step from then on."""
         return self._loop.step is not None and self._undone_step == self._session.progress.step
@@ -326,7 +381,8 @@ class PlainLoop:
             self._undone_step = self._session.progress.step
             self._copy_state(gradients)
         self._executor.other_modules.fill_missing()
-        self._session.is_alone_in_failed_step = self._may_retry_in_place
+        is_alone = self._may_retry_in_place or self._executor.was_ended_early
+        self._session.is_alone_in_failed_step = is_alone
 
     def _copy_state(self, gradients: list[Tensor | None]) -> None:
         """Copy the state with the gradients before this batch, and leave the script ``gradients``."""
@@ -374,7 +430,9 @@ class PlainLoop:
         elif self.batches_per_step > 1:
             self._become_manual("a local_batch of several micro-batches")
         self._activate()
-        self._has_backward = True
+        is_local = self._may_stay_local(self._loop.step)
+        self._has_backward |= self.is_manual or not is_local
+        self._has_local_backward = is_local
         loss = (loss if gradient is None else (loss * gradient).sum()).reshape(()).clone()
         if self._scaler is not None and isinstance(self._unscaled_loss, Tensor):
             # This changes only the reported loss. The scaler deals with one that is not finite.
@@ -383,7 +441,9 @@ class PlainLoop:
         self._is_in_backward = True
         try:
             if self.is_manual:
-                self._backward_manually(loss, bool(retain_graph), inputs)
+                self._backward_manually(loss, bool(retain_graph), inputs, is_local=is_local)
+            elif is_local:
+                self._backward_locally(loss, bool(retain_graph))
             else:
                 self._backward_in_step(self._loop.step, loss, bool(retain_graph))
         finally:
@@ -406,14 +466,69 @@ class PlainLoop:
         if any(getattr(node, "variable", None) in trained for node in walk_graph(loss)):
             self._become_manual("a second model")
 
-    def _backward_manually(self, loss: Tensor, retains_graph: bool, inputs: Any) -> None:
+    def _may_stay_local(self, step: TrainingStep) -> bool:
+        """Whether this backward pass is declared local, and a later one can average its gradients."""
+        if self.counts.ignores_no_sync or not self._no_sync.are_set:
+            return False
+        if self.is_manual:
+            return not self._is_last_batch
+        if not self._executor.can_accumulate_locally:
+            return False
+        return self._executor.rates.clock is None and self._loop.strategy.can_defer_step
+
+    def _add_loss(self, loss: Tensor) -> Tensor:
+        earlier = self._unreported_loss
+        self._unreported_loss = loss.detach() + (0 if earlier is None else earlier)
+        return self._unreported_loss
+
+    def _backward_manually(
+        self, loss: Tensor, retains_graph: bool, inputs: Any, *, is_local: bool
+    ) -> None:
         loss.backward(retain_graph=retains_graph, inputs=inputs)
-        earlier = self._manual_loss
-        self._manual_loss = loss.detach() + (0 if earlier is None else earlier)
+        self._add_loss(loss)
+        self._has_local_gradients = True
+        if not is_local:
+            self._average_manually()
+
+    def _average_manually(self) -> None:
+        self._has_local_gradients = False
         if not self._session.is_alone:
             average_gradients(self._executor.model, self._peers.average)
 
-    def _backward_in_step(self, step: TrainingStep, loss: Tensor, retains_graph: bool) -> None:
+    def _backward_locally(self, loss: Tensor, retains_graph: bool) -> None:
+        if not self._has_local_gradients:
+            self._begin_local_passes()
+        self._add_loss(loss)
+        self._executor.backward_locally(loss, retains_graph=retains_graph)
+        self._loop.generators.start_update()
+
+    def _begin_local_passes(self) -> None:
+        """Keep what a failure has to restore. The code after a local pass runs before that is known."""
+        reducer = self._executor.reducer
+        gradients = reducer.clone_gradients()
+        if not reducer.set_aside():
+            self.counts.pending_samples = 0
+        self._set_gradients(gradients)
+        self._has_local_gradients = True
+        self._session.rollback.copy_script_parts()
+        self._executor.rates.hold(self._session.progress.completed_epochs, searches=False)
+
+    def _average_local_gradients(self, step: TrainingStep, *, ends_early: bool = False) -> None:
+        """Make up for an averaged backward pass that the script has not run.
+
+        Args:
+            ends_early: whether the reason is this worker's own, so that its peers may go on accumulating.
+        """
+        self._has_backward = True
+        self._has_local_backward = False
+        if ends_early:
+            self._executor.end_early()
+        loss = torch.zeros((), device=self._session.device, requires_grad=True).clone()
+        self._backward_in_step(step, loss, retains_graph=False, may_retry=not ends_early)
+
+    def _backward_in_step(
+        self, step: TrainingStep, loss: Tensor, retains_graph: bool, *, may_retry: bool = True
+    ) -> None:
         executor = self._executor
         if executor.rule.needs_noise and self._scaler is not None:
             _refuse(f"with a GradScaler and the {executor.rule.name} rule", "or use another rule")
@@ -423,15 +538,20 @@ class PlainLoop:
                 "This worker has several micro-batches per step. After all but the last, shoal undoes the "
                 "loop body from a copy of the state, which is slow. fleet.backward and fleet.step need no copy."
             )
-        if not executor.reducer.set_aside():
+        if self._has_local_gradients:  # Report the mean over the steps.
+            loss.detach().copy_(self._add_loss(loss) / (len(executor.deferred) + 1))
+            self._unreported_loss = None
+        elif not executor.reducer.set_aside():
             self.counts.pending_samples = 0
         executor.retains_graph = retains_graph
-        executor.reducer.own_gradients = {} if can_retry_in_place(self._loop, step) else None
+        may_retry = may_retry and can_retry_in_place(self._loop, step)
+        executor.reducer.own_gradients = {} if may_retry else None
         try:
             step.backward(loss)
             self._end_backward(step, loss)
         finally:
             executor.reducer.own_gradients = None
+            self._has_local_gradients = False
 
     def _end_backward(self, step: TrainingStep, loss: Tensor) -> None:
         """Leave the script the mean gradient, or else arrange to undo the rest of its loop body."""
@@ -447,7 +567,8 @@ class PlainLoop:
                 return
             step = retried
         if step.state is StepState.REDUCED and executor.wait():
-            executor.reducer.add_kept()
+            if not self._has_local_gradients:  # Otherwise the sum has begun with the earlier ones.
+                executor.reducer.add_kept()
             return
         if step.state is StepState.REDUCED:
             executor.undo_forward()
@@ -480,6 +601,9 @@ class PlainLoop:
         step = self._open_step
         if self.is_manual and step is not None and step.sync_gradients:
             self._end_manual_batch()
+        elif step is not None and self._has_local_gradients and not self.is_manual:
+            self._average_local_gradients(step)
+            step = self._open_step
         if step is None or step.state is not StepState.REDUCED or not self._has_backward:
             return
         gradients = [parameter.grad for parameter in self._parameters]
@@ -489,11 +613,22 @@ class PlainLoop:
     def _update_manually(self, update: Callable[[], Any]) -> Any:
         collectives = self._executor.collectives
         assert collectives is not None
+        if self._has_local_gradients:
+            self._average_manually()
+            self._ignore_no_sync()
         collectives.was_called = False
         result = update()
         if collectives.was_called:  # State that is split by rank would not be shared.
             _refuse("twice in a step if optimizer.step() has collectives", "or add the losses")
         return result
+
+    def _ignore_no_sync(self) -> None:
+        self.counts.ignores_no_sync = True
+        self._warn_once(
+            "optimizer.step() followed a backward pass under no_sync(), so under DDP the workers' weights "
+            "would differ. shoal averaged the gradients after any clipping, and averages every pass from "
+            "now on. Run an update's last forward and backward pass outside no_sync()."
+        )
 
     def _update(self, update: Callable[[], Any]) -> Any:
         """Replace ``optimizer.step()``."""
@@ -502,7 +637,8 @@ class PlainLoop:
         if self._will_be_undone:
             return self.end_step()
         step = self._open_step
-        if step is not None and not self._has_backward:
+        is_local = self._has_local_gradients
+        if step is not None and not (self._has_backward or is_local):
             raise UsageError(
                 "optimizer.step() was called before this batch's loss.backward(). Call it afterwards."
             )
@@ -515,6 +651,8 @@ class PlainLoop:
             run(lambda: results.append(update()))
         finally:
             self._is_updating = False
+        if is_local and results:
+            self._ignore_no_sync()
         if evaluation.calls != calls:  # They ran outside the step, so split state was not shared.
             _refuse(
                 "with collectives in optimizer.step(), unless it is a batch's first and every worker "
@@ -548,13 +686,32 @@ class PlainLoop:
             executor.plan_update(update, counts.steps_without_update, counts.pending_samples)
         if not step.commit():
             return False
+        counts.steps_without_update += len(executor.deferred)
+        counts.pending_samples += sum(plan.global_batch for plan in executor.deferred)
         if update is None:
             counts.steps_without_update += 1
             counts.pending_samples += step.plan.global_batch if self._has_backward else 0
         else:
+            if self.warns_about_step_limit and counts.pending_samples:
+                self._warn_about_step_limit(step)
             counts.pending_samples = 0
         counts.factors = executor.factors
         return True
+
+    def _warn_about_step_limit(self, step: TrainingStep) -> None:
+        self.warns_about_step_limit = False
+        limit = self._session.max_steps
+        batches = 1 + round(self.counts.pending_samples / step.plan.global_batch)
+        if limit is not None and batches > 1:
+            _log.warning(
+                "In a plain loop, max_steps=%d counts batches. The script accumulates %d of them, so the "
+                "run makes %d updates. For %d updates, pass max_steps=%d.",
+                limit,
+                batches,
+                limit // batches,
+                limit,
+                limit * batches,
+            )
 
     # State
 

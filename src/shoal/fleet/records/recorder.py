@@ -153,7 +153,7 @@ class RunRecorder:
             "parent_row": step.parent_row,
             "lineage": progress.lineage,
             "epoch": epoch,
-            "from": plan.start,
+            "from": step.start,
             "to": plan.stop if samples is None else samples,
             "workers": membership.workers,
             "rank": membership.ranks[0],
@@ -185,8 +185,8 @@ class RunRecorder:
         for change in changes:
             event = {
                 "kind": change.kind,
-                "step": progress.step - 1,
-                "samples": plan.start,
+                "step": progress.step - 1 - len(step.deferred),
+                "samples": step.start,
                 "workers_before": change.workers_before,
                 "workers_after": change.workers_after,
                 "names": list(change.names),

@@ -148,7 +148,7 @@ class StepCollectives:
         if abort and self._is_open:
             self._send_header(_Row(_Kind.ABORT))
             self._is_open = False
-        self._close(serve=len(set(self._shares)) > 1)
+        self._close(serve=self._is_leaving or len(set(self._shares)) > 1)
         for held in self._held:
             held.work = self._world.all_reduce(held.tensor)
         self._held = []
@@ -167,7 +167,7 @@ class StepCollectives:
             raise ExchangeFailed("A peer was lost in a collective of the script.")
 
     def leave(self) -> None:
-        """Note that a ``break`` or an exception has skipped the script's remaining calls."""
+        """Note that a ``break``, a stop or an exception has skipped the script's remaining calls."""
         self._is_leaving = True
 
     @contextmanager

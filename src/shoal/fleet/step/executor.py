@@ -7,6 +7,10 @@ committed leaves the model and the optimizer unchanged.
 A float32 header is summed with the gradients. It holds the fixed slots below, the strategy's signals, a
 usage count per parameter, a flag per buffer, the update of the running statistics, and the world's flags.
 
+Under ``no_sync()``, a plain loop *defers* a step: the run's position moves on without any message, and the
+attempt continues with the next step's batch. One exchange then commits all those steps. If it fails, the
+position returns to the first, since a lost worker's gradients of all of them are gone.
+
 On a GPU the loss and the flags reach the header without passing the host, which waits for the device
 once per step, to read the summed header.
 """
@@ -15,7 +19,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
 from itertools import accumulate, pairwise, starmap
@@ -62,7 +66,8 @@ from shoal.sync import AllReduce
 
 logger = logging.getLogger(__name__)
 
-_DATA_CHECKSUM = 8
+_ENDS_EARLY = 8
+_DATA_CHECKSUM = 9
 _SIGNALS = _DATA_CHECKSUM + CHECKSUM_SLOTS
 _FIXED_SLOTS = _SIGNALS + 13
 _SAMPLES, _WEIGHT_LO, _WEIGHT_HI, _LOSS, _NONFINITE, _ABORTED, _SQUARES, _MICRO_BATCHES = range(8)
@@ -76,7 +81,11 @@ _LARGEST_FLOAT32 = torch.finfo(torch.float32).max
 
 @dataclass(frozen=True)
 class CommittedStep:
-    """The record of a committed step. ``loss`` is a mean over ``weight`` units, and NaN without any."""
+    """The record of a committed step. ``loss`` is a mean over ``weight`` units, and NaN without any.
+
+    Attributes:
+        deferred: The plans of the earlier steps that were committed together with it.
+    """
 
     plan: StepPlan
     loss: float
@@ -87,6 +96,12 @@ class CommittedStep:
     ramp_end: int | None
     parent_row: str
     noise: dict[str, float] | None = None
+    deferred: tuple[StepPlan, ...] = ()
+
+    @property
+    def start(self) -> int:
+        """The first sample that the commit covers."""
+        return (self.deferred[0] if self.deferred else self.plan).start
 
 
 @dataclass(frozen=True)
@@ -121,10 +136,12 @@ class _Attempt:
         unedited: Rank 0's gradients before the script's edits, if idle workers need those.
         update: A plain loop's own call of ``optimizer.step()``.
         repeated: The gradients of an earlier attempt, which replace the backward pass.
+        deferred: The plans of the steps from ``first_step`` to the one before ``plan``.
     """
 
     plan: StepPlan
     at: At
+    first_step: int
     flag_slots: int
     averages_statistics: bool = False
     exact: ExactGradients | None = None
@@ -140,6 +157,7 @@ class _Attempt:
     unedited: list[Tensor | None] | None = None
     update: Callable[[], object] | None = None
     repeated: dict[int, Tensor] | None = None
+    deferred: list[StepPlan] = field(default_factory=list)
 
     @property
     def summed_weight(self) -> float:
@@ -168,6 +186,7 @@ class StepExecutor:
         factors: Those of the schedule and the scaling rule in the last commit.
         on_unfrozen: Called before an update with the parameters that were frozen at first and now have a
             gradient.
+        before_roll_back: Called when only the model's buffers have been restored so far.
         on_roll_back: Undoes the script's part of a step. It is told whether the step will be retried.
         on_launch: Called after a step's last backward pass, before anything waits for peers.
         on_wait: Called with True before a forward or backward pass waits for peers, and with False
@@ -199,6 +218,7 @@ class StepExecutor:
         self.rate: LearningRate[Any] | None = None
         self.norm = RunningStatistics(model)
         self.buffers = ModelBuffers(model, self.norm)
+        self.before_roll_back: Callable[[], None] = lambda: None
         self.on_roll_back: Callable[[bool], None] = lambda is_retried: None
         self.collectives: StepCollectives | None = None
         self.reducer = GradientReducer(
@@ -255,6 +275,23 @@ class StepExecutor:
         has_called = self.collectives is not None and self.collectives.was_called
         return has_called or self.synchronizes_norm or bool(self.other_modules.called)
 
+    @property
+    def deferred(self) -> Sequence[StepPlan]:
+        """The plans of the steps that the latest attempt has deferred."""
+        return self._attempt.deferred
+
+    @property
+    def was_ended_early(self) -> bool:
+        """Whether the summed header shows that some worker has called :meth:`end_early`."""
+        sums = self._attempt.sums
+        return bool(sums and sums[_ENDS_EARLY])
+
+    @property
+    def can_accumulate_locally(self) -> bool:
+        """Whether :meth:`backward_locally` gives the result of averaging every pass."""
+        needs_each_pass = self._deterministic or self.rule.needs_noise or self.synchronizes_norm
+        return not (needs_each_pass or self.other_modules.called)
+
     def prepare_model(self, *, batch_norm: str, precision: str) -> None:
         """Apply the BatchNorm mode and the precision to the model until :meth:`close`."""
         model = unwrap_compiled(self.model)
@@ -290,7 +327,7 @@ class StepExecutor:
             momentum=self.managed_optimizer.momentum,
             epoch_samples=self.progress.samples or 1,
         )
-        attempt = self._attempt = _Attempt(plan, at, self.world.flag_slots)
+        attempt = self._attempt = _Attempt(plan, at, at.step, self.world.flag_slots)
         if (epoch := self.progress.epoch) != self._checked_epoch:
             self._check_for_new_parameters()
             self._checked_epoch = epoch
@@ -386,6 +423,31 @@ class StepExecutor:
         else:
             self.reducer.seal()
 
+    def backward_locally(self, loss: Tensor, *, retains_graph: bool) -> None:
+        """Add a gradient of this worker's only micro-batch to ``p.grad``, for :meth:`backward` to send."""
+        plan = self._attempt.plan
+        ((start, stop),) = plan.micro_batches
+        factor = (stop - start) / (plan.stop - plan.start) * self._plain_scale
+        gradient = None if factor == 1.0 else self._make_grad_output(loss, factor)
+        self._meter = None
+        with self.reducer.bypassed():
+            loss.backward(gradient, retain_graph=retains_graph)
+
+    def continue_with(self, plan: StepPlan) -> None:
+        """Defer the open step, and make ``plan`` the attempt's. The caller has moved the position."""
+        attempt = self._attempt
+        attempt.deferred.append(attempt.plan)
+        attempt.plan = plan
+        attempt.at = replace(attempt.at, global_batch=attempt.at.global_batch + plan.global_batch)
+        # Workers that send their gradients after different steps must not commit.
+        attempt.local_sums[_DATA_CHECKSUM:] = encode_checksum(plan.checksum + len(attempt.deferred))
+
+    def end_early(self) -> None:
+        """Declare that peers may defer further steps. If one does, the attempt is aborted for all."""
+        self._attempt.local_sums[_ENDS_EARLY] = 1.0
+        if self.collectives is not None:
+            self.collectives.leave()
+
     def launch(self, *, abort: bool) -> None:
         """Send the rest of this worker's contribution. With ``abort``, all workers abort the step."""
         attempt = self._attempt
@@ -460,6 +522,11 @@ class StepExecutor:
         """Undo what the script has done in the step so far, such as updating running statistics."""
         self.norm.abort()
         self.buffers.abort()
+        self.before_roll_back()
+        attempt = self._attempt
+        if attempt.deferred:
+            self.progress.step = attempt.first_step
+            self.progress.cursor = attempt.deferred[0].start
         self.other_modules.undo()
         self.on_roll_back(is_retried)
 
@@ -497,7 +564,12 @@ class StepExecutor:
             return self._commit()
         self._roll_back()
         if self._attempt.data_differs:
-            raise UsageError(DATA_MISMATCH.format(step=self.progress.step))
+            message = DATA_MISMATCH.format(step=self.progress.step)
+            if self.reducer.keeps_gradients:
+                message += (
+                    " All workers must also skip the same batches, and use no_sync() for the same."
+                )
+            raise UsageError(message)
         if sums and sums[_NONFINITE]:
             raise DivergedError(
                 f"The loss is not finite at step {self.progress.step} (sample "
@@ -686,7 +758,7 @@ class StepExecutor:
             if has_peers:
                 checksums = attempt.sums[_DATA_CHECKSUM:_SIGNALS]
                 if not checksums_agree(checksums, attempt.plan.membership.workers):
-                    attempt.data_differs = True
+                    attempt.data_differs = not self.was_ended_early
                     return False
                 self.reducer.reduce_unbucketed(attempt.sums[self._slots.usage])
             if attempt.exact is not None:
@@ -754,6 +826,7 @@ class StepExecutor:
             ramp_end=self.rule.ramp_end(state, attempt.at),
             parent_row=self.progress.row,
             noise=attempt.noise,
+            deferred=tuple(attempt.deferred),
         )
         noise = None
         if self.rule.needs_noise:

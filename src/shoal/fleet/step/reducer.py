@@ -161,6 +161,7 @@ class _Reduction:
         filled: For each parameter, whether its view holds the step's sum so far.
         sealed: The gradients' version counters after the previous micro-batch.
         uncopied: After ``skip_copy``, the gradients that stay in ``p.grad``.
+        has_local_gradients: Whether a backward pass has left gradients in ``p.grad`` for the next to collect.
     """
 
     overlap: bool
@@ -169,6 +170,7 @@ class _Reduction:
     next_bucket: int = 0
     sealed: list[int] | None = None
     uncopied: dict[int, Tensor] | None = None
+    has_local_gradients: bool = False
 
 
 @dataclass(slots=True)
@@ -218,6 +220,7 @@ class GradientReducer:
         self.buckets = self._memory.buckets
         self._all_reduce = all_reduce
         self._pass: _BackwardPass | None = None
+        self._is_bypassed = False
         self.is_released = False
         self.keeps_gradients = False
         self.own_gradients: dict[int, Tensor] | None = None
@@ -315,6 +318,16 @@ class GradientReducer:
             self._step.uncopied = {}
 
     @contextmanager
+    def bypassed(self) -> Iterator[None]:
+        """Let one backward pass accumulate in ``p.grad``. The next :meth:`collecting` takes the sum."""
+        self._step.has_local_gradients = True
+        self._is_bypassed = True
+        try:
+            yield
+        finally:
+            self._is_bypassed = False
+
+    @contextmanager
     def collecting(self, *, last: bool) -> Iterator[None]:
         """Collect one backward pass. In the ``last`` of a step, send each bucket once it is full.
 
@@ -332,6 +345,9 @@ class GradientReducer:
             yield
         finally:
             self._pass = None
+        if self._step.has_local_gradients:  # This pass need not have reached them all.
+            views = self._memory.views
+            backward.deferred += [i for i in views if self.parameters[i].grad is not views[i]]
         self._store(list(dict.fromkeys(backward.deferred)))
         self._store(() if self.is_released else self._memory.outside)
 
@@ -480,6 +496,8 @@ class GradientReducer:
                 parameter.requires_grad_(requires_grad)
 
     def _on_gradient(self, i: int, bucket: int, in_last_bucket: bool, parameter: Tensor) -> None:
+        if self._is_bypassed:
+            return
         if (backward := self._pass) is None:
             raise UsageError(
                 "loss.backward() was called directly in a loop that uses fleet.backward, outside the "

@@ -22,6 +22,7 @@ If a peer dies:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import partial
@@ -207,6 +208,51 @@ class AllReduceStrategy(SyncStrategy):
 
     def _upcoming(self, plan: StepPlan, index: int) -> Iterable[tuple[int, int]]:
         return self._source.upcoming(plan, index)
+
+    @property
+    def can_defer_step(self) -> bool:
+        session = self.session
+        progress = self.progress
+        plan = session.plan
+        assert plan is not None
+        if session.is_alone or session.rounds is not None or not self._can_share_exchange(plan):
+            return False
+        is_last = (
+            plan.ends_epoch
+            or progress.offset + plan.stop - plan.start >= self._source.epoch_size
+            or progress.step + 1 >= (session.max_steps or math.inf)
+            or plan.stop >= (session.max_samples or math.inf)
+        )
+        return not is_last
+
+    def defer_step(self) -> StepPlan | None:
+        session = self.session
+        progress = self.progress
+        if not self.can_defer_step:
+            return None
+        assert session.plan is not None
+        position = progress.step, progress.cursor
+        progress.step += 1
+        progress.cursor = session.plan.stop
+        with self._reading():
+            plan = self._plan_step()
+        if not self._can_share_exchange(plan):
+            progress.step, progress.cursor = position
+            return None
+        session.plan = plan
+        session.upcoming = partial(self._upcoming, plan)
+        session.executor.continue_with(plan)
+        return plan
+
+    def _can_share_exchange(self, plan: StepPlan) -> bool:
+        """Every worker needs one batch. Running statistics also need the same weights in all steps."""
+        executor = self.session.executor
+        if set(plan.all_shares) != {1}:
+            return False
+        if not executor.norm.size or executor.has_ddp_batches:
+            return True
+        is_full = plan.stop - plan.start == len(plan.all_shares) * self._source.batching.micro_batch
+        return is_full and not self._source.reader.settings.samples_batches
 
     def commit_step(self) -> bool:
         session = self.session

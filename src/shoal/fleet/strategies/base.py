@@ -84,6 +84,15 @@ class SyncStrategy(ABC):
         A worker without samples in the step calls this too, to take part in its collectives.
         """
 
+    @property
+    def can_defer_step(self) -> bool:
+        """Whether a later step's exchange may commit the open one. All workers get the same answer."""
+        return False
+
+    def defer_step(self) -> StepPlan | None:
+        """Go on to the next step without communication, or return None if the open one must be committed."""
+        return None
+
     @abstractmethod
     def abort_step(self) -> None:
         """Discard the open step. Its samples are drawn again."""

@@ -84,6 +84,7 @@ _FRAMEWORK_ATTRIBUTES = {
         *("gather_function", "_memory_tracker", "_grad_norm", "_initial_num_input_tokens_seen"),
     ),
 }
+_NO_SYNC_FLAGS = ("require_backward_grad_sync", "require_forward_param_sync")
 _LOADER_ATTRIBUTES = ("dataset", "sampler", "generator")
 _HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks")
 _SIZED_ITERATORS = frozenset(
@@ -175,6 +176,8 @@ def _make_layout(owner: type) -> Layout:
     names = map(name_class, list_bases(owner))
     framework = (name for module, name in names if _is_stateless_module(module))
     skipped = {each for name in framework for each in _FRAMEWORK_ATTRIBUTES.get(name, ())}
+    if issubclass(owner, nn.parallel.DistributedDataParallel):
+        skipped.update(_NO_SYNC_FLAGS)
     return Layout(
         owner=owner,
         kind=_classify(owner, container, is_iterator="__next__" in members),
