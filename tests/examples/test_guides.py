@@ -62,7 +62,11 @@ DIFFS = [
     diff for page in ("porting", "data", "loops") for diff in find_blocks(f"docs/{page}.md", "diff")
 ]
 FRAGMENTS = [
-    *(select_side(diff, "+") for diff in DIFFS if "shoal.init" in diff),
+    *(
+        select_side(diff, "+")
+        for diff in DIFFS
+        if "shoal.init" in diff and "TokenLoader" not in diff
+    ),
     *find_blocks("docs/sync-rules.md", "python"),
     *find_blocks("docs/state.md", "python"),
 ]

@@ -108,7 +108,7 @@ def check_equal(script, **options):
     [
         # An epoch has two updates, then a full step and a short one, which is sent separately.
         (Script(), {}, 4 / 8),
-        (Script(set_to_none=False), {"scaling": Linear(reference_batch=6)}, 4 / 8),
+        (Script(set_to_none=False), {"scaling": Linear(reference_batch=36)}, 4 / 8),
         (Script(local_batch=9), {}, 4 / 9),
         (Script(batch=5), {"batch_policy": "constant:10"}, 3 / 5),  # unequal last batches
         (Script(batch=11), {"batch_policy": "constant:22"}, 7 / 9),  # an idle worker

@@ -34,11 +34,18 @@ from shoal.fleet.plain_loop.loop import PlainLoop
 from shoal.fleet.plain_loop.optimizer_proxy import OptimizerProxy
 from shoal.fleet.sequence import FinishedWorld
 from shoal.fleet.sources.fingerprint import DataCheck
-from shoal.fleet.sources.readers import DatasetReader, EpochReader, LiveStreamReader, StreamReader
+from shoal.fleet.sources.readers import (
+    DatasetReader,
+    EpochReader,
+    LiveStreamReader,
+    NoDataReader,
+    StreamReader,
+)
 from shoal.fleet.sources.source import BatchSource, EpochBatches, ShardSource
 from shoal.fleet.state import bucket_files
 from shoal.fleet.state.functions import FunctionState
 from shoal.fleet.state.plain_values import make_stateful
+from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import write_weights
 from shoal.fleet.step.batch_policy import BatchPolicy
 from shoal.fleet.strategies.base import SyncStrategy
@@ -73,6 +80,7 @@ class Fleet:
     A script iterates over :meth:`epochs` and :meth:`batches`, or over :meth:`steps`, and calls
     :meth:`backward` and :meth:`step` for each batch. A *plain loop* calls ``loss.backward()`` and
     ``optimizer.step()`` instead; each of its batches counts as a step, also while it accumulates.
+    A script that draws its own batches iterates over :meth:`updates`.
     A framework that owns its loop uses :meth:`source` and :meth:`begin_step`.
     """
 
@@ -105,6 +113,8 @@ class Fleet:
         self._index_in_epoch = -1
         self._has_read_index = False
         self._counter = BatchCounter()
+        # An adapter turns this off. It joins once its framework has loaded a checkpoint of its own.
+        self._joins_when_read = True
         self._closed = False
         _OPEN_FLEETS.add(self)
         self._overrides = RunOverrides.from_environment()
@@ -118,17 +128,24 @@ class Fleet:
     @property
     def step_count(self) -> int:
         """Committed optimizer steps. A plain loop has one for each batch, also while it accumulates."""
-        return self._progress.step
+        return self._run_progress.step
 
     @property
     def samples_seen(self) -> int:
         """Committed training samples, over all workers."""
-        return self._progress.cursor
+        return self._run_progress.cursor
 
     @property
     def epoch(self) -> int:
         """The epoch of the next step, counted from 0. It advances with an epoch's last step."""
-        return self._progress.epoch
+        return self._run_progress.epoch
+
+    @property
+    def _run_progress(self) -> TrainingProgress:
+        """The first use joins the fleet. A replacement would otherwise start its own loop from 0."""
+        if self._joins_when_read and self._session.membership is None and not self._closed:
+            self._strategy.begin("open")
+        return self._progress
 
     @property
     def workers(self) -> int:
@@ -257,6 +274,7 @@ class Fleet:
             )
         self._earlier_error = getattr(sys, "last_value", None)
         self._plain.warns_about_step_limit = self._overrides.max_steps is None
+        self._plain.set_counts_updates(False)
         session = self._session
         if self._overrides.schedule and session.last_step is not None and session.wants_stop:
             _log.warning(
@@ -439,11 +457,80 @@ class Fleet:
         source.require_whole_steps()
         return self._steps(source, _find_call())
 
-    def _steps(self, source: BatchSource, call: tuple[CodeType, int]) -> Iterator[Any]:
+    def _steps(self, source: BatchSource, call: tuple[CodeType, int]) -> Generator[Any]:
         self._counter.begin_batches(spans_epochs=True)
         with closing(self._epochs(math.inf, has_body=False)) as epochs:
             for _ in epochs:
                 yield from self._batches(source, call, spans_epochs=True)
+
+    def updates(self, total: int, *, local_batch: int = 1) -> Iterator[int]:
+        """Replace ``range(total)`` in a loop that draws its own batches. Yield each update's number.
+
+        The body keeps its ``loss.backward()`` calls, of which there may be any number, and its
+        ``optimizer.step()``. It is one step of the run: it is committed or retried as a whole. A joining or
+        resumed worker starts at the run's number, and a retry may yield a number again. The loop ends as
+        :meth:`steps` does.
+
+        shoal does not read or split the data. Register the position in it with ``per_rank=True``. See [Loops
+        that count steps](loops.md#loops-that-count-steps).
+
+        Args:
+            total: updates of the whole run, including those before a resume.
+            local_batch: the samples that one worker trains per update. Only :attr:`samples_seen`, reports,
+                schedules and scaling rules use it.
+
+        Raises:
+            UsageError: the fleet has a sync rule, groups, virtual workers, ``precision="fp16"``, or a batch
+                policy other than ``"proportional"``.
+        """
+        self._prepare_loop()
+        self._check_own_batches()
+        total = check_count("total", total)
+        self._session.set_limits(steps=self._overrides.max_steps or total)
+        source = BatchSource(
+            NoDataReader(self._progress),
+            self._policy,
+            self._data_check,
+            can_resize=True,
+            local_batch=local_batch,
+            micro_batch=None,
+            limit_steps=None,
+        )
+        self._plain.begin_updates()
+        return self._updates(source, _find_call())
+
+    def _check_own_batches(self) -> None:
+        """Refuse the settings under which shoal would have to deal out the batches."""
+        if self._rounds is not None:
+            setting = "a sync rule or --groups"
+        elif isinstance(self._world, VirtualWorld):
+            setting = "virtual workers"
+        elif self._policy.name != "proportional":
+            setting = f"the {self._policy.name} batch policy"
+        else:
+            return
+        raise UsageError(
+            f"fleet.updates() does not work with {setting}, because the script draws its own batches. "
+            "Remove that setting, or pass the data to fleet.steps() and call fleet.backward()."
+        )
+
+    def _updates(self, source: BatchSource, call: tuple[CodeType, int]) -> Iterator[int]:
+        progress = self._progress
+        has_warned = False
+        with closing(self._steps(source, call)) as steps:
+            for _ in steps:
+                global_batch = source.batching.local_batch * self.workers
+                if progress.cursor != progress.step * global_batch and not has_warned:
+                    has_warned = True
+                    _log.warning(
+                        "The global batch has changed with the number of workers, now %d, or with "
+                        "local_batch. fleet.updates() does not split the script's data again, so a loader "
+                        "that was built for another number of ranks skips or repeats samples. To wait "
+                        "for a replacement instead, fix the size, as in --workers 4:4.",
+                        self.workers,
+                    )
+                self._loop.generators.start_step()
+                yield progress.step
 
     def backward(
         self, loss: Tensor, *, weight: float | Tensor | None = None, reduction: str = "mean"

@@ -13,6 +13,10 @@ If a worker dies, its keeper has the record of its last step boundary, and what 
 the run has committed a step or ended an epoch since, that causes a warning. See
 :mod:`shoal.distributed.rank_store`.
 
+In ``fleet.updates``, such state is the position in the data, which must advance with every commit. Peers commit
+without a vote, so a worker also publishes before it sends its gradients, under the stamp that the commit would
+have. That record counts only if the run has made that step.
+
 A framework's state and carried variables do not say which of their values belong to a rank. Such a part is
 shared, and also published here. Records from the same place in the run are compared, and a key in which any
 two ranks have differed belongs to the rank from then on.
@@ -57,6 +61,7 @@ _CHECKPOINT_PATIENCE_SECONDS = 30.0
 class Place(enum.IntEnum):
     """Where a worker is between two commits, in the order of the script."""
 
+    BEFORE_COMMIT = -1
     IN_STEP = 0
     STEP_END = 1
     BATCHES_END = BATCHES_END
@@ -158,6 +163,7 @@ class RankState:
 
     Attributes:
         held_rank: the rank whose state the parts hold.
+        publishes_before_commits: whether :meth:`publish_before_commit` does anything.
         is_at_boundary: while the parts are saved, whether that is at a step's end or an epoch's start.
     """
 
@@ -176,6 +182,9 @@ class RankState:
         self._own_parts: list[Part] = []
         self.held_rank: int | None = None
         self.is_at_boundary = False
+        self.publishes_before_commits = False
+        # This worker's record for a step that it has not committed.
+        self._uncommitted: RankRecord | None = None
         self._wants_comparison = False
         # Those of this rank's states that have no part here yet.
         self._unclaimed: dict[str, Any] = {}
@@ -221,6 +230,8 @@ class RankState:
     def publish(self, place: Place, kind: str = "") -> None:
         """Send this rank's state to its keeper, unless the code that has run will be undone."""
         stamp = self._stamp(place)
+        if self._uncommitted is not None and self._uncommitted.stamp.step <= stamp.step:
+            self._uncommitted = None
         can_publish = self._replica.is_training and not self._rollback.is_pending
         if can_publish and self._membership is not None and (self._own_parts or self._unclaimed):
             self._take_rank()
@@ -231,6 +242,16 @@ class RankState:
         if self._wants_comparison and place is Place.STEP_END:
             self._wants_comparison = False
             self._collect(stamp, _CHECKPOINT_PATIENCE_SECONDS)
+
+    def publish_before_commit(self) -> None:
+        """Send the state that this rank continues from if the peers commit the open step without it."""
+        if not (self.publishes_before_commits and self._own_parts) or self.held_rank is None:
+            return
+        stamp = Stamp(self._progress.commits + 1, self._progress.step + 1, Place.BEFORE_COMMIT)
+        compared = save_parts(p for p in self._own_parts if p.ownership is not Ownership.RANK)
+        if all(state is not None for state in compared.values()):
+            self._uncommitted = replace(self._make_record(stamp, "", compared), comparable_as="")
+            self._store.publish(self._uncommitted)
 
     def _publish_record(self, stamp: Stamp, kind: str) -> None:
         self.is_at_boundary = stamp.place == Place.STEP_END or kind == "train"
@@ -310,6 +331,9 @@ class RankState:
             self._table.update(records)
         if is_loaded:
             self._restore_own_values()
+        if self._uncommitted is not None and self._uncommitted.stamp.step == stamp.step:
+            self._uncommitted = None
+            self.held_rank = None  # The peers have committed the step, so load its record.
         if not self._rollback.is_pending:  # Otherwise that would bring back the old rank's state.
             self._take_rank()
 
@@ -334,7 +358,8 @@ class RankState:
             self._warn_about_custom_world()
         records = self._store.collect(stamp if self._is_in_lockstep else None, patience_seconds)
         self._table.compare(records)
-        return records
+        step = self._progress.step
+        return [r for r in records if r.stamp.place != Place.BEFORE_COMMIT or r.stamp.step <= step]
 
     def _warn_about_custom_world(self) -> None:
         membership = self._membership
@@ -421,6 +446,8 @@ class RankState:
         progress = self._progress
         if record.stamp.step < progress.step and self._is_in_lockstep:
             age = f"is from step {record.stamp.step}, and the run is at step {progress.step}"
+        elif record.stamp.place == Place.BEFORE_COMMIT:
+            age = f"is from before the end of update {record.stamp.step - 1}'s loop body"
         elif record.completed_epochs < progress.completed_epochs:
             age = f"is from before the end of epoch {record.completed_epochs}'s loop body"
         else:

@@ -318,6 +318,7 @@ class TrainerRun:
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
         with self._closing_on_error():
             self.fleet._session.repeats_epoch_end = repeats_epoch_end
+            self.fleet._joins_when_read = False
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             if self.updates is not None:
                 self.updates.attach(self.fleet._session)

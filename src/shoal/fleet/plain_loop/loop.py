@@ -16,6 +16,8 @@ pass sends the sum. A step that had only local passes is deferred (:mod:`shoal.f
 accumulation is committed or undone at once. Whatever needs a commit sooner, such as the end of an epoch, an
 evaluation or a stop, averages the local gradients first.
 
+In ``fleet.updates``, the batch is the whole loop body, with any number of local passes before the averaged one.
+
 That covers one averaged backward pass per batch. With a second one, a closure, or a step of several of the
 loader's batches, the loop becomes *manual* for the rest of the run. Every step then starts with a copy of the
 state, each backward pass that is not local ends with a collective that averages ``p.grad``, and the commit
@@ -111,6 +113,7 @@ class PlainLoop:
         self.is_ruled_out = False
         self.is_manual = False
         self.is_count_lost = False
+        self._counts_updates = False
         self.warns_about_step_limit = False
         self.counts = _Counts()
         self._no_sync = NoSyncFlags(self._executor.model)
@@ -148,6 +151,29 @@ class PlainLoop:
         self._session.replica.register(PLAIN_LOOP, self, is_copied_each_step=False)
         for optimizer in split(self._executor.optimizer):
             self._undo.append(PLAIN_STEP.set(optimizer, "step", self._wrap_step(optimizer)))
+
+    def begin_updates(self) -> None:
+        """Prepare for ``fleet.updates``, whose loop is plain from its start."""
+        if self.is_ruled_out:
+            raise UsageError(
+                "fleet.updates() needs loss.backward() and optimizer.step(), but this run trains with "
+                "fleet.backward(). Use fleet.steps() for this loop too."
+            )
+        if self._executor.loss_scale is not None:
+            raise UsageError(
+                'fleet.updates() does not work with precision="fp16". Keep the script\'s own autocast '
+                "and GradScaler."
+            )
+        self._peers.enable()  # A second averaged pass is a collective in the step.
+        self._activate()
+        self.set_counts_updates(True)
+        self.warns_about_step_limit = False
+
+    def set_counts_updates(self, counts_updates: bool) -> None:
+        """Say whether the loop that begins now is ``fleet.updates``."""
+        self._counts_updates = counts_updates
+        self._loop.generators.seeds_whole_steps = counts_updates
+        self._session.rank_state.publishes_before_commits = counts_updates
 
     def _become_manual(self, reason: str) -> None:
         """Switch in the middle of a batch. The reducer keeps its buckets until the step has ended."""
@@ -215,6 +241,11 @@ class PlainLoop:
 
     def rule_out(self, call: str) -> None:
         """Note that the script calls ``fleet.backward`` or ``fleet.step``."""
+        if self._counts_updates:
+            raise UsageError(
+                f"fleet.{call}() does not work in fleet.updates(). Keep the script's own "
+                "loss.backward() and optimizer.step()."
+            )
         if self.is_active:
             raise UsageError(
                 f"fleet.{call}() was called in a run that trains with loss.backward(). Use either "
@@ -267,7 +298,9 @@ class PlainLoop:
         can_communicate = not (session.in_collective or session.pending_error)
         if self.is_manual and session.stop_requested:
             self.end_step()
-        elif can_communicate and self._has_local_backward and not self.is_manual:
+        elif self.is_manual or self._counts_updates:  # The step may lack some of its passes.
+            return
+        elif can_communicate and self._has_local_backward:
             self.end_batch(is_last=True)
 
     def end_batch(self, *, is_last: bool = False) -> None:
@@ -281,7 +314,8 @@ class PlainLoop:
             return
         if self._has_local_gradients:
             ends_early = is_last or self._session.stop_requested
-            if self._has_local_backward and not ends_early and self._loop.defer_step():
+            may_defer = self._has_local_backward and not (ends_early or self._counts_updates)
+            if may_defer and self._loop.defer_step():
                 return
             self._average_local_gradients(step, ends_early=ends_early)
             if (step := self._open_step) is None:
@@ -320,6 +354,10 @@ class PlainLoop:
         step = self._session.progress.step
         _log.warning("Step %d failed late, so the code %s runs twice for its batch.", step, place)
 
+    def _publish_before_commit(self) -> None:
+        if self._open_step is not None and not self._will_be_undone:
+            self._session.rank_state.publish_before_commit()
+
     def _pass_batch(self, step: TrainingStep, loss: Tensor | None) -> None:
         """Count a batch and report its loss, without any gradient."""
         self._executor.reducer.set_aside()
@@ -332,6 +370,7 @@ class PlainLoop:
         executor = self._executor
         if self._has_local_gradients and self._is_last_batch:
             self._average_manually()
+        self._publish_before_commit()
         if (step := self._open_step) is not None and step.state is StepState.ACCUMULATING:
             self._pass_batch(step, loss)
         if step is not None and step.state is StepState.REDUCED:
@@ -471,9 +510,11 @@ class PlainLoop:
         if self.counts.ignores_no_sync or not self._no_sync.are_set:
             return False
         if self.is_manual:
-            return not self._is_last_batch
+            return self._counts_updates or not self._is_last_batch
         if not self._executor.can_accumulate_locally:
             return False
+        if self._counts_updates:
+            return True
         return self._executor.rates.clock is None and self._loop.strategy.can_defer_step
 
     def _add_loss(self, loss: Tensor) -> Tensor:
@@ -546,6 +587,7 @@ class PlainLoop:
         executor.retains_graph = retains_graph
         may_retry = may_retry and can_retry_in_place(self._loop, step)
         executor.reducer.own_gradients = {} if may_retry else None
+        self._publish_before_commit()
         try:
             step.backward(loss)
             self._end_backward(step, loss)
@@ -684,6 +726,7 @@ class PlainLoop:
                     "and accumulate with local_batch=",
                 )
             executor.plan_update(update, counts.steps_without_update, counts.pending_samples)
+        self._publish_before_commit()
         if not step.commit():
             return False
         counts.steps_without_update += len(executor.deferred)

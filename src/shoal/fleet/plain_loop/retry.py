@@ -57,5 +57,6 @@ def retry_in_place(loop: TrainingLoop, failed: TrainingStep, loss: Tensor) -> Tr
     session.replica.load_changed_parts(parts)
     executor.rates.restore(rates)
     executor.repeat_contribution(contribution)
+    session.rank_state.publish_before_commit()
     step.backward(loss.detach().requires_grad_())
     return step

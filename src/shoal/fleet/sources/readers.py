@@ -506,6 +506,22 @@ class LiveStreamReader(EpochReader):
         self._stream.close()
 
 
+class NoDataReader(EpochReader):
+    """One endless epoch whose batches are None, for a script that reads its own data."""
+
+    def __init__(self, progress: TrainingProgress) -> None:
+        super().__init__(parse_loader([None]), progress)
+
+    def available(self, stop: int) -> int:
+        return stop
+
+    def _read(self, start: int, stop: int, upcoming: Upcoming) -> None:
+        return None
+
+    def close(self) -> None:
+        """There is nothing to release."""
+
+
 class EvaluationReader:
     """Reads evaluation data in this process. A stream is first loaded into memory.
 

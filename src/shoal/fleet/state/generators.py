@@ -5,6 +5,8 @@ dropout does not depend on the number of workers. Everywhere else they depend on
 and on a *key* for each generator, which is read from the state that the script gave it. So generators
 that the script seeded equally are equal on all workers, and others differ, as under DDP. No state is
 carried from one place to the next, so joiners, idle workers and resumed runs need none.
+
+A step of ``fleet.updates`` has no position in any data, so it is seeded once, from its number and the keys.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from shoal.data.randomness import GlobalRandomState, sample_seed
 from shoal.fleet.state.progress import TrainingProgress
 
 # Streams of `sample_seed`, above those that data sets use.
-_MICRO_BATCH, _BATCHES_END, _UPDATE, _EPOCH_START, _LOOP_END = range(2**32, 2**32 + 5)
+_MICRO_BATCH, _BATCHES_END, _UPDATE, _EPOCH_START, _LOOP_END, _STEP = range(2**32, 2**32 + 6)
 
 
 class GeneratorKeys(NamedTuple):
@@ -35,9 +37,14 @@ _NO_KEYS = GeneratorKeys()
 
 
 class GlobalGenerators:
-    """The generators of torch, its accelerator ``device``, NumPy and ``random``."""
+    """The generators of torch, its accelerator ``device``, NumPy and ``random``.
+
+    Attributes:
+        seeds_whole_steps: whether :meth:`start_step` takes the place of the seeds within a step.
+    """
 
     def __init__(self, progress: TrainingProgress, device: torch.device) -> None:
+        self.seeds_whole_steps = False
         self._progress = progress
         self._accelerator = None if device.type == "cpu" else torch.get_device_module(device)
         self._loop_keys: GeneratorKeys | None = None
@@ -70,12 +77,17 @@ class GlobalGenerators:
             self.start_epoch(epoch)
             self.start_batches(epoch)
 
+    def start_step(self) -> None:
+        self._seed(self._epoch_keys, 0, self._progress.step, _STEP)
+
     def start_micro_batch(self, position: int) -> None:
-        self._seed(_NO_KEYS, self._progress.epoch, position, _MICRO_BATCH)
+        if not self.seeds_whole_steps:
+            self._seed(_NO_KEYS, self._progress.epoch, position, _MICRO_BATCH)
 
     def start_update(self) -> None:
         """Seed for the optimizer and the rest of the loop body, after a step's last backward pass."""
-        self._seed(self._epoch_keys, 0, self._progress.step, _UPDATE)
+        if not self.seeds_whole_steps:
+            self._seed(self._epoch_keys, 0, self._progress.step, _UPDATE)
 
     def end_batches(self) -> None:
         self._seed(self._epoch_keys, self._progress.epoch, 0, _BATCHES_END)
