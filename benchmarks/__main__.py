@@ -14,6 +14,7 @@ from benchmarks import (
     elastic,
     goodput,
     order,
+    plain_loop,
     probe,
     recipes,
     slow_link,
@@ -33,6 +34,7 @@ def main() -> None:
         "elastic": elastic,
         "goodput": goodput,
         "slow-link": slow_link,
+        "plain-loop": plain_loop,
         "ledger": storage,
         "study": study,
         "sync": sync,
@@ -41,18 +43,20 @@ def main() -> None:
         "advice": advice,
         "variables": variables,
     }
+    paired_suites = ("goodput", "slow-link", "plain-loop")
+    with_pairs = ", ".join(paired_suites)
     parser.add_argument("name", choices=sorted([*known, "order"]))
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())
     parser.add_argument("--rows", help=f"groups of rows, separated by commas. {listed}")
     parser.add_argument("--quick", action="store_true", help="fewer repeats")
-    parser.add_argument("--pairs", type=int, help="runs of each system in goodput and slow-link")
+    parser.add_argument("--pairs", type=int, help=f"runs of each system in {with_pairs}")
     parser.add_argument("--out", type=Path, help="for advice: keep results here, and resume")
     parser.add_argument("--data", type=Path, help="for advice: the directory of CIFAR-10")
     parser.add_argument("--json", action="store_true", help="print one JSON document to stdout")
     arguments = parser.parse_args()
     options = {} if arguments.pairs is None else {"pairs": arguments.pairs}
-    if options and (arguments.pairs < 1 or arguments.name not in ("goodput", "slow-link")):
-        parser.error("--pairs must be at least 1, and applies only to goodput and slow-link.")
+    if options and (arguments.pairs < 1 or arguments.name not in paired_suites):
+        parser.error(f"--pairs must be at least 1, and applies only to {with_pairs}.")
     if arguments.name == "advice":
         options = {"out": arguments.out, "data": arguments.data}
     elif arguments.out or arguments.data:

@@ -1,0 +1,107 @@
+"""One DDP script under torchrun, and under ``shoal run`` as a plain loop, at 3 M parameters.
+
+The sides alternate as separate runs, since shoal replaces the process group and ``Tensor.backward``.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from benchmarks.launch import running, scratch_directory
+from benchmarks.pairing import Row, alternate, paired
+from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE, TX_BYTES, linked_hosts
+
+GROUPS = ("step", "accumulation")
+ACCUMULATION = 8
+BITS_PER_SECOND = 1_000_000_000
+PORT = 7000
+TIMEOUT_SECONDS = 300
+WORKER = str(Path(__file__).with_name("worker.py"))
+
+Result = dict[str, float]
+
+
+def run(groups: Sequence[str], *, quick: bool, pairs: int | None = None) -> list[dict[str, object]]:
+    pairs = pairs or (1 if quick else 3)
+    rows: list[Row] = []
+    if "step" in groups:
+        results = _run_pairs(_run_on_loopback, pairs, updates=20 if quick else 150)
+        note = "2 workers at a fixed size, on loopback"
+        rows.append(_compare("plain_step_3m", "seconds per step", results, "seconds", note))
+    if "accumulation" in groups:
+        results = _run_pairs(_run_on_two_hosts, pairs, updates=3 if quick else 15)
+        note = f"{ACCUMULATION} batches per update, with no_sync, two namespaces at 1 Gbit/s"
+        rows.append(_compare("accumulation_3m", "seconds per update", results, "seconds", note))
+        unit = "bytes per update and host"
+        rows.append(_compare("accumulation_3m_bytes", unit, results, "sent_bytes", note))
+    return [row.as_dict() for row in rows]
+
+
+def _run_pairs(
+    run_side: Callable[[str, Path, int], None], pairs: int, *, updates: int
+) -> dict[str, list[Result]]:
+    def measure(side: str, _: int) -> Result:
+        with scratch_directory() as out:
+            run_side(side, out, updates)
+            ranks = [json.loads((out / f"result-{rank}.json").read_text()) for rank in range(2)]
+        return {key: sum(rank[key] for rank in ranks) / 2 for key in ranks[0]}
+
+    return alternate(["shoal", "ddp"], pairs, measure)
+
+
+def _compare(name: str, unit: str, results: dict[str, list[Result]], key: str, note: str) -> Row:
+    ours, theirs = ([result[key] for result in results[side]] for side in ("shoal", "ddp"))
+    return paired(name, unit, ours, theirs, peer="torch DDP, gloo", note=note)
+
+
+def _run_on_loopback(side: str, out: Path, updates: int) -> None:
+    options = ["--workers=2:2"]
+    if side == "ddp":
+        options = ["--nproc-per-node=2", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
+        options.append("--local-addr=127.0.0.1")
+    script = [WORKER, f"--side={side}", f"--out={out}", f"--updates={updates}"]
+    command = [*_launcher(side, out / "run"), *options, *script]
+    _run_all([command], out, {"GLOO_SOCKET_IFNAME": "lo"})
+
+
+def _run_on_two_hosts(side: str, out: Path, updates: int) -> None:
+    options = ["--nnodes=2", "--nproc-per-node=1", f"--master-addr={ADDRESSES[0]}"]
+    options.append(f"--master-port={PORT}")
+    script = [WORKER, f"--side={side}", f"--out={out}", f"--updates={updates}"]
+    script += [f"--accumulation={ACCUMULATION}", f"--counter={TX_BYTES}"]
+    with linked_hosts(2) as hosts:
+        hosts.limit(BITS_PER_SECOND)
+        commands = [
+            [
+                *prefix,
+                *_launcher(side, out / f"run-{rank}"),
+                *options,
+                f"--node-rank={rank}",
+                *script,
+            ]
+            for rank, prefix in enumerate(hosts.prefixes)
+        ]
+        variables = {"GLOO_SOCKET_IFNAME": INTERFACE, "SHOAL_TOKEN": secrets.token_hex(16)}
+        _run_all(commands, out, variables)
+
+
+def _launcher(side: str, run_dir: Path) -> list[str]:
+    if side == "ddp":
+        return [sys.executable, "-m", "torch.distributed.run"]
+    return [sys.executable, "-m", "shoal", "run", "--no-report", f"--run-dir={run_dir}"]
+
+
+def _run_all(commands: Sequence[Sequence[str]], out: Path, variables: Mapping[str, str]) -> None:
+    variables = {**variables, "GLIBC_TUNABLES": ""}  # Both sides get the same allocator settings.
+    with ExitStack() as stack:
+        processes = [
+            stack.enter_context(running(command, out / f"log-{number}", variables))
+            for number, command in enumerate(commands)
+        ]
+        if any(process.wait(TIMEOUT_SECONDS) for process in processes):
+            raise RuntimeError(f"A launcher failed. See the logs in {out}.")
