@@ -168,3 +168,32 @@ def test_a_checkpoint_during_an_evaluation_does_not_resume_in_eval_mode(tmp_path
         return fleet.step_count
 
     assert [run(2), run(None)] == [2, 4]
+
+
+class InitializedFromData(nn.Linear):
+    """Like an ActNorm, it initializes itself in its first pass unless it has been loaded."""
+
+    def __init__(self):
+        super().__init__(1, 1)
+        nn.init.ones_(self.weight)
+        nn.init.zeros_(self.bias)
+        self.is_initialized = False
+        self.register_load_state_dict_post_hook(lambda own, _: setattr(own, "is_initialized", True))
+
+    def forward(self, x):
+        if not self.is_initialized:
+            nn.init.constant_(self.bias, 3.0)
+            self.is_initialized = True
+        return super().forward(x)
+
+
+def test_starting_with_equal_weights_runs_no_load_hook():
+    def worker(world):
+        model = InitializedFromData()
+        with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.5), world=world) as fleet:
+            for x in fleet.steps(torch.ones(4, 1), local_batch=1, max_steps=1):
+                fleet.backward(model(x).mean())
+                fleet.step()
+        return model.bias.item()
+
+    assert run_workers(2, worker, ThreadScript()) == [2.5, 2.5]

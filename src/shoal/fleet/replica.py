@@ -418,7 +418,8 @@ class Replica:
         missing_groups = self._find_missing_groups(state)
         if from_peer and progress.commits < 0 and not state["progress"]["step"]:
             self._warn_about_copies(state["model"])
-        self._model.load_weights(state, with_nonpersistent=from_peer)
+        is_initial = not state["progress"]["step"]
+        self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
         # A script that resumes in another dtype needs its optimizer's state in that dtype.
         keep_dtypes = all(

@@ -78,8 +78,17 @@ class ModelState:
         for name in sorted(own.keys() | other.keys()) if own != other else ():
             check_unchanged(f"model's {name}", own.get(name, "missing"), other.get(name, "missing"))
 
-    def load_weights(self, state: Mapping[str, Any], *, with_nonpersistent: bool) -> None:
-        weights.load_model_state(self.module, state["model"], state.get("model_metadata"))
+    def load_weights(
+        self, state: Mapping[str, Any], *, with_nonpersistent: bool, is_initial: bool = False
+    ) -> None:
+        """Load the tensors.
+
+        Args:
+            is_initial: whether the run has not trained yet. Equal weights are then not loaded, because a
+                module may take a load for a sign of trained weights and skip its own initialization.
+        """
+        if not (is_initial and states_equal(self.module.state_dict(), state["model"])):
+            weights.load_model_state(self.module, state["model"], state.get("model_metadata"))
         weights.load_masked(self.module, state.get("masked", {}))
         if with_nonpersistent:
             weights.load_nonpersistent(self.module, state["nonpersistent"])
