@@ -148,8 +148,8 @@ def test_register_rejects_invalid_objects() -> None:
     with pytest.raises(shoal.UsageError, match="no state_dict"):
         run.fleet.register("other", object())  # type: ignore[arg-type]
     odd = Meter()
-    odd.values = {"deep": [{"set": {1}}]}
-    with pytest.raises(shoal.UsageError, match=r"deep\.0\.set.* set"):
+    odd.values = {"deep": [{"lock": object()}]}
+    with pytest.raises(shoal.UsageError, match=r"deep\.0\.lock.* object"):
         run.fleet.register("odd", odd)
     assert "odd" not in run.fleet._replica.snapshot()["extra"]  # type: ignore[operator]
     run.fleet.close()

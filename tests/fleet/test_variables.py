@@ -388,6 +388,84 @@ def test_objects_that_a_registered_object_declares_are_not_reported(tmp_path, ca
     assert not warnings_of(caplog)
 
 
+class Mixer:
+    """Its state_dict omits the generator, and holds values other than tensors and numbers."""
+
+    def __init__(self):
+        self.generator = np.random.default_rng(0)
+        self.calls = 0
+        self.mean = None
+        self.window = collections.deque(maxlen=2)
+
+    def update(self):
+        self.calls += 1
+        self.mean = np.full(2, self.calls / 2)
+        self.window.append(self.calls)
+        return self.generator.random()
+
+    def state_dict(self):
+        return {"calls": self.calls, "mean": self.mean, "window": self.window}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+def train_mixer(steps, **options):
+    model, _, fleet = start(**options)
+    mixer = fleet.register("mixer", Mixer())
+    run_steps(fleet, model, mixer.update, steps)
+    return mixer
+
+
+def test_what_a_registered_objects_state_dict_omits_is_reported(tmp_path, caplog):
+    train_mixer(4, run_dir=tmp_path)
+    assert reported(caplog) == ["mixer.generator"]
+    assert 'fleet.register("mixer.generator", mixer.generator)' in caplog.text
+
+
+@pytest.mark.parametrize("carries", [False, True])
+def test_a_state_dict_may_hold_arrays_and_deques(carries, tmp_path, caplog):
+    options = {"run_dir": tmp_path, "carry_variables": carries}
+    train_mixer(3, **options)
+    resumed, expected = train_mixer(4, resume=True, **options), train_mixer(4)
+    assert resumed.mean.tolist() == [2, 2]
+    assert (resumed.window, resumed.window.maxlen) == (expected.window, 2)
+    if carries:
+        assert "adds to the run's state: mixer." in caplog.text
+        assert resumed.update() == expected.update()
+
+
+@pytest.mark.parametrize("per_rank", [False, True])
+def test_a_counter_in_a_registered_modules_child_is_reported(per_rank, tmp_path, caplog):
+    model, _, fleet = start(run_dir=tmp_path)
+    teacher = fleet.register("teacher", nn.Sequential(Annealed()), per_rank=per_rank)
+    run_steps(fleet, model, lambda: teacher(X))
+    assert reported(caplog) == ["teacher[0].steps"]
+
+
+def test_the_advice_for_objects_in_a_container_works(tmp_path, caplog):
+    def train(steps, lines=(), **options):
+        model, _, fleet = start(**options)
+        helpers = {"stopper": Stopper(), "average": AveragedModel(model)}
+        helpers["masker"] = types.SimpleNamespace(mask=None)
+        for line in lines:
+            exec(line, {"fleet": fleet, "helpers": helpers})
+
+        def update():
+            helpers["stopper"].calls += 1
+            if fleet.step_count == 1:
+                helpers["masker"].mask = model.weight.detach() > 0
+            helpers["average"].update_parameters(model)
+
+        run_steps(fleet, model, update, steps)
+        return helpers["stopper"].calls, helpers["masker"].mask, helpers["average"].state_dict()
+
+    expected = train(4, run_dir=tmp_path / "first")
+    lines = re.findall(r"`(fleet.register.*?)`", caplog.text)
+    train(2, lines, run_dir=tmp_path / "second")
+    torch.testing.assert_close(train(4, lines, run_dir=tmp_path / "second", resume=True), expected)
+
+
 def test_looking_keeps_no_tensor_alive(tmp_path):
     model, _, fleet = start(run_dir=tmp_path, carry_variables=True)
     large = torch.zeros(200, 200)

@@ -1,6 +1,7 @@
 """The drop-in Accelerator gives the results of Accelerate's own."""
 
 import copy
+import json
 from collections import deque
 from pathlib import Path
 
@@ -424,6 +425,33 @@ def test_a_checkpoint_after_the_batches_does_not_repeat_an_update_of_the_teacher
     with pytest.raises(InterruptedError):
         run({"run_dir": "run"}, is_interrupted=True)
     assert_close(run({"run_dir": "run", "resume": True}), run(None))
+
+
+def test_a_variable_that_the_hooks_mention_but_do_not_store_is_reported(caplog):
+    accelerator, model, optimizer, loader, _, _ = prepare({"run_dir": "run"})
+    scale, average, progress = torch.ones(()), torch.zeros(3), {"seen": 0}
+
+    def save(models, weights, directory):
+        torch.save(scale, Path(directory, "scale.pt"))
+        Path(directory, "progress.json").write_text(json.dumps(progress))
+
+    def load(models, directory):
+        scale.copy_(torch.load(Path(directory, "scale.pt")).to(average.device))
+        progress.update(json.loads(Path(directory, "progress.json").read_text()))
+
+    accelerator.register_save_state_pre_hook(save)
+    accelerator.register_load_state_pre_hook(load)
+    for _ in accelerator.epochs(1):
+        for x, y in loader:
+            accelerator.backward(nn.functional.mse_loss(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+            scale.mul_(0.9)
+            average.add_(0.25)
+            progress["seen"] += len(x)
+    accelerator.end_training()
+    (message,) = support.list_warnings(caplog)
+    assert message.startswith("Training changes average, which")
 
 
 def test_a_teacher_is_not_updated_by_a_step_that_is_repeated():

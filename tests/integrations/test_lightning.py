@@ -329,6 +329,8 @@ class Average(L.Callback):
 
     def on_fit_start(self, trainer, module):
         module.calls.append("on_fit_start")
+        if isinstance(trainer.strategy, ShoalStrategy):
+            trainer.strategy.fleet.ignore_state("model.calls")
         self.average = module.weight.clone() if self.loaded is None else self.loaded
 
     def on_train_epoch_end(self, trainer, module):
@@ -377,6 +379,20 @@ def resume_and_join(train, step=7):
     strategy = partial(ShoalStrategy, batch_policy="constant:8")
     script = ThreadScript(kills={0: 3}, joins={2: step + 4})
     return [resumed, *survivors(3, lambda world: train(strategy(world=world)), script)]
+
+
+def test_what_the_save_hooks_omit_is_reported(caplog):
+    class Forgetting(Remembering):
+        def __init__(self):
+            super().__init__()
+            self.center = torch.zeros(2)
+
+        def on_train_epoch_end(self):
+            self.center += 0.25
+
+    fit(ShoalStrategy(run_dir="run"), module=Forgetting, patience=0)
+    (message,) = [text for text in support.list_warnings(caplog) if "Training changes" in text]
+    assert message.startswith("Training changes model.center, which")
 
 
 def test_what_survives_lightnings_resume_survives_a_resume_and_a_join(caplog):

@@ -234,6 +234,32 @@ def test_what_survives_trainers_resume_survives_a_resume_and_a_join():
         assert_close(result, expected)
 
 
+def test_what_a_callback_adds_to_the_trainers_state_survives_a_resume_and_a_join():
+    class CountTokens(TrainerCallback):
+        def __init__(self, stop_step=None):
+            self.stop_step = stop_step
+
+        def on_train_begin(self, args, state, control, **_):
+            state.tokens = 0
+
+        def on_step_end(self, args, state, control, **_):
+            state.tokens += 8
+            control.should_training_stop |= state.global_step == self.stop_step
+
+    def run(fleet, stop_step=None):
+        trainer = build(fleet, data=DATA[:32])
+        trainer.add_callback(CountTokens(stop_step))
+        trainer.train()
+        return trainer.state.tokens
+
+    expected = run(None)
+    assert run({"run_dir": "run"}, stop_step=7) < expected
+    assert run({"run_dir": "run", "resume": True}) == expected
+    script = SCRIPTS["kill and join"]
+    counts = survivors(3, lambda w: run({"world": w, "batch_policy": "constant:8"}), script)
+    assert set(counts) == {expected}
+
+
 def test_the_order_follows_the_seed_of_rank_zero():
     def run(fleet, seed):
         trainer = build(fleet, seed=seed, train_sampling_strategy="random", max_steps=2)

@@ -6,6 +6,7 @@ import logging
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -18,6 +19,7 @@ from shoal.errors import UsageError
 from shoal.fleet.state.attributes import ChangedAttributes
 from shoal.fleet.state.frozen import copy_snapshot, list_frozen
 from shoal.fleet.state.model import ModelState, check_unchanged
+from shoal.fleet.state.packing import pack_values, unpack_values
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
 from shoal.fleet.state.plain_values import InPlaceState
 from shoal.fleet.state.progress import FORMAT, EvaluationState, TrainingProgress
@@ -165,6 +167,12 @@ class Replica:
             options |= {"origin": Origin.PROTOCOL, "is_undone": False}
         ownership = Ownership.RANK if per_rank else Ownership.SHARED
         part = Part.from_object(name, obj, ownership=ownership, **options)
+        if not type(obj).__module__.startswith("shoal."):
+            part = replace(
+                part,
+                save=lambda: pack_values(obj.state_dict()),
+                load=lambda state: obj.load_state_dict(unpack_values(state)),
+            )
         if not part.runs_hooks:
             copy_to_host(part.save(), f"register({name!r})", copy=lambda tensor: tensor)
         self.parts.add(part)

@@ -20,13 +20,12 @@ from shoal.integrations.rank_entries import SaveHooks
 
 require_extra("accelerate", "accelerate")
 
-import inspect
 import json
 import math
 import shutil
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -46,7 +45,7 @@ from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
-from shoal.fleet.state.packing import PackedState, capture_files, extracted
+from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
@@ -802,20 +801,13 @@ class _AcceleratorState:
         return saved
 
     def carried_objects(self) -> list[object]:
-        """Include the script's variables that a load hook uses."""
-        accelerator = self._accelerator
-        carried = [
-            accelerator,
-            *accelerator._prepared.optimizers,
-            *accelerator._prepared.schedulers,
-        ]
-        for hook in accelerator._load_hooks.values():
-            carried.append(getattr(hook, "__self__", hook))
-            if inspect.isfunction(hook):
-                with suppress(ValueError):  # A variable of its closure is not bound yet.
-                    used = inspect.getclosurevars(hook)
-                    carried += [*used.nonlocals.values(), *used.globals.values()]
-        return [*carried, accelerator.project_configuration]
+        accelerator, prepared = self._accelerator, self._prepared
+        configuration = accelerator.project_configuration
+        return [accelerator, *prepared.optimizers, *prepared.schedulers, configuration]
+
+    def read_hook_results(self, save: Callable[[], Any]) -> Any:
+        saved = save()
+        return None if saved is None else read_files(saved["files"])
 
     def state_dict(self) -> dict[str, Any]:
         return {

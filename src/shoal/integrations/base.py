@@ -34,7 +34,7 @@ from shoal.errors import UsageError
 from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.init import init
 from shoal.fleet.state.packing import pack, unpack
-from shoal.fleet.state.parts import Stateful
+from shoal.fleet.state.parts import Origin, Stateful, save_parts
 from shoal.fleet.step.batch_policy import Constant, batch_policy
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
@@ -181,7 +181,11 @@ class FrameworkState(Stateful, Framework, Protocol):
         ...
 
     def carried_objects(self) -> Iterable[object]:
-        """Return the script's objects that this state covers."""
+        """Return the script's objects whose ``state_dict`` this state holds."""
+        ...
+
+    def read_hook_results(self, save: Callable[[], Any]) -> Any:
+        """Return the values that the script's own hooks store. ``save`` gives :meth:`save_checkpoint`."""
         ...
 
 
@@ -514,11 +518,16 @@ class TrainerRun:
     @contextmanager
     def running_hooks(self, *, replay: bool) -> Iterator[None]:
         """Run start hooks. With ``replay`` the run is past them, so their effect on it is undone."""
+        replica = self.fleet._session.replica
         saved = copy.deepcopy(self.state_dict()) if replay else None
+        # The others are this state, the schedulers, and a step's gradients.
+        parts = [p for p in replica.parts.list_shared(Origin.SCRIPT) if p.is_copied_each_step]
+        registered = copy_to_host(save_parts(parts)) if replay else {}
         with self.fleet.long_operation(), self.workers.sharing(not replay and self.workers.shares):
             yield
         if saved is not None:
             self.load_state_dict(saved)
+            replica.load_changed_parts(registered)
 
     @property
     def _is_per_worker(self) -> bool:
@@ -645,6 +654,15 @@ class TrainerRun:
 
     def carried_objects(self) -> Iterable[object]:
         return self._trainer.carried_objects()
+
+    def read_hook_results(self) -> Any:
+        # The framework would not have called the hooks yet. A checkpoint reports their error.
+        with suppress(Exception), self.isolating():
+            return self._trainer.read_hook_results(self.run_save_hooks)
+        return None
+
+    def isolating(self) -> AbstractContextManager[None]:
+        return self.workers.isolating()
 
 
 def check_unwrapped(model: nn.Module) -> None:

@@ -56,7 +56,7 @@ from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect
 from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
-from shoal.integrations.transformers_state import TransformersState
+from shoal.integrations.transformers_state import AddedAttributes, TransformersState
 from shoal.integrations.workers import SharedPass
 
 __all__ = ["ShoalTrainer", "elastic"]
@@ -275,6 +275,8 @@ class ShoalTrainer(Trainer):
         )
         if getattr(args, "sync_ref_model", False) and vars(self).get("ref_model") is not None:
             run.fleet.register("trainer.ref_model", vars(self)["ref_model"])
+        added = AddedAttributes(self)
+        run.fleet.register("trainer.state", save=added.save, load=added.load)
         if self.state.global_step:
             self._start_from_state()
         devices = [] if args.device.type == "cpu" else [args.device]

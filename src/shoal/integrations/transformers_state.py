@@ -3,21 +3,33 @@
 from __future__ import annotations
 
 import copy
+import logging
 import os
+from collections import deque
+from collections.abc import Callable
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from torch import Tensor
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
-from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
+from transformers.trainer import (
+    OPTIMIZER_NAME,
+    SCHEDULER_NAME,
+    TRAINER_STATE_NAME,
+    TRAINING_ARGS_NAME,
+)
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from shoal._support.bucket import URL_VARIABLE
-from shoal.fleet.state.packing import capture_files, extracted
+from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import keeping_weights, overriding
 from shoal.integrations.rank_entries import SaveHooks
+
+_log = logging.getLogger(__name__)
 
 # The fields of TrainerState that follow from this worker's rank and arguments.
 _OWN_FIELDS = (
@@ -38,8 +50,42 @@ _TOTALS = (
     "_best_checkpoint_metric",
     "_total_train_tokens",  # TRL's
 )
+_TRAINER_FILES = (TRAINER_STATE_NAME, TRAINING_ARGS_NAME)
 # These packages load only the model and the optimizer, which the fleet carries.
 _KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.")
+
+
+class AddedAttributes:
+    """The attributes that callbacks add to ``trainer.state``, such as a count of tokens."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._reported: set[str] = set()
+
+    def save(self) -> dict[str, Any]:
+        state = self._trainer.state
+        declared = {field.name for field in fields(state)}
+        added = {name: value for name, value in vars(state).items() if name not in declared}
+        plain = {name: value for name, value in added.items() if _is_plain(value)}
+        for name in sorted(added.keys() - plain.keys() - self._reported):
+            self._reported.add(name)
+            _log.warning(
+                "trainer.state.%s is a %s, which a joining or resumed worker would not get. If training "
+                "changes it, keep its values in an ExportableState callback.",
+                name,
+                type(added[name]).__name__,
+            )
+        return plain
+
+    def load(self, added: dict[str, Any]) -> None:
+        vars(self._trainer.state).update(added)
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether a copy can take a value's place. That of a module or a logger cannot."""
+    if isinstance(value, dict | list | tuple | deque | set):
+        return all(map(_is_plain, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, int | float | str | Tensor | np.ndarray | np.generic | None)
 
 
 class _CallbackAttributes:
@@ -169,5 +215,15 @@ class TransformersState:
         return saved
 
     def carried_objects(self) -> list[object]:
-        trainers = [self._trainer] if self._list_load_methods() else []
-        return [*trainers, *self._callbacks().values()]
+        callbacks = self._callbacks().values()
+        return [
+            each for each in callbacks if type(each).state.__module__.startswith(_KNOWN_PACKAGES)
+        ]
+
+    def read_hook_results(self, save: Callable[[], Any]) -> Any:
+        results = {key: callback.state() for key, callback in self._callbacks().items()}
+        if (saved := save()) is not None:
+            files = saved["files"].items()
+            # A counter of the script's may be equal to one of the Trainer's by chance.
+            results |= read_files({k: v for k, v in files if Path(k).name not in _TRAINER_FILES})
+        return results

@@ -89,12 +89,14 @@ class ChangedAttributes:
             }
 
     def carries(self, owner: object, key: str) -> bool:
-        """Whether :meth:`state_dict` holds this attribute of a module when it changes."""
+        """Whether :meth:`state_dict` holds this attribute of an object when it changes."""
+        names = [name for name, each in self._owners.items() if each is owner]
+        if not names:  # such as a part of one rank, or a submodule of a registered module
+            return False
         is_counted = _is_number(vars(owner).get(key)) and not self._has_replaced_tensor(owner)
         return any(
             key in self._initial_draws[name] or (is_counted and key in self._initial[name])
-            for name, each in self._owners.items()
-            if each is owner
+            for name in names
         )
 
     def _has_replaced_tensor(self, owner: object) -> bool:

@@ -8,21 +8,27 @@ from __future__ import annotations
 
 import copy
 import io
+import json
+import operator
 import pickle
-from collections import OrderedDict
+import zipfile
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
+import safetensors.torch
 import torch
 from torch import Tensor
 
 _TAG = "shoal.packed"
 _MAX_PICKLED_BYTES = 2**16
 _TENSOR_DTYPES = [np.dtype(code) for code in ("?", "u1", "i1", "i2", "i4", "i8", "f2", "f4", "f8")]
+_VALUE_TAG = "shoal.value"
+_PLAIN = frozenset({type(None), bool, int, float, str, bytes, Tensor})
 
 
 def pack(
@@ -105,6 +111,39 @@ def unpack(
             return parts
 
 
+def pack_values(state: Any) -> Any:
+    """Pack the arrays, deques and sets in the result of a ``state_dict``.
+
+    Other objects stay as they are, and cannot be stored. One may be a reference to the model or the
+    optimizer, which loading would replace with a copy.
+    """
+    if type(state) in (np.ndarray, deque, set, frozenset):
+        return {_VALUE_TAG: pack(state)}
+    return _map_items(state, pack_values)
+
+
+def unpack_values(state: Any) -> Any:
+    """Invert :func:`pack_values`."""
+    if type(state) is dict and _VALUE_TAG in state:
+        return unpack(state[_VALUE_TAG])
+    return _map_items(state, unpack_values)
+
+
+def _map_items(container: Any, convert: Callable[[Any], Any]) -> Any:
+    """Convert the items of a dict, list or tuple. Return the same object if none of them changes."""
+    if not isinstance(container, dict | list | tuple):
+        return container
+    old = container.values() if isinstance(container, dict) else container
+    if _PLAIN.issuperset(map(type, old)):
+        return container
+    new = list(map(convert, old))
+    if all(map(operator.is_, old, new)):
+        return container
+    if isinstance(container, dict):
+        return dict(zip(container, new, strict=True))
+    return tuple(new) if isinstance(container, tuple) else new
+
+
 class PackedState:
     """Lets a fleet register an object whose state holds more than tensors and plain values."""
 
@@ -140,6 +179,32 @@ def extracted(files: Mapping[str, Tensor]) -> Iterator[str]:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(data.numpy().data)
         yield directory
+
+
+def read_files(files: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the values in the result of :func:`capture_files`, leaving out files in unknown formats."""
+    values: dict[str, Any] = {}
+    for name, data in files.items():
+        for read in _READERS:
+            with suppress(Exception):  # Each reader has errors of its own for another format.
+                values[name] = read(data.numpy().tobytes())
+                break
+    return values
+
+
+def _read_numpy(data: bytes) -> Any:
+    value = np.load(io.BytesIO(data))
+    return value if isinstance(value, np.ndarray) else dict(value)
+
+
+def _read_torch(data: bytes) -> Any:
+    if not zipfile.is_zipfile(io.BytesIO(data)):
+        return pickle.loads(data)
+    # The script's own hook has just written the file, and its load hook would unpickle it too.
+    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
+
+
+_READERS = (json.loads, safetensors.torch.load, _read_torch, _read_numpy)
 
 
 def _to_tensor(data: bytes) -> Tensor:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -63,6 +64,8 @@ class Part:
         is_copied_each_step: whether that includes what a failed step did before its backward pass.
         runs_hooks: whether ``save`` runs a framework's checkpoint hooks, and is called only when it must be.
         list_objects: returns the script's objects that it covers.
+        read_hook_results: runs the script's save hooks and returns the values that they store.
+        isolating: encloses a call of such an object's ``state_dict`` that only this worker makes.
         on_unequal: replaces the replica check's warning. It gets the entry that differs.
         source: the registered object, if there is one.
         inspect: returns what ``shoal check`` compares, if ``save`` does more than read the state.
@@ -78,6 +81,8 @@ class Part:
     is_copied_each_step: bool = True
     runs_hooks: bool = False
     list_objects: Callable[[], Iterable[object]] = tuple
+    read_hook_results: Callable[[], Any] | None = None
+    isolating: Callable[[], AbstractContextManager[object]] = nullcontext
     on_unequal: Callable[[str], None] | None = None
     source: object = None
     inspect: Callable[[], Any] | None = None
@@ -94,6 +99,9 @@ class Part:
             "list_objects": lambda: [obj, *list_carried()],
             "source": obj,
         }
+        if runs_hooks:
+            defaults["read_hook_results"] = _read_option(obj, "read_hook_results", None)
+            defaults["isolating"] = _read_option(obj, "isolating", nullcontext)
         # The methods are looked up at each call, because a script may replace them.
         return cls(
             name,

@@ -93,6 +93,7 @@ class CarriedVariables:
             for record in records
             if not record.scope and record.kind in (Kind.INSTANCE, Kind.DICT, Kind.COLLECTION)
             if len(record.fields) <= 64 and _is_small(record.get())
+            if not self._tracker.is_in_registered(record)
         )
         watched = [*scopes, *itertools.islice(holders, _WATCHED_OBJECTS)]
         self._watched |= dict.fromkeys(watched, baseline)

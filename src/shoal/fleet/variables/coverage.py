@@ -6,6 +6,7 @@ import dataclasses
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -14,6 +15,7 @@ from torch import nn
 
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.attributes import GLOBAL_GENERATORS
+from shoal.fleet.state.parts import Part
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
 from shoal.fleet.variables.search import Change, Record
@@ -21,12 +23,17 @@ from shoal.fleet.variables.search import Change, Record
 _DECLARED_DEPTH = 6
 _MAX_LEAVES = 2**16
 _SCALAR_TENSOR_ELEMENTS = 64
+# Their state_dict is there to be overridden, and says nothing about a subclass's attributes.
+_GENERAL_BASES = ("Module", "Callback", "LightningDataModule")
 
 
 class Coverage:
     """The objects that the model, the optimizer, the schedulers, the data position and the parts cover.
 
     It holds ids, so it is valid only until the script runs again.
+
+    A ``state_dict`` from outside torch and the frameworks may omit something. Its object is not covered as
+    a whole. :meth:`remove_saved` compares its changes with what that method returns.
 
     Args:
         data: the objects whose place in the data shoal keeps.
@@ -37,7 +44,9 @@ class Coverage:
         self._data = list(data)
         self._addresses: set[int] = set()
         self._saved_modules: set[int] = set()
-        self._declared_modules: set[int] = set()
+        # The objects with such a state_dict, by their own ids and those of their fields' values.
+        self._savers: dict[int, Any] = {}
+        self._parts: dict[int, Part] = {}
         self._fields: dict[tuple[Record, Any], bool] = {}
 
     @cached_property
@@ -45,12 +54,17 @@ class Coverage:
         executor = self._session.executor
         ids = set(map(id, [*self._data, *GLOBAL_GENERATORS]))
         self._add_module(executor.model, ids)
-        in_model = set(self._saved_modules)
         if self._session.checkpoints is None:  # A joiner gets them, and only a checkpoint does not.
             ids.update(map(id, executor.model.buffers()))
-        declared = [*executor.rates.list_objects(), *self._session.replica.parts.list_objects()]
-        self._declared_modules = in_model.intersection(map(id, declared))
-        level = declared
+        level = executor.rates.list_objects()
+        for part in self._session.replica.parts:
+            for value in part.list_objects():
+                if _has_custom_state_dict(value):
+                    members = [value, *objects.read_fields(value).values()]
+                    self._savers |= {id(each): value for each in members if not is_scalar(each)}
+                    self._parts[id(value)] = part
+                else:
+                    level.append(value)
         for depth in range(_DECLARED_DEPTH):
             level = [each for value in level for each in self._add(value, ids, not depth)]
         return ids
@@ -113,19 +127,55 @@ class Coverage:
             bases = objects.list_bases(type(record.get()))
             if any("set_epoch" in objects.read_class(base) for base in bases):
                 return True
-        modules = (each for each in record.list_ancestors() if each.kind is Kind.MODULE)
-        if (nearest := next(modules, None)) and id(nearest.get()) in self._declared_modules:
-            return True
         if field is None and record.kind is Kind.RANDOM and record.parent is not None:
             fields = record.parent.fields.items()
             field = next((name for name, first in fields if first is record), None)
             record = record.parent
-        module = record.get()
-        if field is None or id(module) not in self._saved_modules:
+        owner = record.get()
+        if field is None:
             return False
         if field[0] != "attribute":
-            return field[1] not in objects.list_unsaved_buffers(module)
-        return self._session.replica.attributes.carries(module, field[1])
+            is_saved = id(owner) in self._saved_modules
+            return is_saved and field[1] not in objects.list_unsaved_buffers(owner)
+        is_watched = id(owner) in self._saved_modules or self._savers.get(id(owner)) is owner
+        return is_watched and self._session.replica.attributes.carries(owner, field[1])
+
+    def find_saver(self, record: Record) -> Any:
+        """Return the registered object with a custom ``state_dict`` that leads to a record, or None."""
+        assert self._ids
+        ancestors = (id(each.get()) for each in record.list_ancestors())
+        return next((self._savers[each] for each in ancestors if each in self._savers), None)
+
+    def remove_saved(self, changes: list[Change]) -> list[Change]:
+        """Return the changes that no custom ``state_dict`` holds."""
+        groups: dict[int, list[Change]] = defaultdict(list)
+        for change in changes:
+            if (saver := self.find_saver(change.record)) is not None:
+                groups[id(saver)].append(change)
+        saved: set[int] = set()
+        for key, group in groups.items():
+            state: dict[str, Any] = {}
+            # A callback may not be ready to save yet. Its changes are then reported.
+            with suppress(Exception), self._parts[key].isolating():
+                state["state"] = self.find_saver(group[0].record).state_dict()
+            saved.update(map(id, group))
+            saved.difference_update(map(id, SavedLeaves({}).remove_saved(group, state)))
+        return [change for change in changes if id(change) not in saved]
+
+
+def _has_custom_state_dict(value: Any) -> bool:
+    """Whether an object's ``state_dict`` is the script's or a third party's, and extends no known one."""
+    if layout_of(value).kind not in (Kind.INSTANCE, Kind.MODULE):
+        return False
+    bases = objects.list_bases(type(value))
+    names = [objects.name_class(b) for b in bases if "state_dict" in objects.read_class(b)]
+    is_custom = False
+    for module, name in names:
+        if not (module.startswith("torch.") or objects.is_stateless_module(module)):
+            is_custom = True
+        elif name not in _GENERAL_BASES:
+            return False
+    return is_custom
 
 
 class SavedLeaves:

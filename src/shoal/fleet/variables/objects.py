@@ -174,7 +174,7 @@ def _make_layout(owner: type) -> Layout:
     container = next((base for base in containers if issubclass(owner, base)), None)
     only = _STATE_ATTRIBUTES.get(name_class(owner)[0].partition(".")[0])
     names = map(name_class, list_bases(owner))
-    framework = (name for module, name in names if _is_stateless_module(module))
+    framework = (name for module, name in names if is_stateless_module(module))
     skipped = {each for name in framework for each in _FRAMEWORK_ATTRIBUTES.get(name, ())}
     if issubclass(owner, nn.parallel.DistributedDataParallel):
         skipped.update(_NO_SYNC_FLAGS)
@@ -210,7 +210,7 @@ def _classify(owner: type, container: type | None, *, is_iterator: bool) -> Kind
         return kinds.get(container, Kind.COLLECTION)
     if is_iterator and module in ("builtins", "itertools", "torch.utils.data.dataloader"):
         return Kind.ITERATOR
-    is_stateless = _is_stateless_module(module)
+    is_stateless = is_stateless_module(module)
     is_parser = module == "argparse" and name != "Namespace"
     if (
         is_stateless
@@ -222,7 +222,7 @@ def _classify(owner: type, container: type | None, *, is_iterator: bool) -> Kind
     return Kind.INSTANCE
 
 
-def _is_stateless_module(module: str) -> bool:
+def is_stateless_module(module: str) -> bool:
     return any(f"{module}.".startswith(f"{each}.") for each in _STATELESS_MODULES)
 
 

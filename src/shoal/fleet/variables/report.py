@@ -17,6 +17,7 @@ from shoal.fleet.variables.search import Change, Record
 
 _MAX_NAMES = 8
 _MAX_LINES = 4
+_NESTED_CONTAINERS = 3
 
 
 class Likelihood(enum.IntEnum):
@@ -67,8 +68,8 @@ def describe(
             then names the location instead of the object.
     """
     whole = change.whole
-    if is_partly_saved:
-        whole = change.record if change.field is None else None
+    if is_partly_saved or (whole is not None and _holds_objects(whole.get())):
+        whole = _find_smallest_whole(change, is_partly_saved=is_partly_saved)
     name = change.name if whole is None else whole.name
     likelihood = Likelihood.UNLIKELY if is_derived else _rank(change)
     if is_in_epoch and _is_meter(change):
@@ -76,6 +77,17 @@ def describe(
     if is_in_epoch:  # Its object does not exist before the loop.
         return Finding(name, likelihood)
     return Finding(name, likelihood, _write_line(change, name, whole))
+
+
+def _find_smallest_whole(change: Change, *, is_partly_saved: bool) -> Record | None:
+    """Return what to register where the outermost object will not do, or None for a lone field."""
+    if not is_partly_saved:
+        for record in reversed([*change.record.list_ancestors()]):
+            if record.whole is change.whole and layout_of(record.get()).has_state_dict:
+                return record
+        if change.record.kind is Kind.DICT:
+            return change.record
+    return change.record if change.field is None else None
 
 
 def _rank(change: Change) -> Likelihood:
@@ -125,6 +137,7 @@ def _write_line(change: Change, name: str, whole: Record | None) -> str:
         can_register = layout_of(value).has_state_dict or (
             is_plain and not issubclass(type(value), set)
         )
+        can_register &= not _holds_objects(value)
         return f'fleet.register("{label}", {name})' if can_register else ""
     assert change.field is not None
     table, attribute = change.field
@@ -138,10 +151,19 @@ def _write_line(change: Change, name: str, whole: Record | None) -> str:
         load = f"globals().update({name}=value)"
     else:
         load = f'setattr({record.name.removesuffix(".")}, "{attribute}", value)'
-    if layout_of(change.value).kind is Kind.TENSOR:
-        # A state arrives on the CPU, and may be loaded again.
-        load = re.sub(r"value\)$", f'value.to("{change.value.device.type}", copy=True))', load)
     return f'fleet.register("{label}", save=lambda: {name}, load=lambda value: {load})'
+
+
+def _holds_objects(value: Any, depth: int = _NESTED_CONTAINERS) -> bool:
+    """Whether a container has instances or modules in it, which ``register`` cannot store."""
+    layout = layout_of(value)
+    if layout.container is None or layout.has_state_dict or not depth:
+        return False
+    return any(
+        layout_of(item).kind in (Kind.INSTANCE, Kind.MODULE) or _holds_objects(item, depth - 1)
+        for _, item in objects.select_items(value)
+        if not is_scalar(item)
+    )
 
 
 def _has_expression(record: Record) -> bool:

@@ -170,7 +170,7 @@ class ChangeTracker:
         return [
             (baseline, change)
             for baseline in (self.baselines if baselines is None else baselines)
-            for change in baseline.compare(self.is_covered)
+            for change in self._coverage.remove_saved(baseline.compare(self.is_covered))
             if self.is_relevant(change)
         ]
 
@@ -179,6 +179,10 @@ class ChangeTracker:
 
     def is_covered(self, value: Any) -> bool:
         return type(value) is not Scope and self._coverage.holds(value)
+
+    def is_in_registered(self, record: Record) -> bool:
+        """Whether a record belongs to a registered object whose ``state_dict`` may omit it."""
+        return self._coverage.find_saver(record) is not None
 
     def is_relevant(self, change: Change) -> bool:
         if change.field is not None and _is_stateless(change.value):

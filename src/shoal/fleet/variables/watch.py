@@ -7,6 +7,7 @@ goes on. Every worker compares its own, since only one rank may change a variabl
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -33,6 +34,8 @@ _EVERY_STEPS = 1024
 # The first epochs are always followed by a comparison. Later ones are if this many steps have passed.
 _FIRST_EPOCHS = 4
 _MIN_STEPS_BETWEEN = 256
+# A location counts as saved once the save hooks have stored its value this often. Once may be chance.
+_HOOK_MATCHES = 2
 
 
 def _has_extra_state(module: nn.Module) -> bool:
@@ -71,6 +74,7 @@ class ScriptVariables:
             self._carried = CarriedVariables(session, self._tracker, is_strict=is_strict)
         self._saved = SavedLeaves({})
         self._reported: set[str] = set()
+        self._hook_matches: Counter[str] = Counter()
         self._is_zipped = False
         self._steps = 0
         self._epochs = 0
@@ -193,6 +197,7 @@ class ScriptVariables:
         changes = [change for _, change in found]
         if any(change.subject not in self._reported for change in changes):
             changes = self._saved.remove_saved(changes, self._save_undeclared())
+            changes = self._remove_saved_by_hooks(changes)
         unsaved = set(map(id, changes))
         partly_saved = {change.whole for _, change in found if id(change) not in unsaved}
         return [
@@ -200,11 +205,26 @@ class ScriptVariables:
                 change,
                 is_derived=self._is_derived(baseline, change),
                 is_in_epoch=baseline is tracker.epoch_baseline,
-                is_partly_saved=change.whole in partly_saved,
+                is_partly_saved=change.whole in partly_saved
+                or tracker.is_in_registered(change.record),
             )
             for baseline, change in found
             if id(change) in unsaved and change.subject not in self._reported
         ]
+
+    def _remove_saved_by_hooks(self, changes: list[Change]) -> list[Change]:
+        """Return the changes that a framework's save hooks do not store.
+
+        The hooks may be slow, so they run only for a location that is not settled yet.
+        """
+        changes = [each for each in changes if self._hook_matches[each.key] < _HOOK_MATCHES]
+        if self._reported.issuperset(change.subject for change in changes):
+            return changes
+        parts = self._session.replica.parts
+        results = {part.name: part.read_hook_results() for part in parts if part.read_hook_results}
+        unsaved = SavedLeaves({}).remove_saved(changes, results)
+        self._hook_matches.update({each.key for each in changes} - {each.key for each in unsaved})
+        return unsaved
 
     def _is_derived(self, baseline: Baseline, change: Change) -> bool:
         is_alias = change.field is not None and baseline.find(change.value) is not None

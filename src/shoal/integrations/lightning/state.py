@@ -25,6 +25,9 @@ from shoal.integrations.lightning.package import (
 )
 from shoal.integrations.rank_entries import SaveHooks
 
+# A counter of the script's may be equal to these by chance.
+_PROGRESS_ENTRIES = ("epoch", "global_step")
+
 
 class TrainerState:
     """Lightning's checkpoint, and what else has to be equal on all workers, such as the names of files.
@@ -189,17 +192,29 @@ class TrainerState:
         trainer, module = self._trainer, self._trainer.lightning_module
         # The first read of `hparams` adds an attribute, which would later look like a change by training.
         self._list_hyperparameters()
-        hooks = ("state_dict", "on_save_checkpoint")
         carried = [
-            c
-            for c in trainer.callbacks
-            if any(is_overridden(h, c, callbacks.Callback) for h in hooks)
+            callback
+            for callback in trainer.callbacks
+            if is_overridden("state_dict", callback, callbacks.Callback)
+            or _has_framework_save_hook(callback)
         ]
-        if is_overridden("on_save_checkpoint", module):
-            carried.append(module)
         if trainer.datamodule and is_overridden("state_dict", trainer.datamodule):
             carried.append(trainer.datamodule)
         return [*carried, *find_metrics(module).values()]
+
+    def read_hook_results(self, save: Callable[[], Any]) -> Any:
+        if self.classify_hooks() is SaveHooks.NONE:
+            return None
+        checkpoint = unpack(save(), self._trainer.lightning_module.state_dict())
+        results = self.select_hook_results(checkpoint)
+        return {key: value for key, value in results.items() if key not in _PROGRESS_ENTRIES}
+
+
+def _has_framework_save_hook(callback: Any) -> bool:
+    """Whether a callback inherits ``on_save_checkpoint`` from one of Lightning's, such as WeightAveraging."""
+    bases = (base for base in type(callback).__mro__ if base is not callbacks.Callback)
+    own = (base for base in bases if base.__module__.startswith(f"{PACKAGE}."))
+    return any("on_save_checkpoint" in vars(base) for base in own)
 
 
 def _ignoring_missing(hook: Callable[..., None]) -> Callable[..., None]:
