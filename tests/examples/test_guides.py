@@ -3,7 +3,9 @@
 import re
 import runpy
 import shlex
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -61,11 +63,12 @@ def make_context():
 DIFFS = [
     diff for page in ("porting", "data", "loops") for diff in find_blocks(f"docs/{page}.md", "diff")
 ]
+# The examples with a second model and with a loader of their own have separate tests.
 FRAGMENTS = [
     *(
         select_side(diff, "+")
         for diff in DIFFS
-        if "shoal.init" in diff and "TokenLoader" not in diff
+        if "shoal.init" in diff and "TokenLoader" not in diff and "discriminator" not in diff
     ),
     *find_blocks("docs/sync-rules.md", "python"),
     *find_blocks("docs/state.md", "python"),
@@ -97,6 +100,25 @@ def test_ported_loop_equals_the_plain_loop():
 def test_fragment_trains(index):
     trained = run_example(FRAGMENTS[index], **make_context())["model"]
     assert not torch.equal(trained.weight, make_context()["model"].weight)
+
+
+def test_the_second_model_is_in_the_checkpoint():
+    (diff,) = [diff for diff in DIFFS if "discriminator" in diff]
+
+    def run(**options):
+        discriminator = nn.Linear(2, 1)
+        names = make_context() | {"discriminator": discriminator}
+        nn.init.constant_(discriminator.bias, float(not options))
+        names["discriminator_optimizer"] = torch.optim.SGD(discriminator.parameters(), lr=0.1)
+        names["shoal"] = SimpleNamespace(init=partial(shoal.init, run_dir="run", **options))
+        run_example(select_side(diff, "+") + "\nfleet.checkpoint()", **names)
+        return discriminator.bias.item()
+
+    shoal.init_process_group()
+    try:
+        assert [run(), run(resume=True)] == [1.0, 1.0]
+    finally:
+        torch.distributed.destroy_process_group()
 
 
 def test_study_example_loads(tmp_path):
