@@ -330,7 +330,7 @@ class Average(L.Callback):
     def on_fit_start(self, trainer, module):
         module.calls.append("on_fit_start")
         if isinstance(trainer.strategy, ShoalStrategy):
-            trainer.strategy.fleet.ignore_state("model.calls")
+            trainer.strategy.fleet.ignore_state("model.calls", "extra[0].loaded")
         self.average = module.weight.clone() if self.loaded is None else self.loaded
 
     def on_train_epoch_end(self, trainer, module):

@@ -66,7 +66,8 @@ _STATELESS_MODULES = (
     *("tqdm", "rich", "loguru", "wandb", "mlflow", "tensorboard", "tensorboardX", "matplotlib"),
     *("torch.utils.tensorboard", "torch.distributed", "torch.profiler", "torch.cuda.streams"),
     *("torch._dynamo", "torch._inductor", "torch._ops", "torch.fx", "torchmetrics", "pandas"),
-    *("lightning", "pytorch_lightning", "lightning_fabric", "accelerate", "transformers"),
+    *("lightning", "pytorch_lightning", "lightning_fabric", "lightning_utilities"),
+    *("accelerate", "transformers"),
     *("_pytest", "pluggy", "hypothesis", "IPython", "ipykernel", "shoal"),
 )
 # The other attributes of these libraries' objects are caches.
@@ -307,7 +308,9 @@ def list_unsaved_buffers(module: Any) -> Container[str]:
 
 
 def _read_function(function: FunctionType) -> dict[Field, Any]:
-    fields = {("attribute", k): v for k, v in vars(function).items() if k[:2] != "__"}
+    # Lightning keeps the rank in an attribute of `rank_zero_only`.
+    own = {} if is_stateless_module(str(function.__module__)) else vars(function)
+    fields = {("attribute", k): v for k, v in own.items() if k[:2] != "__"}
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with contextlib.suppress(ValueError):  # not bound yet
             fields["cell", name] = cell.cell_contents
