@@ -71,6 +71,16 @@ for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=2):
     fleet.backward(model(x).mean())
     fleet.step()
 """
+LATE_ADAPTER = (
+    """
+import os, torch
+if "RANK" in os.environ:  # as a framework would
+    torch.distributed.init_process_group("gloo")
+import shoal.integrations.base
+assert not torch.distributed.is_initialized()
+"""
+    + FOR_BOTH_LAUNCHERS
+)
 ALONE = """
 import torch
 torch.optim.SGD([torch.zeros(1, requires_grad=True)]).step()
@@ -127,7 +137,11 @@ def test_a_sharded_script_equals_torchrun_through_a_kill(tmp_path):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("script", [FOR_BOTH_LAUNCHERS, GROUP_AFTER_INIT], ids=["before", "after"])
+@pytest.mark.parametrize(
+    "script",
+    [FOR_BOTH_LAUNCHERS, GROUP_AFTER_INIT, LATE_ADAPTER],
+    ids=["before", "after", "adapter"],
+)
 def test_a_ported_script_may_create_a_process_group_because_it_finds_rank(tmp_path, script):
     code, output = launch_with_shoal(tmp_path, script, "train.py")
     assert code == 0, output

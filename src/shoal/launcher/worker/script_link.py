@@ -120,15 +120,20 @@ class ScriptLink:
             after_import("torch.optim.optimizer", self._count_steps)
         if reply["mode"] == "restart":
             self._enter_restart_mode()
+        # An adapter has to keep its framework from creating a process group, before it is called.
+        after_import("shoal.integrations.base", lambda _module: self._become_elastic())
         return reply["arguments"]
 
     def _note_use(self) -> None:
+        self._become_elastic()
+        self._stop_noting_reads()
+
+    def _become_elastic(self) -> None:
         if self._is_watching:
             # The call of shoal that follows explains why the supervisor does not answer.
             with contextlib.suppress(ResumableStop):
                 self._ask_to_continue("calls_shoal")
         self.uses_shoal = True
-        self._stop_noting_reads()
         self._stop_counting()
 
     def _enter_restart_mode(self) -> None:

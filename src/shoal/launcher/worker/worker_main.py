@@ -89,7 +89,7 @@ def hide_ranks_from_accelerate(module: Any) -> None:
     initialize = module.PartialState.__init__
 
     def initialize_alone(state: Any, *args: Any, **kwargs: Any) -> None:
-        if _link.may_be_unported and "shoal.integrations.base" not in sys.modules:
+        if _link.may_be_unported:
             return initialize(state, *args, **kwargs)
         hidden = {n: os.environ.pop(n) for n in ("LOCAL_RANK", "WORLD_SIZE") if n in os.environ}
         try:
