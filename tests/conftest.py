@@ -13,6 +13,7 @@ import hypothesis
 import pytest
 import torch
 
+from shoal.fleet.script.stack import ScriptStack
 from shoal.testing import processes
 from tests.startup import sitecustomize
 
@@ -46,3 +47,21 @@ def freeze_heap():
     """Keep imported libraries out of garbage collections and of each fleet's search for schedulers."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def hide_other_test_modules():
+    """Each fleet searches the script's own modules. Here that would be the whole collected suite.
+
+    A module that has a running function is still searched.
+    """
+    list_modules = ScriptStack.list_modules
+
+    def list_others(stack):
+        modules = list_modules(stack).items()
+        suite = ("tests", "benchmarks", "conftest")
+        return {name: scope for name, scope in modules if name.partition(".")[0] not in suite}
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ScriptStack, "list_modules", list_others)
+        yield
