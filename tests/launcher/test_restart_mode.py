@@ -139,6 +139,13 @@ def test_an_error_ends_the_run_after_max_restarts_and_is_shown(run):
 
 
 @pytest.mark.processes
+def test_a_script_that_never_starts_is_given_up_early(run):
+    launched = run("raise ImportError", "--resume-args=")
+    assert launched.wait() == 1
+    assert "failed 3 times before its first step" in launched.err
+
+
+@pytest.mark.processes
 def test_an_incomplete_checkpoint_gives_way_to_the_one_before(run, tmp_path):
     after = (
         "if attempt == 0: (here / 'step_1').touch(); (here / 'step_2').touch(); sys.exit(1)\n"

@@ -222,7 +222,9 @@ class TrainingLoop:
                 yield epoch
             except GeneratorExit:
                 if restarts == self.restarts:
+                    session.has_abandoned_epoch = True
                     self._break_epochs(total)
+                    session.has_abandoned_epoch = False
                 raise
             if session.pending_error:
                 session.raise_pending_error()

@@ -234,6 +234,8 @@ class WorkerSession:
         self.on_exit: Callable[[], None] = lambda: None
         self.departed: frozenset[str] = frozenset()
         self.repeats_epoch_end = True
+        # While an exception or `break` ends an epoch's body, which may have done only half of its work.
+        self.has_abandoned_epoch = False
         self._batches_end: BatchesEnd | None = None
         self._trained_checksums: list[int] | None = None
         self._deferred_stop: ResumableStop | None = None
@@ -375,7 +377,8 @@ class WorkerSession:
             with self.replica.announcing(kind):
                 yield
         except ResumableStop:
-            if commits >= 0 and (is_boundary or not self._may_have_swapped_weights):
+            is_whole = is_boundary or not self._may_have_swapped_weights
+            if commits >= 0 and is_whole and not self.has_abandoned_epoch:
                 self.checkpoint_before_stop()
             raise
 

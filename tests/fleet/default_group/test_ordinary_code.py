@@ -86,7 +86,8 @@ def test_a_zero_redundancy_optimizer_equals_adam_through_a_join(default_group):
 
     def worker(world):
         model = build()
-        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=0.1)
+        optimizer = ZeroRedundancyOptimizer(model[0].parameters(), torch.optim.Adam, lr=0.1)
+        optimizer.add_param_group({"params": list(model[1].parameters())})
         weights = train_on_two(model, optimizer, world)
         optimizer.consolidate_state_dict()
         return weights, optimizer.state_dict()["state"]
@@ -166,3 +167,31 @@ def test_subgroups_and_a_setup_that_a_replacement_cannot_repeat(tmp_path):
     code, log = launch(tmp_path, "--workers", "3:3", tmp_path / "train.py")
     assert code == 0, log
     assert "all start again from it" in log and "Resumed from step 3" in log, log
+
+
+RAISES_IN_VALIDATION = """
+import os, torch, shoal, torch.distributed as dist
+shoal.init_process_group()
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=1.0))
+for epoch in fleet.epochs(2):
+    for x in fleet.batches(torch.ones(4, 1), local_batch=1):
+        fleet.backward(-model(x).mean())
+        fleet.step()
+    model.weight.data += 100  # as if an average were swapped in
+    if os.environ["SHOAL_WORKER"] == "w0":
+        os.kill(os.getpid(), 9)
+    dist.barrier()
+    assert os.environ["SHOAL_WORKER"] != "w1"
+    model.weight.data -= 100
+assert model.weight.item() == 4
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_a_survivor_that_raises_in_a_validation_writes_no_checkpoint_of_it(tmp_path):
+    (tmp_path / "train.py").write_text(RAISES_IN_VALIDATION)
+    code, log = launch(tmp_path, "--workers", "2:2", tmp_path / "train.py")
+    assert code == 0, log

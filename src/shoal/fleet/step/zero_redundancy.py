@@ -72,4 +72,6 @@ def unshard(optimizer: Any) -> None:
         )
     optimizer.state = inner.state
     optimizer.defaults = inner.defaults
+    for group in optimizer.param_groups:  # One that was added later lacks the inner defaults.
+        group.update(inner.defaults | group)
     _UNSHARDED.set(optimizer, "__class__", _derive_unsharded(type(optimizer)))

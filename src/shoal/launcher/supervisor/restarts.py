@@ -19,6 +19,7 @@ from shoal.launcher.membership.mode import Attempt, Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
+    MAX_STARTUP_EXCEPTIONS,
     MIN_PROGRESS_STEPS,
     RESUMABLE,
     SUCCESS,
@@ -91,6 +92,7 @@ class RestartCoordinator:
         self._skipped: Checkpoint | None = None  # the newest, if it may be incomplete
         self._doubted: set[Checkpoint] = set()  # all that have been skipped
         self._steps_at_failure = 0
+        self._has_trained = False
         self._advances = 0  # the attempts that have written a checkpoint
 
     @property
@@ -322,6 +324,10 @@ class RestartCoordinator:
         due_at = self._policy.schedule_restart(
             now, took_part=has_advanced, fleet_commits=self._advances
         )
+        self._has_trained |= has_advanced or self.modes.attempt.steps > 0
+        is_broken = self._policy.is_script_broken(
+            by_exception=has_raised, ever_committed=self._has_trained
+        )
         is_usage_error = culprit is not None and culprit.code == USER_ERROR
         if self.has_finished_rank:
             reason = "Another rank had finished, so the script is not restarted."
@@ -331,6 +337,8 @@ class RestartCoordinator:
             )
         elif is_usage_error and not self.modes.attempt.steps:
             reason = "That is the code of wrong arguments, so the script is not restarted."
+        elif is_broken and not config.is_max_restarts_given:
+            reason = f"The script has failed {MAX_STARTUP_EXCEPTIONS} times before its first step."
         elif due_at is None:
             reason = f"The script has failed more often than --max-restarts {config.max_restarts} allows."
         else:
