@@ -26,6 +26,7 @@ reproduce models: --out --json --strict --processes --only
 resize: RUN N --json
 run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --resume
   --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
+  --resume-args --resume-from
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice

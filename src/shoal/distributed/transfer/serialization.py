@@ -185,7 +185,8 @@ def _flatten(value: Any, path: str, tensors: dict[str, Tensor]) -> dict[str, Any
     if scalar is None and value is not None:
         raise UsageError(
             f"State entry {path!r} has type {type(value).__name__}. A state can hold tensors, "
-            "numbers, strings, None, and lists, tuples and dicts of them. Convert it in state_dict()."
+            "numbers, strings, None, and lists, tuples and dicts of them. Convert it in state_dict(), "
+            "or pass save= and load= to fleet.register."
         )
     return {"value": scalar}
 

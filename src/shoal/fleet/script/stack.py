@@ -46,6 +46,9 @@ _HOLDERS = (dict, list, tuple, nn.Module, SimpleNamespace)
 MODULE_INTERNALS = frozenset(vars(nn.Module()))
 """The attributes that every module has."""
 
+# The modules that are not the script's, by the package that called shoal. There are thousands.
+_library_modules: dict[str, set[str]] = {}
+
 
 @dataclass(frozen=True)
 class Scope:
@@ -147,15 +150,17 @@ class ScriptStack:
 
     def list_modules(self) -> dict[str, dict[str, Any]]:
         """Return the globals of the script's own modules, by name."""
-        modules = ((k, m) for k, m in sys.modules.copy().items() if type(m) is ModuleType)
-        installed = f"-packages{os.sep}"
+        modules = sys.modules.copy()
+        known = _library_modules.setdefault(self._package, set())
         found: dict[str, dict[str, Any]] = {}
-        for name, module in modules:
-            file = vars(module).get("__file__")
-            if type(file) is not str or (installed in file and not name.startswith(self._package)):
-                continue  # This shortcut applies to nearly all modules.
-            if self._owns(vars(module)):
-                found[name] = vars(module)
+        for name in modules.keys() - known:
+            namespace = vars(modules[name]) if type(modules[name]) is ModuleType else {}
+            if type(namespace.get("__file__")) is not str:
+                continue
+            if self._owns(namespace):
+                found[name] = namespace
+            else:
+                known.add(name)
         return found
 
     def reach(

@@ -223,6 +223,7 @@ def _classify(owner: type, container: type | None, *, is_iterator: bool) -> Kind
     return Kind.INSTANCE
 
 
+@functools.cache
 def is_stateless_module(module: str) -> bool:
     return any(f"{module}.".startswith(f"{each}.") for each in _STATELESS_MODULES)
 

@@ -146,7 +146,7 @@ def _write_line(change: Change, name: str, whole: Record | None) -> str:
     if record.scope is not None and record.scope.function is not None:
         if not is_scalar(change.value):
             return ""
-        return f'{name} = fleet.register("{label}", {name}) and then use {name}.value'
+        return f'{name} = fleet.register("{label}", {name})  # then use {name}.value'
     if record.scope is not None and not record.name:
         load = f"globals().update({name}=value)"
     else:

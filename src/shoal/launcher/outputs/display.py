@@ -178,6 +178,10 @@ def describe_event(row: Row, minimum: int = 1) -> str:
         return "" if row.get("workers_after", minimum) < minimum else _describe_change(row, names)
     if kind == "notice":
         return f"Received a preemption notice for {names or 'this machine'}."
+    if kind == "drain" and row.get("mode") == "restart":
+        return (
+            f"Stopping after {row['signal']}. The ranks get SIGTERM, and SIGKILL at another Ctrl-C."
+        )
     if kind == "worker_exited":
         return _describe_exit(row)
     sentence = _EVENT_SENTENCES.get(str(kind), "")

@@ -363,7 +363,10 @@ class Supervisor:
                     self.config.sigterm_is_notice or self.machine.notices.is_pending()
                 )
                 if not (is_notice and self._hand_over()):
-                    self._keeper.outputs.record("drain", signal=signal.Signals(signum).name)
+                    name = signal.Signals(signum).name
+                    self._keeper.outputs.record(
+                        "drain", signal=name, mode=self._handlers.modes.mode
+                    )
                     self._keeper.stop()
             elif signum == signal.SIGINT:
                 self._keeper.shutdown.interrupt()

@@ -439,6 +439,8 @@ class RestartCoordinator:
             how = f"at step 0, because no checkpoint of this run matches {config.resume_pattern}"
         elif arguments := fill_arguments(config.resume_arguments or "", self._checkpoint):
             how = f"with {shlex.join(arguments)}"
+        elif self._checkpoint is not None:
+            how = f"with the same arguments. The newest checkpoint is {self._checkpoint.path}"
         else:
             how = "with the same arguments: at step 0, unless the script resumes by itself"
         text = f"Restarting all ranks {how}."
