@@ -111,6 +111,7 @@ class RunConsole:
         self._logs: dict[str, _Log] = {}
         self._labels: Mapping[str, str] = {}
         self._shown: str | None = None
+        self._may_switch = True
         self._skipped_at = time.monotonic()
         self._recent = "\n"  # the end of what was written, without the status
         self._padding = ""
@@ -132,7 +133,7 @@ class RunConsole:
             self._skipped_at = time.monotonic()
             self._scan_logs()
         shown = next((name for name in (*self.debugged, *labels) if name in labels), None)
-        if shown != self._shown:
+        if shown != self._shown and self._may_switch:
             self.end_display()
             if shown is not None:
                 self._logs[shown].is_replaying = self._shown is not None
@@ -152,6 +153,10 @@ class RunConsole:
             self.end_display()
             for log in self._logs.values() if is_ending and not self._shows_all else ():
                 log.skip_all()  # The others have printed the same.
+
+    def stop_switching(self) -> None:
+        """Show no other worker in place of the present one. The rest would repeat the run's error."""
+        self._may_switch = False
 
     def print(self, text: str) -> None:
         """Print a message of shoal's, after the output that preceded it."""

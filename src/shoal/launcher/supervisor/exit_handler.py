@@ -247,6 +247,8 @@ class ExitHandler:
         # If the primary was lost with its supervisor after the last step, a replacement writes the results.
         if decision.reason == "finished" and not registry.has_idled_since_adoption(member):
             registry.grow(-1)
+        if decision.stop_code == USER_ERROR:
+            console.stop_switching()
         if decision.stop_code is not None:
             self.fail(decision.stop_code, last_line(log))
         elif registry.state.finished and decision.reason in ("crash", "killed", "hang"):

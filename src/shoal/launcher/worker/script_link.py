@@ -92,6 +92,9 @@ class ScriptLink:
             return create(*args, **kwargs)
 
         _PROCESS_GROUP.set(module, "init_process_group", init_process_group)
+        package = sys.modules["torch.distributed"]
+        if vars(package).get("init_process_group") is create:  # torch was imported earlier.
+            _PROCESS_GROUP.set(package, "init_process_group", init_process_group)
 
     def _uses_given_address(
         self, backend: object = None, init_method: str | None = None, *args: Any, **options: Any
