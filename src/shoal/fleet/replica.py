@@ -397,8 +397,8 @@ class Replica:
         state, versions = early
         self.executor.rates.undo_setup()
         self._model.resume_trainable(state)
-        # The others are schedulers and a framework's state, whose owners handle their set-up.
-        declared = self.parts.list_shared(Origin.SCRIPT)
+        # The others are schedulers and a framework's state, which may have this rank's own values.
+        declared = [p for p in self.parts.list_shared(Origin.SCRIPT) if p.on_unequal is None]
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
         self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
         if self._model.undo_setup(state, versions):
