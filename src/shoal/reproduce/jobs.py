@@ -144,7 +144,7 @@ class JobPool:
             values = None if self.cache is None else self.cache.read(job.file)
             if values is None:
                 pending.append(job)
-            else:
+            elif job.name not in self.finished:
                 self.finished[job.name] = values
                 self.on_result(job, False)
         allowed = pending[: self.remaining]

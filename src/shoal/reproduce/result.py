@@ -21,6 +21,7 @@ from shoal.report.html import render_page
 from shoal.report.panels import Chart
 from shoal.report.tables import Table
 from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper
+from shoal.study.engines.autotuning import read_processor_name
 
 # Okabe and Ito's colorblind-safe colors, and a neutral gray. Series take them in turn, or by the
 # names "C0" to "C5".
@@ -153,12 +154,13 @@ def format_value(value: object) -> str:
 
 
 def describe_environment(packages: Sequence[str] = ("torch", "numpy")) -> dict[str, object]:
-    """Describe the platform, thread count and package versions."""
+    """Describe the platform, processor, thread count and package versions."""
     return {
         "shoal": __version__,
         "python": platform.python_version(),
         "platform": platform.platform(),
         "machine": platform.machine(),
+        "processor": f"{read_processor_name()} ({torch.backends.cpu.get_cpu_capability()})",
         "processors": os.cpu_count(),
         "threads": torch.get_num_threads(),
         "packages": {name: importlib.metadata.version(name) for name in packages},

@@ -11,7 +11,7 @@ from scipy.stats import ttest_ind
 
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.cifar10 import criteria, training
-from shoal.reproduce.cifar10.run import _TRAINERS
+from shoal.reproduce.cifar10.run import _TRAINERS, select_recorded
 from shoal.reproduce.paper import load_paper, merge
 from shoal.reproduce.result import describe_environment
 from shoal.study.recipes.smoke_data import write_smoke_data
@@ -21,7 +21,10 @@ PAPER = load_paper("cifar10")
 TABLES = {experiment.name: experiment.settings for experiment in PAPER.experiments}
 STORED = Path(__file__).parents[3] / "results" / "cifar10"
 SPEEDUPS = ("leader-16-center", "leader-16-mean")
-NARROW = {"settings": {"workload_parameters": {"verify": False, "width": 2, "holdout": 16}}}
+NARROW = {
+    "added_seeds": [],
+    "settings": {"workload_parameters": {"verify": False, "width": 2, "holdout": 16}},
+}
 SIMULATED = {
     "seeds": [1, 2],
     "settings": {"local_batch": 1, "samples": 64, "evaluate_every_samples": 32, "probe_samples": 4},
@@ -190,8 +193,32 @@ def test_every_stored_run_comes_from_the_command():
     assert paths
     for path in paths:
         stored = json.loads(path.read_text())
-        assert stored["settings"] == TABLES[path.parent.name], path
-        assert stored["values"]["environment"].keys() == describe_environment().keys(), path
+        assert stored["settings"] == select_recorded(TABLES[path.parent.name]), path
+        environment = stored["values"]["environment"]
+        expected = set(describe_environment())
+        if environment["shoal"] in ("0.3.0", "0.4.0"):
+            expected.remove("processor")
+        assert environment.keys() == expected, path
+
+
+@pytest.mark.slow
+def test_added_seeds_reuse_the_stored_runs_and_count_only_together(reproduce, monkeypatch):
+    trained = []
+
+    def train(table, settings, work):
+        trained.append(settings["seed"])
+        return {"curves": {"val": [(1, 20.0)]}, "test_error": 20.0, "spike": 0.0}
+
+    def list_seeds(result):
+        return {claim.seeds for claim in result.claims if "resnet8" in claim.id}
+
+    monkeypatch.setitem(_TRAINERS, "dynamic", train)
+    reproduce("dynamic-resnet8")
+    assert list_seeds(reproduce("dynamic-resnet8", added_seeds=[2])) == {(1, 2)}
+    assert trained == [1, 1, 1, 2, 2, 2]
+    incomplete = reproduce("dynamic-resnet8", None, added_seeds=[2, 3])
+    assert list_seeds(incomplete) == {(1,)}
+    assert any("on 1 of its 3 seeds" in caveat for caveat in incomplete.caveats)
 
 
 def test_a_resumed_run_still_kills_its_first_worker():

@@ -53,9 +53,10 @@ class _Scheduler:
             parameters = {"data": str(data.resolve())}
             self._settings = merge(self._settings, {"workload_parameters": parameters})
 
-    def collect(self) -> Runs:
+    def collect(self, seeds: Sequence[int]) -> Runs:
         """Return each method's runs, or raise ``JobLimitError`` if one may not start."""
         table = self._table
+        self.at_edge = []
         if table["kind"] == "elastic":
             return {"elastic": [self._run_once("elastic")]}
         if table["kind"] == "study":
@@ -64,7 +65,7 @@ class _Scheduler:
         tuned = {method: self._tune(method) for method in table.get("rates", {})}
         default = tuned.get("static") or self._settings["optimizer"].get("lr")
         rates = {method: tuned.get(method, default) for method in table["methods"]}
-        runs = self._open_table(RunTable.name).compare(rates, table["seeds"])
+        runs = self._open_table(RunTable.name).compare(rates, seeds)
         return {
             method: [{**run, "step_seconds": seconds[method], "lr": rates[method]} for run in own]
             for method, own in runs.items()
@@ -159,30 +160,46 @@ def run_experiment(context: ExperimentContext) -> None:
     if data is None:
         context.remaining = 0
     runs, at_edge = None, []
-    with context.resumable_jobs(name, table, _count_runs(table)) as pool:
+    seeds = table.get("seeds", [])
+    all_seeds = _list_all_seeds(table)
+    with context.resumable_jobs(name, select_recorded(table), _count_runs(table)) as pool:
         scheduler = _Scheduler(table, pool, data, directory / "work" / name)
-        runs, at_edge = scheduler.collect(), scheduler.at_edge
+        runs, at_edge = scheduler.collect(seeds), scheduler.at_edge
+        if all_seeds != seeds:
+            runs = scheduler.collect(all_seeds)
+            seeds = all_seeds
     hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
     context.raw[name] = {"cpu_hours": hours}
     if table["kind"] == "study" and pool.finished:
         _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
     status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
     if runs is not None:
-        context.judge(runs, is_valid=not at_edge)
+        context.judge(runs, seeds=seeds, is_valid=not at_edge)
+        if seeds != all_seeds:
+            context.caveat("fewer_seeds", name=name, used=len(seeds), planned=len(all_seeds))
         for method in at_edge:
             context.caveat("untuned", name=name, method=method)
-        tabulate(context, runs, hours)
+        tabulate(context, runs, hours, len(seeds))
         plot(context, runs)
     elif data is None:
         context.explain_not_run(f"{status} Pass --data to continue.")
-    else:
+    if data is not None and (runs is None or seeds != all_seeds):
         context.unfinished = f"{name}: {status}"
+
+
+def select_recorded(table: Settings) -> Settings:
+    """Return the settings that each stored run of an experiment records."""
+    return {key: value for key, value in table.items() if key != "added_seeds"}
+
+
+def _list_all_seeds(table: Settings) -> list[int]:
+    return [*table.get("seeds", ()), *table.get("added_seeds", ())]
 
 
 def _count_runs(table: Settings) -> int:
     tuned = table.get("tuned", {})
     tuning = sum(len(r) for m, r in table.get("rates", {}).items() if m not in tuned)
-    each = len(table.get("seeds", ())) + len(table.get("links", ()))
+    each = len(_list_all_seeds(table)) + len(table.get("links", ()))
     return tuning + each * len(table.get("methods", ())) + len(table.get("searches", ())) or 1
 
 
@@ -195,7 +212,7 @@ def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
         writer.writerows({**s, "steps": round(n)} for s in searches if (n := s["steps_confirmed"]))
 
 
-def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:
+def tabulate(context: ExperimentContext, runs: Runs, hours: float, seed_count: int) -> None:
     """Summarize an experiment in the table of its kind. Errors are in percent."""
     kind = context.settings["kind"]
     links = list(context.settings.get("links", ()))
@@ -215,8 +232,7 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float) -> None:
     else:
         keys = [title.replace(" ", "_") for title in context.paper.tables[kind]["columns"][1:]]
         rows = [(method, *(_summarize(own, key) for key in keys)) for method, own in runs.items()]
-    count = len(context.settings.get("seeds", ()))
-    over = f" Mean (standard error) of {count} seeds." if count > 1 else ""
+    over = f" Mean (standard error) of {seed_count} seeds." if seed_count > 1 else ""
     context.table(kind, rows, [f"s at {link}" for link in links], hours=hours, over=over)
 
 

@@ -331,12 +331,12 @@ def describe_platform(device: torch.device) -> str:
     if device.type == "cuda":
         processor = torch.cuda.get_device_name(device)
     else:
-        processor = f"{_processor()} {torch.backends.cpu.get_cpu_capability()}"
+        processor = f"{read_processor_name()} {torch.backends.cpu.get_cpu_capability()}"
     return f"shoal {__version__}, torch {torch.__version__}, {processor}"
 
 
 @cache
-def _processor() -> str:
+def read_processor_name() -> str:
     with contextlib.suppress(OSError):
         for line in Path("/proc/cpuinfo").read_text().splitlines():
             if line.startswith("model name"):
