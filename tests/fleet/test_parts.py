@@ -238,3 +238,59 @@ def test_strict_mode_stops_at_what_cannot_be_carried(tmp_path):
         for x in fleet.steps(X, local_batch=1, max_steps=3):
             fleet.backward(next(numbers) * model(x).mean())
             fleet.step()
+
+
+class Queue(nn.Linear):
+    pointer = 0
+
+    def forward(self, x):
+        self.pointer = (self.pointer + 1) % 3
+        return super().forward(x)
+
+
+class CountedLoss(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.calls = torch.zeros(())
+
+    def forward(self, output):
+        self.calls += 1
+        return output.mean()
+
+    def get_extra_state(self):
+        return self.calls
+
+    def set_extra_state(self, state):
+        self.calls.copy_(state)
+
+
+@pytest.mark.parametrize("kill", [0, 3])
+def test_a_retry_restores_an_initial_value_and_extra_state(kill):
+    def worker(world):
+        model = Queue(1, 1)
+        with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), world=world) as fleet:
+            loss = fleet.register("loss", CountedLoss())
+            for x in fleet.steps(X, local_batch=1, max_steps=5):
+                fleet.backward(loss(model(x)))
+                fleet.step()
+        return model.pointer, loss.calls.item()
+
+    assert run_workers(2, worker, ThreadScript(kills={0: kill}))[1] == (2, 5)
+
+
+def test_a_torchmetrics_meter_keeps_its_sums_through_a_resume(tmp_path):
+    from torchmetrics import CatMetric, MetricCollection, SumMetric
+
+    def train(steps, **options):
+        model, optimizer = build()
+        meters = MetricCollection({"sum": SumMetric(), "twin": SumMetric(), "all": CatMetric()})
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            fleet.register("meters", meters, per_rank=True)
+            for x in fleet.steps(X, local_batch=1, max_steps=steps):
+                meters.update(fleet.step_count)
+                fleet.backward(model(x).mean())
+                fleet.step()
+        return {name: value.tolist() for name, value in meters.compute().items()}
+
+    train(3)
+    assert train(5, resume=True) == {"sum": 10, "twin": 10, "all": [0, 1, 2, 3, 4]}

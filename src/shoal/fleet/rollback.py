@@ -112,6 +112,15 @@ def _sample(tensor: Tensor) -> Tensor:
     return tensor.detach().view(-1)[:: 1 + tensor.numel() // _SAMPLED_ELEMENTS]
 
 
+def _saves_more_than_tensors(root: nn.Module) -> bool:
+    """Return whether a module's ``state_dict`` may hold more than its parameters and buffers."""
+    return any(
+        kind.state_dict is not nn.Module.state_dict
+        or kind.get_extra_state is not nn.Module.get_extra_state
+        for kind in set(map(type, root.modules()))
+    )
+
+
 class _BufferCopy:
     """The persistent buffers of a registered module, which a forward pass may change at any size."""
 
@@ -184,6 +193,7 @@ class Rollback:
         # The modules whose parameters a step changes before its outcome is known.
         self._changed_early: set[str] = set()
         self._copies: list[tuple[Part, _QuickCopy]] = []
+        self._numbers: dict[str, tuple[Any, ...]] = {}
         # The parts that were empty or too large when they were last looked at.
         self._empty: set[str] = set()
         self._large: set[str] = set()
@@ -216,8 +226,12 @@ class Rollback:
                 if may_be_retried and part.is_undone:
                     is_whole = part.name in self._changed_early
                     self._parameters[part.name] = _ParameterCopy(part.source, is_whole=is_whole)
+                    if _saves_more_than_tensors(part.source):
+                        self._copy_quickly(part)
             elif may_be_retried and part.is_undone and part.is_copied_each_step:
                 self._copy_quickly(part)
+        if may_be_retried:
+            self._numbers = self._replica.attributes.copy_numbers()
         self._has_held_rates = may_be_retried and self._rates.is_user_owned
         if self._has_held_rates:
             self._rates.hold(self._progress.completed_epochs, searches=False)
@@ -275,6 +289,7 @@ class Rollback:
                 )
             # A part may keep what it loads, and a plain loop's step is undone twice.
             part.load_if_different(_QuickCopy.from_state(copy.state).state)
+        self._replica.attributes.restore_numbers(self._numbers)
 
     def _warn_about_repeat(self, name: str, reason: str) -> None:
         if name not in self._reported:

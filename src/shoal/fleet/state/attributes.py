@@ -105,6 +105,26 @@ class ChangedAttributes:
         initial = [(id(tensor()), shape) for tensor, shape in self._initial_tensors[id(owner)]]
         return initial != [(id(tensor), tensor.shape) for tensor in list_unsaved_tensors(owner)]
 
+    def copy_numbers(self) -> dict[str, tuple[Any, ...]]:
+        """Return the watched numbers, changed or not. This is quick enough for every step."""
+        return {
+            name: tuple(map(vars(self._owners[name]).get, initial))
+            for name, initial in self._initial.items()
+            if initial
+        }
+
+    def restore_numbers(self, copied: Mapping[str, tuple[Any, ...]]) -> None:
+        """Undo the changes since :meth:`copy_numbers`."""
+        for name, values in copied.items():
+            owner = self._owners[name]
+            if self._has_replaced_tensor(owner):
+                continue
+            for key, value in zip(self._initial[name], values, strict=True):
+                if value is None:  # It was still the attribute of the class.
+                    value = getattr(type(owner), key, None)
+                if _is_number(value) and _is_number(vars(owner).get(key)):
+                    vars(owner)[key] = value
+
     def state_dict(self) -> dict[str, Values]:
         state = dict(self._loaded)
         for name, owner in self._owners.items():

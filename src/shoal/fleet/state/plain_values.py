@@ -19,6 +19,7 @@ from torch import Tensor
 from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.attributes import GENERATORS, read_generator, write_generator
+from shoal.fleet.state.meters import MeterState, is_meter
 
 _log = logging.getLogger(__name__)
 
@@ -207,6 +208,8 @@ def is_record(kind: type) -> bool:
 
 def make_stateful(name: str, obj: Any) -> tuple[Any, Any]:
     """Return the object that the script keeps, and one with its ``state_dict``, if it can have one."""
+    if is_meter(obj):
+        return obj, MeterState(obj)
     if has_method(obj, "state_dict"):
         return obj, obj
     if obj is None or isinstance(obj, int | float | str | tuple | np.generic):
