@@ -70,7 +70,7 @@ def test_torch_is_seeded_when_the_script_imports_it(tmp_path):
     variables = {
         "OMP_NUM_THREADS": "2",
         worker_main.PARENT_VARIABLE: str(os.getpid()),
-        worker_main.START_SEED_VARIABLE: "7",
+        "SHOAL_START_SEED": "7",
     }
     command = [sys.executable, worker_main.__file__, str(script)]
     outputs = [subprocess.check_output(command, env=os.environ | variables) for _ in range(2)]
@@ -124,3 +124,26 @@ def test_a_trial_leaves_the_scripts_run_directory_alone(monkeypatch, tmp_path):
 def test_invalid_overrides_name_their_option(bad):
     with pytest.raises(UsageError, match="--" + next(iter(bad)).replace("_", "-")):
         RunOverrides(**bad)
+
+
+UPDATES = """
+import json, pathlib, random, numpy, torch, shoal
+shoal.init_process_group()
+random.seed(0)
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+fleet = shoal.init(model, optimizer)
+for step in fleet.updates(1):
+    draws = [random.random(), numpy.random.rand(), torch.rand(()).item()]
+    pathlib.Path(__file__).with_name(f"draws{fleet.rank}").write_text(json.dumps(draws))
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.processes
+def test_unseeded_generators_draw_each_ranks_own_batches_in_updates(run, tmp_path):
+    launched = run(UPDATES, "--workers", "2:2")
+    assert launched.wait() == 0, launched.err
+    first, second = (json.loads((tmp_path / f"draws{rank}").read_text()) for rank in range(2))
+    assert [a == b for a, b in zip(first, second, strict=True)] == [True, False, False]

@@ -16,13 +16,13 @@ import traceback
 from typing import Any
 
 from shoal._support.patches import Patch
+from shoal._support.start_seeds import START_SEED_VARIABLE
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
 from shoal.errors import ShoalError, UsageError
 from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.worker_main import (
     RESUMABLE,
-    START_SEED_VARIABLE,
     after_import,
     run_as_main,
 )

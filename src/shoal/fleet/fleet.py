@@ -529,7 +529,7 @@ class Fleet:
                         "for a replacement instead, fix the size, as in --workers 4:4.",
                         self.workers,
                     )
-                self._loop.generators.start_step()
+                self._loop.generators.start_step(self.rank)
                 yield progress.step
 
     def backward(

@@ -14,6 +14,7 @@ from typing import Protocol, TypeVar
 
 from shoal._support.fs import write_json
 from shoal._support.limits import available_cpus
+from shoal._support.start_seeds import START_SEED_VARIABLE
 from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control.event_script import worker_counts
 from shoal.distributed.control.failover import LEASE_VARIABLE
@@ -27,7 +28,6 @@ from shoal.launcher.rundir import has_trained, log_file
 from shoal.launcher.worker.kept_files import KeptFiles
 from shoal.launcher.worker.processes import ProcessManager
 from shoal.launcher.worker.setup_files import describe_run
-from shoal.launcher.worker.worker_main import START_SEED_VARIABLE
 
 # Lets backward reuse one gradient's memory for the next. glibc's thread cache keeps the padding of
 # aligned allocations, which leaves a freed block too small, so the heap grows by the model's size.

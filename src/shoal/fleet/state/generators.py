@@ -7,6 +7,7 @@ that the script seeded equally are equal on all workers, and others differ, as u
 carried from one place to the next, so joiners, idle workers and resumed runs need none.
 
 A step of ``fleet.updates`` has no position in any data, so it is seeded once, from its number and the keys.
+The script may draw its batches there, so the generators that it has not seeded also get the rank.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import NamedTuple
 import numpy as np
 import torch
 
+from shoal._support import start_seeds
 from shoal.data.randomness import GlobalRandomState, sample_seed
 from shoal.fleet.state.progress import TrainingProgress
 
@@ -51,8 +53,11 @@ class GlobalGenerators:
         self._epoch_keys = _NO_KEYS
         self._epoch: int | None = None
         self._ended_loops = 0
+        self._unseeded: list[str] = []
 
     def start_loop(self) -> None:
+        if self._loop_keys is None:
+            self._unseeded = self._list_unseeded()
         self._loop_keys = self._read_keys()
 
     def start_epoch(self, epoch: int) -> None:
@@ -77,8 +82,24 @@ class GlobalGenerators:
             self.start_epoch(epoch)
             self.start_batches(epoch)
 
-    def start_step(self) -> None:
-        self._seed(self._epoch_keys, 0, self._progress.step, _STEP)
+    def _list_unseeded(self) -> list[str]:
+        """Name the generators that still have the launcher's seed, which is equal on all workers."""
+        start_seed = start_seeds.read_start_seed()
+        if start_seed is None or not self.seeds_whole_steps:
+            return []
+        seeds = start_seeds.derive_seeds(start_seed)
+        keys = self._read_keys()
+        is_unseeded = {
+            "torch": keys.torch == seeds.torch,
+            "accelerator": keys.accelerator == seeds.torch,
+            "numpy": start_seeds.has_numpy_seed(np.random, seeds.numpy),
+            "python": start_seeds.has_python_seed(seeds.python),
+        }
+        return [name for name in is_unseeded if is_unseeded[name]]
+
+    def start_step(self, rank: int) -> None:
+        own = {name: sample_seed(0, 0, rank, _STEP) for name in self._unseeded}
+        self._seed(self._epoch_keys._replace(**own), 0, self._progress.step, _STEP)
 
     def start_micro_batch(self, position: int) -> None:
         if not self.seeds_whole_steps:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
 from shoal._support.setup_end import end_setup
+from shoal._support.start_seeds import read_start_seed
 from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as Buffer
 
 PARENT_VARIABLE = "SHOAL_PARENT_PID"
-START_SEED_VARIABLE = "SHOAL_START_SEED"
 NO_PROCESS_GROUP = (
     "The script expects torch.distributed's process group. If it uses shoal, call "
     "shoal.init_process_group() before it uses torch.distributed or DistributedDataParallel."
@@ -223,11 +223,6 @@ def prepare() -> None:
         after_import(name, lambda _module: None)
     if (seed := read_start_seed()) is not None:
         seed_generators(seed)
-
-
-def read_start_seed() -> int | None:
-    text = os.environ.get(START_SEED_VARIABLE)
-    return int(text) if text else None
 
 
 def expand_macros(argument: str) -> str:
