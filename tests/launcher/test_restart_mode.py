@@ -249,3 +249,21 @@ def test_without_a_declaration_nothing_is_restarted(run):
     stop(ranks[0]["pid"])
     assert launched.wait() == 1
     assert "it may start at step 0" in launched.err and len(launched.pids()) == 2
+
+
+def test_checkpoints_with_different_names_are_ordered_by_time(tmp_path):
+    names = ["best_0.91.pt", "epoch_9.pt", "epoch_10.pt", "last.pt"]
+    for seconds, name in enumerate(names):
+        (tmp_path / name).touch()
+        os.utime(tmp_path / name, (seconds, seconds))
+    found = list_checkpoints(f"{tmp_path}/*.pt", tmp_path, since=0.0)
+    assert [os.path.basename(checkpoint.path) for checkpoint in found] == names[::-1]
+
+
+@pytest.mark.processes
+def test_a_script_without_a_process_group_is_not_killed_for_a_slow_start(run, tmp_path):
+    launched = run(make_script(), "--workers", "1", "--hang-seconds", "2")
+    until(lambda: "cannot tell whether it hangs" in str(launched.events("note")), "the note")
+    assert not launched.events("hang")
+    (tmp_path / "finish").touch()
+    assert launched.wait() == 0

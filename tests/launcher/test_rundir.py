@@ -110,3 +110,11 @@ def test_another_machines_lease_decides_a_resume_and_its_lock_does_not(
     code = main(["run", "--resume", "--no-report", f"--run-dir={run}", str(tmp_path / "train.py")])
     assert (code, store.has_lease(record.launch)) == ((2, True) if is_alive else (0, False))
     lease.release(0, hands_over=False) if is_alive else store.close()
+
+
+def test_the_latest_run_may_be_one_in_restart_mode(tmp_path):
+    for name in ("train-1", "train-2", "train-3"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "train-1/run.json").touch()
+    (tmp_path / "train-2/events.jsonl").write_text('{"kind": "mode", "mode": "restart"}\n')
+    assert latest_dir(tmp_path / "train.py", tmp_path).name == "train-2"

@@ -165,3 +165,5 @@ def test_a_stall_is_measured_against_the_longest_pause():
     assert not stalls.measure_stall(attempt, now=20.0)
     assert not stalls.measure_stall(attempt, now=19.5 + 95)
     assert stalls.measure_stall(attempt, now=19.5 + 96) == 96
+    stalls.restart(now=200.0)
+    assert not stalls.measure_stall(attempt, now=400.0), "the next attempt gets more time"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import glob
+import heapq
 import os
 import re
 import shlex
@@ -19,11 +20,21 @@ _CLOCK_SLACK_SECONDS = 2.0
 
 
 class Checkpoint(NamedTuple):
-    """A match of ``--resume-from``. The newest has the highest numbers in its path, or else the latest time."""
+    """A match of ``--resume-from``."""
 
     numbers: tuple[int, ...]
     modified_at: float
     path: str
+
+    @property
+    def series(self) -> str:
+        """The path without its numbers. Only the numbers within one series can be compared."""
+        return re.sub(r"\d+", "0", self.path)
+
+    def is_newer_than(self, other: Checkpoint) -> bool:
+        if self.series == other.series:
+            return self > other
+        return self.modified_at >= other.modified_at
 
 
 def check_declaration(arguments: str | None, pattern: str | None) -> None:
@@ -60,7 +71,10 @@ def list_checkpoints(pattern: str, run_dir: Path, since: float) -> list[Checkpoi
             if max(modified_at, os.lstat(path).st_ctime) >= since - _CLOCK_SLACK_SECONDS:
                 numbers = tuple(map(int, re.findall(r"\d+", path)))
                 found.append(Checkpoint(numbers, modified_at, path))
-    return sorted(found, reverse=True)
+    by_series: dict[str, list[Checkpoint]] = {}
+    for checkpoint in sorted(found, reverse=True):
+        by_series.setdefault(checkpoint.series, []).append(checkpoint)
+    return list(heapq.merge(*by_series.values(), key=lambda each: each.modified_at, reverse=True))
 
 
 def fill_arguments(arguments: str, checkpoint: Checkpoint | None) -> tuple[str, ...]:

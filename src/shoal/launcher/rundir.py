@@ -16,7 +16,7 @@ from shoal._support.fs import atomic_write
 from shoal._support.journal import read
 from shoal._support.urls import parse_url
 from shoal.distributed.control.failover import LOCK_FILE
-from shoal.errors import UsageError
+from shoal.errors import ShoalError, UsageError
 
 RUNS = Path("runs")
 CONTROL_FILE = "control.json"
@@ -39,7 +39,7 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
     prefix = f"{train_script.stem}-"
     found = [
         # Prefer a run that has trained. A machine that joined one leaves a directory with only logs.
-        ((path / "run.json").exists(), int(path.name[len(prefix) :]), path)
+        (_has_begun_training(path), int(path.name[len(prefix) :]), path)
         for path in runs.glob(f"{prefix}*")
         if path.name[len(prefix) :].isdigit()
     ]
@@ -48,6 +48,15 @@ def latest_dir(train_script: Path, runs: Path = RUNS) -> Path:
             f"Cannot resume: found no run of {train_script.name} in {runs}/. Pass its --run-dir."
         )
     return max(found)[2]
+
+
+def _has_begun_training(run_dir: Path) -> bool:
+    if (run_dir / "run.json").exists():
+        return True
+    # Only a script that calls shoal describes itself in that file.
+    with contextlib.suppress(OSError, ShoalError):
+        return any(event.get("mode") == "restart" for event in read_events(run_dir))
+    return False
 
 
 def contains_run(run_dir: Path) -> bool:

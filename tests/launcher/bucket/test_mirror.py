@@ -384,3 +384,11 @@ def test_status_needs_only_the_bucket_and_its_journals(url, tmp_path, monkeypatc
     for _ in range(3):  # as --watch does
         with open_run(Path(url), cache=tmp_path / "cache"):
             assert downloads == ["events.jsonl"] * 3
+
+
+def test_a_distributed_checkpoint_keeps_its_hidden_metadata(url, tmp_path):
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    write_files(tmp_path / "run", {"out/.metadata": b"index", "out/.metadata.tmp": b"draft"})
+    assert uploader.flush(0) == ""
+    assert [name for name in bucket.list() if name.startswith("out/")] == ["out/.metadata"]

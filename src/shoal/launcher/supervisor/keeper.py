@@ -16,7 +16,7 @@ from shoal.distributed.control.event_script import ScriptedEvent
 from shoal.errors import ResumableStop
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership import grouping
-from shoal.launcher.membership.mode import ModeService
+from shoal.launcher.membership.mode import Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
 from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog, is_running
@@ -142,6 +142,8 @@ class FleetKeeper:
         self.has_logged_finish = False
         self._player = EventScriptPlayer(config.events, registry, workers, address, outputs)
         self._watchdog = HangWatchdog(config.hang_seconds, GRACE_FACTOR * config.hang_seconds)
+        self._modes = modes
+        self._has_noted_slow_start = False
         self._local_slots = config.start
         self._lapsed_at = -math.inf  # the last pass in which the workers could not run
         self._unrecorded: list[WorkerRecord] = []
@@ -341,6 +343,9 @@ class FleetKeeper:
         for hang in self._watchdog.find_hung(watched, now, is_over=is_over, scale=scale):
             member = self.registry.get(hang.name)
             assert member is not None
+            if hang.phase == "start" and self._modes.mode is Mode.UNDECIDED:
+                self._note_slow_start(hang.seconds)
+                continue
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
             if hang.phase not in ("start", "silent"):
                 self.outputs.note(
@@ -349,6 +354,15 @@ class FleetKeeper:
                 )
             self.exits.on_hang(member)
             self.workers.kill(hang.name)
+
+    def _note_slow_start(self, seconds: float) -> None:
+        """A script that may never call shoal has no time limit: it may be preparing data, or training."""
+        if not self._has_noted_slow_start:
+            self._has_noted_slow_start = True
+            self.outputs.note(
+                f"The script has neither called shoal nor created a process group in {seconds:.0f} s, "
+                "so shoal cannot tell whether it hangs."
+            )
 
     def _kill_overdue(self, now: float) -> None:
         limit = self.config.drain_seconds

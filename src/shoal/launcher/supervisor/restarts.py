@@ -87,6 +87,7 @@ class RestartCoordinator:
         self._ending: list[WorkerRecord] = []
         self._exited: list[WorkerRecord] = []  # those of this attempt, the earliest first
         self._is_stalled = False
+        self._idle: set[str] = set()  # the workers without a rank that have been reported
         self._returning: dict[str, float] = {}  # until when each machine is awaited
         self._checkpoint: Checkpoint | None = None  # from which this attempt has resumed
         self._skipped: Checkpoint | None = None  # the newest, if it may be incomplete
@@ -186,6 +187,7 @@ class RestartCoordinator:
         elif self._is_resized():
             self._end_attempt(now)
         if self._phase is Phase.RUNNING and not registry.state.is_ending:
+            self._warn_about_idle_workers()
             self._handle_stalls(now)
 
     def _has_failure(self) -> bool:
@@ -219,8 +221,22 @@ class RestartCoordinator:
                 f"No rank has taken an optimizer step or printed for {seconds:.0f} s. If the script "
                 "was working, raise --hang-seconds."
             )
-            self._is_stalled = True
-            self._end_attempt(now)
+            # The script may be working quietly, and without a restart all its work would be lost.
+            if self.config.may_restart:
+                self._is_stalled = True
+                self._end_attempt(now)
+
+    def _warn_about_idle_workers(self) -> None:
+        """Name the workers that were accepted before it was known that the size cannot change."""
+        if not (self.modes.refusal and self.modes.attempt.has_extra_worker):
+            return
+        known = self._idle | {member.name for member in self.modes.list_ranks()}
+        if names := [m.name for m in self.registry.active() if m.name not in known]:
+            self._idle.update(names)
+            self.outputs.note(
+                f"Warning: the script has started on {self.modes.attempt.size} ranks, so these workers "
+                f"stay idle: {', '.join(names)}. {self.modes.refusal}"
+            )
 
     def _finish(self) -> None:
         if any(member.leave_requested_at is not None for member in self.modes.list_ranks()):
@@ -375,7 +391,7 @@ class RestartCoordinator:
         checkpoint = self._checkpoint
         if checkpoint is None or self.modes.attempt.steps:
             return
-        if self._skipped is not None and self._skipped > checkpoint:
+        if self._skipped is not None and self._skipped.is_newer_than(checkpoint):
             self._skipped = None  # The one before fails too, so the cause is another.
             return
         can_choose = has_placeholder(self.config.resume_arguments or "")
@@ -452,6 +468,10 @@ class RestartCoordinator:
         if config.resume_pattern is None:
             return []
         found = list_checkpoints(config.resume_pattern, config.run_dir, config.started_at)
+        if "{step}" in (config.resume_arguments or ""):
+            # A file such as `best.pt` has no step to resume from.
+            most = max((len(checkpoint.numbers) for checkpoint in found), default=0)
+            found = [checkpoint for checkpoint in found if len(checkpoint.numbers) == most]
         return [checkpoint for checkpoint in found if checkpoint != self._skipped]
 
     def _find_checkpoint(self) -> Checkpoint | None:

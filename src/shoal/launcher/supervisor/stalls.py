@@ -64,4 +64,8 @@ class StallDetector:
         limit = max(
             GRACE_FACTOR * self._hang_seconds, SLOWDOWN_FACTOR * self._longest_pause_seconds
         )
-        return seconds if seconds > limit else 0.0
+        if seconds <= limit:
+            return 0.0
+        # If the script was only slow, it must not be interrupted at the same place again.
+        self._longest_pause_seconds = seconds
+        return seconds

@@ -35,8 +35,8 @@ _MAX_TRACEBACK_CHARACTERS = 1 << 16
 _PROCESS_GROUP = Patch(
     "`torch.distributed.init_process_group`",
     active="Under `shoal run`",
-    purpose="A script that has not called shoal gets restart mode. In one that has, it acts as "
-    "`shoal.init_process_group()`.",
+    purpose="A script that has not called shoal gets restart mode. In one that has, a call with the "
+    "launcher's address acts as `shoal.init_process_group()`.",
 )
 _STEPS = Patch(
     "A hook after the step of every optimizer",

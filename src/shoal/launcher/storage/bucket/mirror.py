@@ -51,11 +51,15 @@ _APPENDED = re.compile(f"{_JOURNAL}|{_LOG}")
 _CHECKPOINTS = r"([\w-]+/)*checkpoints/((group|fleet)-\d+/)*"
 _STEP = r"step-\d{12}"
 # shoal's checkpoints, a journal's later parts, hidden files, and what only the launchers use.
+# A checkpoint of torch.distributed.checkpoint needs its hidden `.metadata`.
 _NOT_A_FILE = re.compile(
-    rf"{_CHECKPOINTS}({_STEP}/.*|files/[0-9a-f]{{64}})|({_APPENDED.pattern})\.\d+|(.*/)?(\..*|/.*)?"
+    rf"{_CHECKPOINTS}({_STEP}/.*|files/[0-9a-f]{{64}})|({_APPENDED.pattern})\.\d+"
+    r"|(.*/)?(\.(?!metadata\Z).*|/.*)?"
     rf"|{LEASE_KEY}|{CONTROL_FILE}|{UPLOADS_FILE}|{HEARTBEAT_KEY.pattern}|probes/[0-9a-f]{{16}}",
     re.DOTALL,
 )
+# Such files say that a checkpoint's others are complete, so they are copied last.
+_INDEX_SUFFIXES = (".json", ".metadata")
 _NOT_IN_KEYS = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
 
 
@@ -119,9 +123,8 @@ def download_files(
             os.utime(path.parent, (earlier, earlier))  # A Trainer deletes checkpoints by this time.
 
     with ThreadPoolExecutor(8) as pool:
-        # A Trainer's state, for one, shows that the other files of its directory are complete.
-        for is_json in (False, True):
-            names = (name for name in filter(select, objects) if name.endswith(".json") == is_json)
+        for is_index in (False, True):
+            names = (n for n in filter(select, objects) if n.endswith(_INDEX_SUFFIXES) == is_index)
             list(pool.map(download, names))
 
 
@@ -367,8 +370,8 @@ class RunUploader:
         summary = [_SUMMARY] * (self.directory / _SUMMARY).exists()
         deleted = self._list_deleted()
         names = [name for name in self._list_names() if not is_record(name) and name != _SUMMARY]
-        indexes = (".json", ".metadata")  # Such files say that a checkpoint's others are complete.
-        self._upload_files(sorted(names, key=lambda n: (n not in _RESULTS, n.endswith(indexes))))
+        names.sort(key=lambda name: (name not in _RESULTS, name.endswith(_INDEX_SUFFIXES)))
+        self._upload_files(names)
         for name in filter(self.is_wanted, deleted):
             self.check_lease()
             self.bucket.delete(_name_key(name))
