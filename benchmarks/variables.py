@@ -1,25 +1,29 @@
 """The CPU time that the search for unregistered state adds to a whole run of a model of 3 M parameters.
 
-Two fleets take the same steps in turn, and one of them searches. The script has an average, a frozen copy
-of the model, a list of losses and a counter. The target is a ratio of at most 1.005 over a run.
+The script has an average, a frozen copy of the model, a list of losses and a counter. In the row ``watch``,
+two fleets take the same steps in turn, and one of them searches. The row ``calls`` times the search's calls
+within one run, which is far less noisy but omits their effect on the caches.
 """
 
 from __future__ import annotations
 
 import copy
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
+from unittest import mock
 
 import torch
 from torch.nn import functional
 
 import shoal
 from benchmarks.models import LAYERS, LOCAL_BATCH, data, mlp
-from benchmarks.pairing import paired
+from benchmarks.pairing import Row, paired
+from shoal.fleet.variables.watch import ScriptVariables
 
-GROUPS = ("watch",)
+GROUPS = ("watch", "calls")
 EPOCH_STEPS = 64
 
 
@@ -52,10 +56,9 @@ def time_steps(run_dir: Path, steps: int, *, watches: bool) -> Iterator[float]:
     teacher.load_state_dict(average)
 
 
-def run(groups: Sequence[str], *, quick: bool = False) -> list[dict[str, object]]:
-    steps = 128 if quick else 4096
+def compare_fleets(steps: int, pairs: int) -> Row:
     totals: dict[bool, list[float]] = {True: [], False: []}
-    for pair in range(1 if quick else 5):
+    for pair in range(pairs):
         with TemporaryDirectory() as directory:
             order = (True, False) if pair % 2 else (False, True)
             runs = (time_steps(Path(directory, str(on)), steps, watches=on) for on in order)
@@ -63,7 +66,39 @@ def run(groups: Sequence[str], *, quick: bool = False) -> list[dict[str, object]
             for on, column in zip(order, columns, strict=True):
                 totals[on].append(sum(column))
     note = f"a run of {steps} steps in epochs of {EPOCH_STEPS}, with its start and end"
-    row = paired(
+    return paired(
         "watch_3m", "CPU s per run", totals[True], totals[False], peer="no search", note=note
     )
-    return [row.as_dict()]
+
+
+def time_calls(steps: int, runs: int) -> Row:
+    seconds: list[float] = []
+
+    def timed(method: Callable[..., None]) -> Callable[..., None]:
+        def call(*arguments: Any, **options: Any) -> None:
+            start = time.thread_time()
+            method(*arguments, **options)
+            seconds.append(time.thread_time() - start)
+
+        return call
+
+    names = ("begin_loop", "begin_epoch", "before_step", "after_step_begins", "end_loop")
+    methods = {name: timed(getattr(ScriptVariables, name)) for name in names}
+    totals, rests = [], []
+    for _ in range(runs):
+        seconds.clear()
+        with TemporaryDirectory() as directory, mock.patch.multiple(ScriptVariables, **methods):
+            totals.append(sum(time_steps(Path(directory), steps, watches=True)))
+        rests.append(totals[-1] - sum(seconds))
+    peer = "the same run without the search's calls"
+    return paired("calls_3m", "CPU s per run", totals, rests, peer=peer, note=f"{steps} steps")
+
+
+def run(groups: Sequence[str], *, quick: bool = False) -> list[dict[str, object]]:
+    steps = 128 if quick else 4096
+    rows = []
+    if "watch" in groups:
+        rows.append(compare_fleets(steps, pairs=1 if quick else 5))
+    if "calls" in groups:
+        rows.append(time_calls(steps, runs=1 if quick else 2))
+    return [row.as_dict() for row in rows]

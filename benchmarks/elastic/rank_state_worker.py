@@ -28,11 +28,12 @@ def main() -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     samples = data(LAYERS["3m"][0], 1 << 14)
     fleet = shoal.init(model, optimizer, unregistered_state="ignore")
-    own = {"best": math.inf, "total": 0.0, "count": 0, "generator": torch.Generator()}
+    own = {"best": math.inf, "total": 0.0, "count": 0}
     fleet.register("own", own, per_rank=True)
+    fleet.register("generator", torch.Generator(), per_rank=True)
     # A part cannot be removed from a run, so the other blocks hide it from the two lists that hold it.
     parts, own_parts = fleet._replica.parts._parts, fleet._session.rank_state._own_parts
-    part = parts["own"]
+    hidden = {part.name: part for part in own_parts}
     seconds: dict[bool, list[float]] = {True: [], False: []}
     blocks = 2 * (WARM_UP_PAIRS + arguments.pairs)
     has_part, start = True, time.perf_counter()
@@ -46,9 +47,10 @@ def main() -> None:
         if not step:
             seconds[has_part].append((time.perf_counter() - start) / BLOCK_STEPS)
             has_part = block % 4 in (0, 3)
-            own_parts[:] = [part] if has_part else []
-            parts.pop("own", None)
-            parts.update({"own": part} if has_part else {})
+            own_parts[:] = hidden.values() if has_part else []
+            for name in hidden:
+                parts.pop(name, None)
+            parts.update(hidden if has_part else {})
             start = time.perf_counter()
     if fleet.is_primary:
         pairs = list(zip(seconds[True], seconds[False], strict=True))[WARM_UP_PAIRS:]
