@@ -216,12 +216,25 @@ def test_nothing_is_imported_ahead_of_a_variable_that_it_reads(workers, line, is
     assert ("reads VERBOSE, which the script sets" in notes) == is_left_to_workers
 
 
-def test_a_computed_name_that_was_read_ahead_gives_a_warning(workers):
+@pytest.mark.parametrize("change", ["os.environ[name] = '1'", "del os.environ[name]"])
+def test_a_computed_name_that_was_read_ahead_gives_a_warning(workers, change):
     workers.install(TORCH)
-    workers.install({"train": "import os, torch\nos.environ['verbose'.upper()] = '1'"}, ".")
-    code, (line,) = workers.finish(*workers.start())
+    workers.install({"train": f"import os, torch\nname = 'verbose'.upper()\n{change}"}, ".")
+    code, (line,) = workers.finish(*workers.start(VERBOSE="0"))
     assert code == 0
     assert line.startswith("shoal warning: VERBOSE is set after")
+
+
+def test_an_environment_that_is_cleared_and_restored_gives_no_warning(workers):
+    script = """
+        import os, torch
+        saved = os.environ.copy()
+        os.environ.clear()
+        os.environ.update(saved)
+        """
+    workers.install(TORCH)
+    workers.install({"train": script}, ".")
+    assert workers.finish(*workers.start(VERBOSE="0", SHOAL_ADDS_ARGUMENTS="1")) == (0, [])
 
 
 @pytest.mark.parametrize("variables", [{}, {"STARTS_DRIVER": "1"}])

@@ -11,6 +11,7 @@ import random
 import signal
 import sys
 import tempfile
+import traceback
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -126,7 +127,7 @@ class Preload:
 
         self._ahead = iter(ahead)
         self._count = 0
-        # The variables that were read self.ahead of the program's own order.
+        # The variables that were read ahead of the program's own order.
         self._read_ahead: set[str] = set()
         self._is_ahead = False
         self._unseeded: list[random.Random] = []
@@ -168,13 +169,17 @@ class Preload:
     def _guard_change(self, change: Callable[..., None]) -> Callable[..., None]:
         """Warn if the program changes a variable that an import has read too early."""
         pid = os.getpid()
+        imported_with = os.environ.copy()
 
         def guarded(key: Any, *value: Any) -> None:
             name = os.fsdecode(key)
+            new_value = next(map(os.fsdecode, value), None)
             if (
                 name in self._read_ahead
                 and os.getpid() == pid
-                and os.environ.get(name) != next(map(os.fsdecode, value), None)
+                and new_value not in (os.environ.get(name), imported_with.get(name))
+                # Accelerate and mock.patch.dict clear the environment, and then restore it.
+                and not _is_clearing_environment()
                 and _find_caller(sys._getframe(1)).module.partition(".")[0]
                 not in ("torch", "shoal")
             ):
@@ -303,6 +308,11 @@ def _find_caller(frame: FrameType) -> _Caller:
     if name.partition(".")[0] in sys.stdlib_module_names and frame.f_back is not None:
         return _find_caller(frame.f_back)
     return _Caller(name, frame.f_lineno, frame.f_lasti)
+
+
+def _is_clearing_environment() -> bool:
+    clear = type(os.environ).clear.__code__
+    return any(frame.f_code is clear for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def _has_numpy_generator(entropy: set[int]) -> bool:
