@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -401,7 +401,9 @@ class Replica:
         declared = [p for p in self.parts.list_shared(Origin.SCRIPT) if p.on_unequal is None]
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
         self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
-        if self._model.undo_setup(state, versions):
+        with self._keeping_own_buffers():
+            has_undone = self._model.undo_setup(state, versions)
+        if has_undone:
             logger.warning(
                 "Ignored the weights that the script set before training, because the run continues "
                 "from step %d. To change the weights of a run in progress, do so inside the loop.",
@@ -427,7 +429,10 @@ class Replica:
         if from_peer and progress.commits < 0 and not state["progress"]["step"]:
             self._warn_about_copies(state["model"])
         is_initial = not state["progress"]["step"]
-        self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
+        # A new worker gets its rank's buffers later, if that rank has existed before.
+        is_new = progress.commits < 0 and not is_initial
+        with nullcontext() if is_new else self._keeping_own_buffers():
+            self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
         # A script that resumes in another dtype needs its optimizer's state in that dtype.
         keep_dtypes = all(
@@ -469,6 +474,10 @@ class Replica:
         self.parts.load(_read_parts(state))
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
+
+    def _keeping_own_buffers(self) -> AbstractContextManager[None]:
+        executor = self.executor
+        return executor.buffers.preserved() if executor.keeps_own_buffers else nullcontext()
 
     def _warn_about_copies(self, initial: Mapping[str, Any]) -> None:
         """DDP replaces the weights when it wraps the model, so a later copy has rank 0's there."""

@@ -46,7 +46,12 @@ def _wrap_module(wrapper: Any, group: ElasticDefaultGroup, *args: Any, **kwargs:
             "averages over all workers. Omit process_group, or run the script unedited."
         )
     buffers = options.get("broadcast_buffers") is not False
-    adopt(wrapper, module, options, broadcasts_buffers=buffers)
+    # This newer argument takes precedence, and leaves the first broadcast on.
+    if (in_forward := options.get("forward_sync_buffers")) is None:
+        in_forward = buffers
+    else:
+        buffers = True
+    adopt(wrapper, module, options, broadcasts_buffers=in_forward)
     if options.get("init_sync", True):
         _broadcast_module(group, module, buffers=buffers)
 

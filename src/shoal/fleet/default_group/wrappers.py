@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.patches import Patch
 from shoal._support.torch_internals import queue_after_backward
+from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import FleetPeers, Peers, average
 from shoal.fleet.script.caller import find_caller
@@ -31,6 +32,7 @@ from shoal.fleet.step.other_modules import (
     broadcast_buffers,
     list_wrappers,
 )
+from shoal.fleet.step.rank_buffers import RankBuffers
 
 _log = logging.getLogger(__name__)
 
@@ -211,6 +213,33 @@ def release_wrappers(fleet: FleetPeers) -> None:
             averager.remove_hooks()
 
 
+def _give_buffers_to_ranks(session: WorkerSession) -> None:
+    """Follow ``broadcast_buffers=False``, if the wrappers declare it for all of the model's buffers."""
+    executor = session.executor
+    wrappers = [*executor.model.modules(), *list_wrappers()]
+    declared = {
+        buffer
+        for wrapper in wrappers
+        if isinstance(wrapper, DistributedDataParallel) and not wrapper.broadcast_buffers
+        for buffer in wrapper.buffers()
+    }
+    has_buffers = executor.norm.size or executor.buffers.slots
+    if not has_buffers or declared.isdisjoint(executor.model.buffers()):
+        return
+    has_ranks = session.rounds is None and not isinstance(session.world, VirtualWorld)
+    is_deterministic = session.replica.settings.get("deterministic")
+    if has_ranks and not is_deterministic and declared.issuperset(executor.model.buffers()):
+        executor.keeps_own_buffers = True
+        part = RankBuffers(executor.norm, executor.buffers)
+        session.replica.register("shoal.buffers", part, per_rank=True)
+    else:
+        _log.warning(
+            "shoal synchronizes the model's buffers despite broadcast_buffers=False. Ranks keep their "
+            "own only if that covers the whole model, under all-reduce, on real workers and without "
+            "deterministic=True."
+        )
+
+
 def assign_wrappers(session: WorkerSession) -> None:
     """Leave the wrappers around a new fleet's model to it, and carry those that its optimizer updates."""
     executor = session.executor
@@ -220,6 +249,7 @@ def assign_wrappers(session: WorkerSession) -> None:
             WRAPPER_CLASS.set(
                 module, "__class__", _derive_class(type(module), PassThroughDataParallel)
             )
+    _give_buffers_to_ranks(session)
     unnamed = set(executor.other_modules.in_optimizer)
     carried = 0
     for wrapper in reversed(list_wrappers()):

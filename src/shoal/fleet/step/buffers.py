@@ -175,6 +175,21 @@ class RunningStatistics:
             self._restore_base()
         self._in_step, self._agreed = False, self._values.read()
 
+    def commit_own(self) -> None:
+        """Apply only this worker's update."""
+        slots = self._values.base.new_zeros(self.slots)
+        self.write(slots)
+        self.commit(slots)
+
+    def copy_values(self) -> tuple[Tensor, Tensor]:
+        """Return the means and variances, and the batch counts, each as one vector."""
+        return self._values.read(), self._counts.read()
+
+    def load_values(self, values: Tensor, counts: Tensor) -> None:
+        self._values.base.copy_(values)
+        self._counts.base.copy_(counts)
+        self._restore_base()
+
     def abort(self) -> None:
         """Restore the values that the step started with."""
         if self._in_step:
@@ -256,6 +271,11 @@ class ModelBuffers:
         if first:
             self._first_rank = [buffer.clone() for buffer in self._current()]
         _copy_changed(self._current(), self._first_rank if last else self._base)
+
+    def find_changed(self) -> list[bool]:
+        """Return for each buffer whether it has changed since all workers last had the same value."""
+        changed = _find_changed(self._base, self._current())
+        return (changed if self._edited is None else changed | self._edited).tolist()
 
     def reshaped(self) -> list[str]:
         """Name the buffers whose shape or dtype has changed since ``shoal.init``."""

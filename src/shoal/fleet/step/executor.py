@@ -180,6 +180,7 @@ class StepExecutor:
         overflowed: Whether the latest scaled gradients were not finite, which skips the update.
         signals: Numbers that the strategy may set after :meth:`begin`, to be summed over workers.
         defers_world_flags: Set after :meth:`begin` to keep planned membership changes out of a step.
+        keeps_own_buffers: Whether each rank has its own buffers, which no step synchronizes.
         has_ddp_batches: Whether the next step's samples are dealt as a ``DistributedSampler`` deals them.
         measures_noise: Whether some steps measure the gradient noise, for the run's advice.
         retains_graph: As ``retain_graph`` of ``Tensor.backward``.
@@ -234,6 +235,7 @@ class StepExecutor:
         self.overflowed = False
         self.launched = False
         self.has_ddp_batches = False
+        self.keeps_own_buffers = False
         self.measures_noise = False
         self.retains_graph = False
         self.factors = (1.0, 1.0)
@@ -406,6 +408,8 @@ class StepExecutor:
         with meter.watching(weight, weight / total * scale) if meter else nullcontext():
             self._backward(loss, factor, skip=skip, last=last)
         share = float(0 in attempt.plan.membership.ranks) if self._is_like_ddp else samples / total
+        if self.keeps_own_buffers:
+            share = samples / sum(stop - start for start, stop in attempt.plan.micro_batches)
         update = self.norm.end_micro_batch(share) if attempt.averages_statistics else None
         if self.buffers.slots and len(attempt.plan.shares) > 1:
             self._end_virtual_rank(attempt.plan.shares)
@@ -462,9 +466,9 @@ class StepExecutor:
         self.reducer.write_header(self._list_host_slots())
         if attempt.device_loss is not None:
             header[_LOSS : _NONFINITE + 1].add_(attempt.device_loss)
-        if self.buffers.slots and self._steps_with_peers:
+        if self.buffers.slots and self._steps_with_peers and not self.keeps_own_buffers:
             self.buffers.write(header[self._slots.buffers])
-        if attempt.averages_statistics:
+        if attempt.averages_statistics and not self.keeps_own_buffers:
             self.norm.write(header[self._slots.norm])
         if attempt.flag_slots and (abort or not self.defers_world_flags):
             slots = header[self._slots.flags]
@@ -811,7 +815,9 @@ class StepExecutor:
                 factor, multiplier, momentum_factor=momentum_factor, run=attempt.update
             )
         self.reducer.update_layout(attempt.sums[self._slots.usage])
-        if attempt.averages_statistics:
+        if attempt.averages_statistics and self.keeps_own_buffers:
+            self.norm.commit_own()
+        elif attempt.averages_statistics:
             exact = None if attempt.exact is None else attempt.exact.statistics_update()
             self.norm.commit(self.reducer.header[self._slots.norm], exact)
         elif self.norm.size:
