@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -29,8 +29,10 @@ from shoal.fleet.state.weights import (
     find_copied_parameter,
     name_parameters,
 )
+from shoal.fleet.step.buffers import RunningStatistics
 from shoal.fleet.step.device import LossScale
 from shoal.fleet.step.executor import StepExecutor, read_settings
+from shoal.fleet.step.rank_buffers import RankBuffers
 from shoal.fleet.step.schedulers import SchedulerState, is_scheduler, unwrap_scheduler
 
 logger = logging.getLogger(__name__)
@@ -38,6 +40,7 @@ logger = logging.getLogger(__name__)
 PLAIN_LOOP = "plain loop"
 """The registered name of a plain loop's gradients and loss scale."""
 _ATTRIBUTES = "shoal.attributes"
+_BUFFERS = "shoal.buffers"
 _RATES = "shoal.rates"
 
 
@@ -66,6 +69,7 @@ class Replica:
         begun_epoch: The latest epoch whose loop body has reached its batches. The state includes
             what the code at the top of that body does.
         given_seed: The seed that the run must have. With None, the worker that starts the run decides.
+        own_statistics: Those running statistics in shared parts that belong to this rank.
         parts: Everything but the progress, the model and the optimizer.
     """
 
@@ -91,6 +95,7 @@ class Replica:
         self._peers_batching: dict[str, Any] | None = None
         self.attributes = ChangedAttributes()
         self.parts = PartList()
+        self.own_statistics: list[RunningStatistics] = []
         self._add_model_parts()
         self.announced_kind = ""
         self._healed_for: tuple[str, str] = ("", "")
@@ -400,8 +405,8 @@ class Replica:
         # The others are schedulers and a framework's state, which may have this rank's own values.
         declared = [p for p in self.parts.list_shared(Origin.SCRIPT) if p.on_unequal is None]
         names = {PLAIN_LOOP, *(p.name for p in declared if p.is_compared and p.is_copied_each_step)}
-        self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
         with self._keeping_own_buffers():
+            self.load_changed_parts({k: v for k, v in _read_parts(state).items() if k in names})
             has_undone = self._model.undo_setup(state, versions)
         if has_undone:
             logger.warning(
@@ -430,8 +435,8 @@ class Replica:
             self._warn_about_copies(state["model"])
         is_initial = not state["progress"]["step"]
         # A new worker gets its rank's buffers later, if that rank has existed before.
-        is_new = progress.commits < 0 and not is_initial
-        with nullcontext() if is_new else self._keeping_own_buffers():
+        has_own_buffers = progress.commits >= 0 or is_initial
+        with self._keeping_own_buffers(has_own=has_own_buffers):
             self._model.load_weights(state, with_nonpersistent=from_peer, is_initial=is_initial)
         known_groups = len(executor.base_lrs)
         # A script that resumes in another dtype needs its optimizer's state in that dtype.
@@ -471,13 +476,49 @@ class Replica:
         self._healed_for = (str(state.get("coming", "")), progress.lineage)
         self._fleet_resumed_at = progress.step if state.get("resumed") else -1
         self.evaluation.load_state_dict(state["evaluation"])
-        self.parts.load(_read_parts(state))
+        with self._keeping_own_buffers(has_own=has_own_buffers):
+            self.parts.load(_read_parts(state))
         if executor.loss_scale is not None and state.get("loss_scale"):
             executor.loss_scale = LossScale(**state["loss_scale"])
 
-    def _keeping_own_buffers(self) -> AbstractContextManager[None]:
+    def give_buffers_to_ranks(self) -> None:
+        """Let each rank keep the model's buffers, and the running statistics of registered modules.
+
+        An average of the model copies those statistics, but its weights stay equal on all ranks.
+        """
         executor = self.executor
-        return executor.buffers.preserved() if executor.keeps_own_buffers else nullcontext()
+        executor.keeps_own_buffers = True
+        self.register(_BUFFERS, RankBuffers(executor.norm, executor.buffers), per_rank=True)
+        self.parts.on_added.append(self._give_statistics_to_ranks)
+
+    def _give_statistics_to_ranks(self, part: Part) -> None:
+        if not (part.is_shared and isinstance(part.source, torch.nn.Module)):
+            return
+        statistics = RunningStatistics(part.source)
+        if statistics.size:
+            self.own_statistics.append(statistics)
+            self.parts.add(
+                Part(
+                    f"{_BUFFERS}.{part.name}",
+                    save=statistics.copy_values,
+                    load=lambda values: statistics.load_values(*values),
+                    ownership=Ownership.RANK,
+                    origin=Origin.PROTOCOL,
+                    is_undone=False,
+                )
+            )
+
+    @contextmanager
+    def _keeping_own_buffers(self, *, has_own: bool = True) -> Iterator[None]:
+        """Enclose the loading of shared state, which holds another rank's buffers."""
+        if not (has_own and self.executor.keeps_own_buffers):
+            yield
+            return
+        saved = [(each, each.copy_values()) for each in self.own_statistics]
+        with self.executor.buffers.preserved():
+            yield
+        for statistics, values in saved:
+            statistics.load_values(*values)
 
     def _warn_about_copies(self, initial: Mapping[str, Any]) -> None:
         """DDP replaces the weights when it wraps the model, so a later copy has rank 0's there."""

@@ -38,26 +38,31 @@ def train(world, steps=6, argument="broadcast_buffers", **options):
     wrapper = DistributedDataParallel(model, **{argument: False})
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     with shoal.init(wrapper, optimizer, world=world, **options) as fleet:
+        average = fleet.register("average", nn.BatchNorm1d(3))
         for step in fleet.updates(steps):
             wrapper(BATCHES[step, fleet.rank]).backward()
             optimizer.step()
             optimizer.zero_grad()
-        return fleet.rank, list(model.buffers())
+            average.running_mean.lerp_(model.norm.running_mean, 0.1)
+        return fleet.rank, [*model.buffers(), average.running_mean]
 
 
 def check(results):
     assert sorted(rank for rank, _ in results) == [0, 1]
     for rank, buffers in results:
         plain = Model()
+        average = torch.zeros(3)
         for batch in BATCHES[:, rank]:
             plain(batch)
-        torch.testing.assert_close(buffers, list(plain.buffers()))
+            average.lerp_(plain.norm.running_mean, 0.1)
+        torch.testing.assert_close(buffers, [*plain.buffers(), average])
 
 
 @pytest.mark.parametrize("killed", [0, 1])
-def test_a_replacement_gets_its_ranks_buffers(killed):
+def test_a_replacement_gets_its_ranks_buffers(killed, caplog):
     results = run_workers(3, train, ThreadScript(kills={killed: 3}, joins={2: 4}))
     check([results[1 - killed], results[2]])
+    assert "differs" not in caplog.text
 
 
 def test_a_resume_gives_each_rank_its_buffers(tmp_path):

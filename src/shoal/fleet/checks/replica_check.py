@@ -261,8 +261,11 @@ class ReplicaCheck:
                 entries["optimizer state", name] = value
         parts = session.replica.parts.list_shared(Origin.SCRIPT)
         shared = save_parts(part for part in parts if part.is_compared)
+        own_layers = [layer for each in session.replica.own_statistics for layer in each.layers]
+        own = {buffer.data_ptr() for layer in own_layers for buffer in layer.buffers()}
         for name, value in trees.walk(shared, _list_parts):
-            entries["registered state", name] = value
+            if not (own and is_dense(value) and value.data_ptr() in own):
+                entries["registered state", name] = value
         return {k: v for k, v in entries.items() if is_dense(v) or not isinstance(v, Tensor)}
 
 

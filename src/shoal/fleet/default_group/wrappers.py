@@ -32,7 +32,6 @@ from shoal.fleet.step.other_modules import (
     broadcast_buffers,
     list_wrappers,
 )
-from shoal.fleet.step.rank_buffers import RankBuffers
 
 _log = logging.getLogger(__name__)
 
@@ -229,9 +228,7 @@ def _give_buffers_to_ranks(session: WorkerSession) -> None:
     has_ranks = session.rounds is None and not isinstance(session.world, VirtualWorld)
     is_deterministic = session.replica.settings.get("deterministic")
     if has_ranks and not is_deterministic and declared.issuperset(executor.model.buffers()):
-        executor.keeps_own_buffers = True
-        part = RankBuffers(executor.norm, executor.buffers)
-        session.replica.register("shoal.buffers", part, per_rank=True)
+        session.replica.give_buffers_to_ranks()
     else:
         _log.warning(
             "shoal synchronizes the model's buffers despite broadcast_buffers=False. Ranks keep their "
