@@ -518,6 +518,21 @@ def test_worker_needs_the_environment_of_shoal_run(closed_address, monkeypatch):
         connect()
 
 
+def test_a_starting_worker_outlasts_an_outage(serve, monkeypatch):
+    served = serve(start=1)
+    monkeypatch.setenv("SHOAL_CONTROL", served.address)
+    monkeypatch.setenv("SHOAL_TOKEN", TOKEN)
+    monkeypatch.setenv("SHOAL_WORKER", served.registry.add().name)
+    accepts = iter([False] * 3)
+    monkeypatch.setattr(served.server, "verify_request", lambda *_: next(accepts, True))
+    monkeypatch.setenv("SHOAL_PATIENCE_SECONDS", "0")
+    with pytest.raises(ResumableStop, match="lost the supervisor"):
+        connect()
+    monkeypatch.setenv("SHOAL_PATIENCE_SECONDS", "60")
+    connect().close()
+    assert served.registry.get("w0").connected_at is not None
+
+
 def test_port_in_use_is_refused(serve):
     served = serve()
     with pytest.raises(UsageError, match=f"--port {served.server.port} "):

@@ -61,6 +61,10 @@ class JoinRefused(UsageError):
     """This machine's version or options do not fit the run, so a later attempt would fail too."""
 
 
+class _Unreachable(UsageError):
+    """The supervisor did not answer a request for workers."""
+
+
 class MetricsForwarder:
     """Sends new rows of ``metrics/NAME.jsonl`` to the supervisor, once each and in order.
 
@@ -161,6 +165,7 @@ class _WorkerExits:
         self.final_errors: dict[str, str] = {}  # those that make a replacement pointless
         self.cancelled: set[str] = set()  # terminated before they connected
         self.restarting: set[str] = set()  # replaced together, once all have exited
+        self.postponed = 0  # replacements that wait for the end of an outage
         self.own_code = RESUMABLE
         self.message = ""
         self._config = config
@@ -355,10 +360,11 @@ class NodeAgent:
         self.link.forwarder = (
             None if endpoint.lease else MetricsForwarder(self.link.client, config.run_dir)
         )
-        self._machine.workers.set_endpoint(config, endpoint, may_change=is_shared)
+        self._machine.workers.set_endpoint(config, endpoint, may_change=True)
         while self._exits.unreported:
             self._report_exit(*self._exits.unreported.popitem())
         self._exits.restarting.clear()
+        self._exits.postponed = 0
         self.has_given_up = False
         if self.processes or self.is_stopping:
             self.needs_workers = False
@@ -389,7 +395,7 @@ class NodeAgent:
         self.is_standby = is_shared
         self.needs_workers = self.link.awaits_result = False
         self._kill_at = math.inf
-        self._machine.workers.set_endpoint(self.config, endpoint, may_change=is_shared)
+        self._machine.workers.set_endpoint(self.config, endpoint, may_change=True)
         self._start(reply)
 
     def discard_workers(self, names: list[str] | None = None) -> None:
@@ -416,6 +422,9 @@ class NodeAgent:
             self._machine.print(str(change["text"]))
         self._machine.console.follow({name: name for name in self.processes})
         self._reap()
+        if self._exits.postponed and self.is_answered and not self.is_stopping:
+            count, self._exits.postponed = self._exits.postponed, 0
+            self._replace_worker(count)
         if self.processes:
             return False
         if self.is_stopping and not self.config.takeover:
@@ -423,7 +432,7 @@ class NodeAgent:
         if self.is_stopping or (self.has_given_up and not self.is_standby):
             return True
         self.needs_workers |= self.has_given_up
-        if self.needs_workers or self._exits.unreported:
+        if self.needs_workers or self._exits.unreported or self._exits.postponed:
             return False
         is_known = not self.is_standby and self.link.orders["exit_code"] is not None
         return is_known or self._exits.own_code != RESUMABLE or not self.link.awaits_result
@@ -515,7 +524,9 @@ class NodeAgent:
             kind = JoinRefused if error.status == HTTPStatus.CONFLICT else UsageError
             raise kind(f"The supervisor refused --join {address}: {error}") from None
         except OSError as error:
-            raise UsageError(f"Cannot reach a supervisor at --join {address} ({error}).") from None
+            raise _Unreachable(
+                f"Cannot reach a supervisor at --join {address} ({error})."
+            ) from None
 
     def _start(self, registration: dict[str, Any]) -> None:
         for name, group in zip(registration["names"], registration["groups"], strict=True):
@@ -670,6 +681,8 @@ class NodeAgent:
     def _replace_worker(self, count: int = 1) -> None:
         try:
             self._start(self._register(count))
+        except _Unreachable:
+            self._exits.postponed += count
         except UsageError as error:
             self._machine.print(f"The worker is not replaced: {error}")
             # The next supervisor, or this one later, may take it.

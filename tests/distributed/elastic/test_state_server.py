@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from shoal.distributed.base import Tree
+from shoal.distributed.control.connection import Connection
 from shoal.distributed.control.http import (
     listen,
 )
@@ -191,11 +192,25 @@ def test_a_silent_connection_is_closed(server: StateServer, monkeypatch) -> None
             assert silent.recv(100) == b""
 
 
+def test_connections_without_the_token_displace_only_each_other(server, monkeypatch) -> None:
+    monkeypatch.setattr("shoal.distributed.control.http.MAX_CONNECTIONS", 4)
+    monkeypatch.setattr("shoal.distributed.control.http.MAX_UNAUTHENTICATED", 4)
+    monkeypatch.setattr(server._server, "idle_seconds", 600)
+    with contextlib.ExitStack() as stack:
+        member = stack.enter_context(Connection(address(server), TOKEN, 10))
+        member.body(member.request("GET", "/where"))
+        target = ("127.0.0.1", server.port)
+        idle = [stack.enter_context(socket.create_connection(target, 10)) for _ in range(12)]
+        assert [each.recv(1) for each in idle[:8]] == [b""] * 8
+        assert fetch_status(address(server), TOKEN, 10.0) is not None
+        assert member.request("GET", "/where").status == 200
+
+
 def test_connections_are_limited(server: StateServer, monkeypatch) -> None:
     monkeypatch.setattr("shoal.distributed.control.http.MAX_CONNECTIONS", 8)
     with contextlib.ExitStack() as stack:
         for _ in range(8):
-            stack.enter_context(socket.create_connection(("127.0.0.1", server.port), 10))
+            stack.enter_context(Connection(address(server), TOKEN, 10)).request("GET", "/where")
         one_more = stack.enter_context(socket.create_connection(("127.0.0.1", server.port), 10))
         assert one_more.recv(100) == b""
     deadline = time.monotonic() + 10

@@ -8,6 +8,7 @@ file. See :mod:`shoal.launcher.storage.lease` for the lease.
 from __future__ import annotations
 
 import json
+import math
 import os
 import signal
 import threading
@@ -23,6 +24,7 @@ from shoal.errors import ResumableStop
 
 LOCK_FILE = ".supervisor.lock"
 LEASE_VARIABLE = "SHOAL_LEASE"
+PATIENCE_VARIABLE = "SHOAL_PATIENCE_SECONDS"
 # Sent by the node agent. Schedulers and scripts already use SIGUSR1 and SIGUSR2.
 SUPERVISOR_LOST_SIGNAL = getattr(signal, "SIGRTMAX", signal.SIGXCPU)
 _CHECK_SECONDS = 0.5
@@ -71,7 +73,11 @@ def check_lease() -> None:
 def call_supervisor(
     client: ControlClient, route: str, body: Mapping[str, object], wait_seconds: float
 ) -> dict[str, Any]:
-    """Make a call that may be repeated. Under an agent it outlasts a takeover, until the agent gives up."""
+    """Make a call that may be repeated, and repeat it through an outage or a takeover.
+
+    An agent's worker tries until the agent gives up, and a supervisor's own for the run's patience.
+    """
+    deadline = math.inf
     while True:
         try:
             return client.call(
@@ -79,6 +85,9 @@ def call_supervisor(
             )
         except OSError:
             if SUPERVISOR_FILE_VARIABLE not in os.environ:
+                patience_seconds = float(os.environ.get(PATIENCE_VARIABLE, 0))
+                deadline = min(deadline, time.monotonic() + patience_seconds)
+            if time.monotonic() >= deadline:
                 raise
         check_supervisor()
         time.sleep(RETRY_SECONDS)

@@ -29,6 +29,7 @@ _log = logging.getLogger(__name__)
 TOKEN_HEADER = "X-Shoal-Token"
 REQUEST_SECONDS = 10.0
 MAX_CONNECTIONS = 4096
+MAX_UNAUTHENTICATED = 1024
 MAX_BODY_BYTES = 1 << 20
 MAX_STRING_LENGTH = 256
 _USE_TLS = b"HTTP/1.1 426 Upgrade Required\r\nContent-Length: 0\r\n\r\n"
@@ -195,6 +196,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         if not security.is_equal(given, self._expected_proof or self.server.token):
             self.close_connection = True
             raise HttpError(self.server.denied_status, security.WRONG_TOKEN)
+        self.server.admit(self.connection)
 
     def _find_route(self) -> Route:
         target = f"{self.command} {self.path}"
@@ -253,6 +255,9 @@ def _read_field(body: ConfigTable, key: str, hint: Any) -> object:
 class HttpServer(ThreadingHTTPServer):
     """A threaded server that requires the run's token. Clients queue until :meth:`start`.
 
+    Connections that have yet to show the token have their own limit, at which a new one closes the oldest.
+    So they cannot keep out a client with the token, which needs that place for one round trip.
+
     Args:
         listening: A listening socket, which the server takes over.
         token: Clients prove that they have it, or send it in ``X-Shoal-Token`` or as a bearer token.
@@ -284,6 +289,8 @@ class HttpServer(ThreadingHTTPServer):
         self.token, self.routes = token, routes
         self.idle_seconds, self.denied_status = idle_seconds, denied_status
         self.connections: set[socket.socket] = set()
+        self._unauthenticated: dict[socket.socket, None] = {}  # oldest first
+        self._connections_lock = threading.Lock()
         self._tls = security.find_tls_context(is_server=True)
         self._thread = threading.Thread(
             target=self.serve_forever, args=(0.1,), name=name, daemon=True
@@ -316,11 +323,30 @@ class HttpServer(ThreadingHTTPServer):
         _thread.start_new_thread(self.process_request_thread, (request, client_address))
 
     def verify_request(self, request: Any, client_address: object) -> bool:
-        self.connections.add(request)
-        return len(self.connections) <= MAX_CONNECTIONS
+        # Most descriptors must remain for the run's own connections and files.
+        open_files = os.sysconf("SC_OPEN_MAX")
+        limit = min(MAX_UNAUTHENTICATED, open_files // 4) if open_files > 0 else MAX_UNAUTHENTICATED
+        with self._connections_lock:
+            if len(self._unauthenticated) >= limit:
+                oldest = next(iter(self._unauthenticated))
+                del self._unauthenticated[oldest]
+                self.connections.discard(oldest)
+                with contextlib.suppress(OSError):
+                    socket.socket.shutdown(oldest, socket.SHUT_RDWR)
+            self.connections.add(request)
+            self._unauthenticated[request] = None
+            return len(self.connections) - len(self._unauthenticated) < MAX_CONNECTIONS
+
+    def admit(self, connection: socket.socket) -> None:
+        """Record that a connection has shown the token."""
+        if connection in self._unauthenticated:
+            with self._connections_lock:
+                self._unauthenticated.pop(connection, None)
 
     def shutdown_request(self, request: Any) -> None:
-        self.connections.discard(request)
+        with self._connections_lock:
+            self.connections.discard(request)
+            self._unauthenticated.pop(request, None)
         super().shutdown_request(request)
 
     def handle_error(self, request: object, client_address: object) -> None:

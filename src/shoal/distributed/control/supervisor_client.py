@@ -29,6 +29,7 @@ from shoal.distributed.control.client import (
 )
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.control.failover import (
+    PATIENCE_VARIABLE,
     RETRY_SECONDS,
     call_supervisor,
     check_supervisor,
@@ -129,7 +130,8 @@ class HttpSupervisorClient:
         needs_rank_zero: This worker has become rank 0, but its script has stored another rank.
 
     Raises:
-        UsageError: The supervisor is unreachable or rejects the worker's versions, token or name.
+        UsageError: The address is wrong, or the supervisor rejects the worker's versions, token or name.
+        ResumableStop: The supervisor stayed unreachable.
     """
 
     def __init__(self, address: str, token: str, name: str, advertise: str) -> None:
@@ -144,6 +146,8 @@ class HttpSupervisorClient:
         except RequestRejected as error:
             raise UsageError(f"Worker {name} was refused by the supervisor: {error}") from None
         except OSError as error:
+            if PATIENCE_VARIABLE in os.environ:  # A launcher has set the address, so it is right.
+                raise ResumableStop(f"Worker {name} lost the supervisor: {error}") from None
             raise UsageError(
                 f"Cannot reach a supervisor at SHOAL_CONTROL={address} ({error}). Start workers "
                 "with `shoal run`, or unset SHOAL_CONTROL to train in a single process."
