@@ -15,24 +15,26 @@ from benchmarks.elastic.shoal_job import HERE, JournalCache
 from benchmarks.launch import running
 from benchmarks.pairing import Row, alternate, measured, paired
 
-SIGNALS = {"crash": signal.SIGKILL, "notice": signal.SIGTERM}
+# Which launcher gets which signal. A kill resets the connections of the launcher and of its worker.
+FAULTS = {"crash": (0, signal.SIGKILL), "notice": (0, signal.SIGTERM), "agent": (2, signal.SIGKILL)}
 
 
 def takeover_rows(out: Path, *, pairs: int) -> list[Row]:
-    """End the first of three launchers, which have one worker each and share the run directory."""
+    """End one of three launchers, which have one worker each and share the run directory."""
     results = alternate(
-        list(SIGNALS), pairs, lambda how, pair: _take_over(out / f"{how}-{pair}", SIGNALS[how])
+        list(FAULTS), pairs, lambda how, pair: _take_over(out / f"{how}-{pair}", *FAULTS[how])
     )
     unit = "seconds of the survivors' longest step"
     return [
-        measured("takeover", unit, results["crash"]),
+        measured("takeover", unit, results["crash"], "the supervisor's connections are reset"),
+        measured("machine_reset", unit, results["agent"], "another machine's are reset"),
         paired(
             "hand_over", unit, results["notice"], results["crash"], peer="takeover after a crash"
         ),
     ]
 
 
-def _take_over(out: Path, signum: int) -> float:
+def _take_over(out: Path, victim: int, signum: int) -> float:
     out.mkdir()
     run = out / "run"
     command = [sys.executable, "-m", "shoal", "run", "--auto-resume", "--sigterm-is-notice"]
@@ -41,18 +43,21 @@ def _take_over(out: Path, signum: int) -> float:
     events = JournalCache(run / "events.jsonl", dict)
     steps = JournalCache(run / "metrics/x1.jsonl", itemgetter("time", "workers"))
     with ExitStack() as stack:
-        first = stack.enter_context(running(command, out / "log", variables))
-        _wait_for(events.rows)
-        for _ in range(2):
-            stack.enter_context(running(command, out / "log", variables))
+        launchers = []
+        for name in ("w0", "x1", "x2"):
+            launchers.append(stack.enter_context(running(command, out / "log", variables)))
+            _wait_for((run / f"logs/{name}.log").exists)
         _wait_for(lambda: any(workers == 3 for _, workers in steps.rows()))
         signalled_at = time.time()
-        first.send_signal(signum)
-        _wait_for(lambda: any(row["kind"] == "takeover" for row in events.rows()))
+        launchers[victim].send_signal(signum)
+        if victim == 0:
+            _wait_for(lambda: any(row["kind"] == "takeover" for row in events.rows()))
         settled_at = time.time() + 3.0
         # The same process makes these steps, together with the other survivor.
         _wait_for(lambda: any(at > settled_at and workers == 2 for at, workers in steps.rows()))
-    times = [at for at, _ in steps.rows()]
+        times = [at for at, _ in steps.rows()]
+        for launcher in launchers:
+            launcher.kill()  # A stop would wait for the lost worker.
     return max(after - before for before, after in pairwise(times) if after > signalled_at)
 
 

@@ -115,6 +115,36 @@ def test_the_holder_and_each_agent_expire_on_the_observers_clock(connect):
     assert poll(0) == (True, True, set())
 
 
+def test_a_reset_frees_the_lease_early_only_if_its_renewals_stop(connect):
+    now = 0.0
+    store = connect()
+    record = acquire(store)
+    observer = LeaseObserver(connect(), lambda: now)
+    observer.poll()
+    now = 5.0
+    assert observer.poll().free_since is None, "a frozen holder"
+    assert observer.poll(0.0, "an earlier launch").free_since is None
+    assert observer.poll(now, record.launch).free_since is None, "it may still renew"
+    renew_visibly(store, lambda: store.renew(LeaseRecord(**vars(record) | {"renewal": 1})))
+    assert observer.poll(0.0, record.launch).free_since is None, "a holder behind a firewall"
+    now = 7.0
+    view = observer.poll(0.0, record.launch)
+    assert (view.free_since, view.is_early) == (7.0, True)
+    now += SECONDS
+    assert not observer.poll(0.0, record.launch).is_early
+
+
+def test_an_early_lease_is_valid_only_after_the_one_that_it_replaced(connect):
+    first = HeldLease(connect(), LeaseRecord(seconds=SECONDS, address="a:1"), connect().read())
+    assert first.count_valid_seconds() > 0
+    record = LeaseRecord(seconds=SECONDS, address="b:1")
+    second = HeldLease(connect(), record, connect().read(), is_early=True)
+    assert second.count_valid_seconds() == 0 and second.valid_from > first.valid_until
+    first.release(0, hands_over=False)
+    second.release(75, hands_over=True)
+    assert LeaseObserver(connect()).poll().free_since is None, "nor does it pass validity on"
+
+
 def test_a_new_launch_starts_without_agents(connect):
     store = connect()
     store.renew_agent(acquire(store).launch, AGENT)

@@ -105,6 +105,7 @@ class SupervisorLink:
         table, setup, mode: The copies of its table of workers, its set-up exchange and the run's mode.
             They outlast it.
         valid_until: The end of its lease, once the primary runs the final code.
+        reset_at: When it closed or refused a connection, if it has not answered since.
         awaits_result: A worker has run the script's current fleet to its end.
     """
 
@@ -120,6 +121,7 @@ class SupervisorLink:
         self.setup: dict[str, Any] = {}
         self.mode = Mode.UNDECIDED
         self.valid_until = math.inf
+        self.reset_at = math.inf
         self.awaits_result = False
         self.polled_at = self.answered_at = self.warned_at = -math.inf
 
@@ -143,11 +145,15 @@ class SupervisorLink:
         self.mode = Mode(orders["mode"])
         self.valid_until = self.polled_at + orders.get("valid_seconds", math.inf)
         self.answered_at = time.monotonic()
+        self.reset_at = math.inf
         self.table = orders.pop("table", None) or self.table
         if setup := orders.pop("setup", None):
             if setup["generation"] == self.setup.get("generation"):
                 setup["results"] = self.setup["results"] | setup["results"]
             self.setup = setup
+
+    def note_reset(self) -> None:
+        self.reset_at = min(self.reset_at, time.monotonic())
 
     def forward_metrics(self, name: str) -> None:
         if self.forwarder is not None:
@@ -264,7 +270,18 @@ class NodeAgent:
     def is_supervisor_healthy(self) -> bool:
         """Whether the supervisor answers, and has not announced its end."""
         is_timely = self.link.silent_seconds < 3 * self.link.orders.get("seconds", 0)
+        is_timely &= self.link.reset_at == math.inf
         return not self.needs_workers and is_timely and not self.link.is_leaving
+
+    @property
+    def supervisor_reset_at(self) -> float:
+        """The link's ``reset_at``, or infinity if a takeover must wait for the lease's end.
+
+        Only survivors gain from an early one. A script's final code, and any script in restart mode, writes
+        files without looking at the lease.
+        """
+        is_fenced = self.link.mode is not Mode.RESTART and self.link.valid_until == math.inf
+        return self.link.reset_at if is_fenced and self.processes and self.survivors else math.inf
 
     @property
     def is_orphaned(self) -> bool:
@@ -590,6 +607,8 @@ class NodeAgent:
 
     def _poll_supervisor(self) -> None:
         """Carry out the supervisor's orders and detect its loss."""
+        if self.link.client.is_reset:
+            self.link.note_reset()
         if time.monotonic() - self.link.polled_at < self.link.orders["seconds"]:
             return
         self.link.polled_at = time.monotonic()
@@ -597,7 +616,9 @@ class NodeAgent:
             orders = self._call(
                 "orders", self._describe(), self.link.poll_seconds - POLL_TIMEOUT_SECONDS
             )
-        except (OSError, RequestRejected):
+        except (OSError, RequestRejected) as error:
+            if isinstance(error, ConnectionError) and not isinstance(error, ConnectionAbortedError):
+                self.link.note_reset()
             orders = None
         if orders is None or orders["launch"] != self.link.launch:
             return self._handle_silence()

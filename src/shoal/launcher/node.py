@@ -190,7 +190,7 @@ class _Node:
         )
         if is_due and self._supervisor is None:
             self._polled_at = time.monotonic()
-            self._observer.poll()
+            self._observer.poll(self.agent.supervisor_reset_at, self.agent.link.launch)
             if self._has_lost_supervisor():
                 self.machine.signals.wake()
 
@@ -207,7 +207,7 @@ class _Node:
         record = view.stored.record
         if view.error or not self.agent.link.launch:
             return False
-        is_silent = self.agent.link.silent_seconds > record.seconds / 2
+        is_silent = view.is_early or self.agent.link.silent_seconds > record.seconds / 2
         has_expired = view.free_since is not None and (is_silent or record.exit_code is not None)
         return has_expired or record.launch != self.agent.link.launch
 
@@ -301,6 +301,7 @@ class _Node:
                 view.stored,
                 token=agent.link.token or rundir.new_token(),
                 supervisor_state=agent.supervisor_state if agent.processes else None,
+                is_early=view.is_early,
             )
         except LeaseLost:
             return None
@@ -312,6 +313,8 @@ class _Node:
         self._supervisor = supervisor
         if config.takeover:
             reason = "was handed over" if view.stored.record.is_handed_over else "has expired"
+            if view.is_early:
+                reason = "is no longer renewed"
             self.machine.print(f"The lease {reason}. This machine takes over as the supervisor.")
         agent.disconnect()
         self._set_heartbeat("")

@@ -157,6 +157,11 @@ class JsonClient:
             raise RequestRejected(head.status, str(reply["error"]))
         return reply
 
+    @property
+    def is_reset(self) -> bool:
+        """Between calls, whether the other end has closed the connection."""
+        return self._connection is not None and self._connection.is_stale
+
     def interrupt(self) -> None:
         """Make the current call and all later ones fail. Safe from any thread."""
         self._is_interrupted = True

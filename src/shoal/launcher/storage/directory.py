@@ -54,6 +54,7 @@ class DirectoryStorage(RunStorage):
     """
 
     poll_seconds = 0.05
+    renew_seconds = 0.25
 
     def __init__(self, run_dir: Path, seconds: float) -> None:
         self._run_dir = run_dir

@@ -7,12 +7,16 @@ So an outage of the store expires nothing.
 Invariant: at most one launch can publish. It rests on three rules.
 
 1. A store lets one launcher replace a given lease, and refuses every later write of the earlier holder.
-2. A lease is replaced only after its release, or ``seconds`` after its last renewal was first seen. So
-   within that time after a renewal *began*, the holder knows that it has no successor
+2. A successor's lease is valid only after the earlier one's release, or ``seconds`` after its last renewal
+   was first seen. So within that time after a renewal *began*, the holder knows that no other lease is valid
    (:attr:`HeldLease.valid_until`).
 3. Files are published only after a look at the lease, and the primary starts the script's final code only
    while the lease is valid. If the lease lapses in that code, or a launcher stops running at any time,
-   its guard process suspends its workers before the lease can be replaced.
+   its guard process suspends its workers before another lease is valid.
+
+An agent need not wait that long to *replace* the lease, if the holder's connection was reset and its frequent
+renewals have stopped too. A frozen holder resets nothing, and one behind a firewall keeps renewing. Should the
+holder be alive all the same, rule 1 stops its writes, and by rule 2 only one primary runs the final code.
 
 A process that is frozen between its look at the lease and its write can still complete that write.
 
@@ -40,6 +44,8 @@ VALID_FRACTION = 0.9
 # A launcher that stops running may have renewed up to one interval before.
 RUNNING_FRACTION = VALID_FRACTION - 1 / RENEWALS_PER_LEASE
 _RELEASE_SECONDS = 3.0
+# After a reset, a renewal may be this late before the holder counts as dead.
+LATE_RENEWAL_SECONDS = 0.85
 
 
 class LeaseLost(ShoalError):
@@ -97,6 +103,7 @@ class LeaseStore(Protocol):
     """Where a lease is kept. Every method raises ``OSError`` if the store cannot be reached."""
 
     poll_seconds: float
+    renew_seconds: float  # between renewals, while an agent could take over
 
     def read(self) -> StoredLease: ...
 
@@ -143,21 +150,42 @@ class Repeater:
 class HeldLease:
     """Takes the lease in place of ``previous``, and renews it until :meth:`release`.
 
+    Args:
+        is_early: ``previous`` has neither expired nor been released.
+        has_standby: Returns whether an agent could take over.
+
     Attributes:
-        valid_until: Before this monotonic time, no other launcher can have the lease.
+        valid_from, valid_until: Between these monotonic times, no other launcher has a valid lease.
 
     Raises:
         LeaseLost: Another launcher was faster.
     """
 
-    def __init__(self, store: LeaseStore, record: LeaseRecord, previous: StoredLease) -> None:
+    def __init__(
+        self,
+        store: LeaseStore,
+        record: LeaseRecord,
+        previous: StoredLease,
+        *,
+        is_early: bool = False,
+        has_standby: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._store = store
+        self._has_standby = has_standby
         self.record = record
         self._is_lost = False
         self._lock = threading.Lock()
         self.valid_until = time.monotonic() + VALID_FRACTION * record.seconds
         store.acquire(record, previous)
-        self._renewal = Repeater(self._renew, lambda: record.seconds / RENEWALS_PER_LEASE)
+        self.valid_from = time.monotonic() + previous.record.seconds if is_early else -math.inf
+        self._renewal = Repeater(self._renew, self._choose_interval)
+
+    def count_valid_seconds(self) -> float:
+        """Return for how long no other launcher can have a valid lease."""
+        now = time.monotonic()
+        if now < self.valid_from or self._store.is_revoked(self.record.launch):
+            return 0.0
+        return self.valid_until - now
 
     def check(self) -> None:
         """Raise ``LeaseLost`` if another launcher is known to hold the lease."""
@@ -172,6 +200,10 @@ class HeldLease:
     def release(self, exit_code: int, *, hands_over: bool) -> None:
         """Store the launch's end. If that keeps failing, the lease expires as after a kill."""
         self._renewal.close()
+        if hands_over and time.monotonic() < self.valid_from:
+            # A release would make the next lease valid at once. The agents see a reset instead.
+            self.valid_until = -math.inf
+            return
         self.update(exit_code=exit_code, is_handed_over=hands_over)
         deadline = time.monotonic() + _RELEASE_SECONDS
         while time.monotonic() < deadline:
@@ -180,6 +212,10 @@ class HeldLease:
                 break
             time.sleep(self._store.poll_seconds)
         self.valid_until = -math.inf
+
+    def _choose_interval(self) -> float:
+        seconds = self.record.seconds / RENEWALS_PER_LEASE
+        return min(seconds, self._store.renew_seconds) if self._has_standby() else seconds
 
     def _renew(self) -> None:
         started = time.monotonic()
@@ -200,6 +236,7 @@ class LeaseView:
         error: Why the store could not be read. Nothing else is known then.
         is_renewed: The holder has been seen to renew the lease.
         free_since: When the lease was found released or expired, on the observer's clock.
+        is_early: It counts as free only because its holder's connection was reset.
         agents: The agents whose heartbeats have not expired.
     """
 
@@ -207,6 +244,7 @@ class LeaseView:
     error: str = ""
     is_renewed: bool = False
     free_since: float | None = None
+    is_early: bool = False
     agents: frozenset[str] = frozenset()
 
 
@@ -221,12 +259,13 @@ class LeaseObserver:
         # For the holder ("") and each agent: its version, and when that was first read.
         self._seen: dict[str, tuple[object, float]] = {}
 
-    def poll(self) -> LeaseView:
+    def poll(self, reset_at: float = math.inf, launch: str = "") -> LeaseView:
+        """Read the lease. The connection to the holder of ``launch`` was reset at ``reset_at``."""
         with self._lock:
-            self.view = self._read()
+            self.view = self._read(reset_at, launch)
             return self.view
 
-    def _read(self) -> LeaseView:
+    def _read(self, reset_at: float, launch: str) -> LeaseView:
         # Reading the clock on both sides keeps a pause of this process from expiring the lease.
         started = self._clock()
         try:
@@ -244,12 +283,16 @@ class LeaseObserver:
         }
         live = {key for key, (_, at) in self._seen.items() if started - at < record.seconds}
         is_free = "" not in live or record.exit_code is not None
+        silent_seconds = started - max(reset_at, self._seen[""][1])
+        is_late = silent_seconds > self._store.renew_seconds + LATE_RENEWAL_SECONDS
+        is_early = is_late and record.launch == launch and not is_free
         free_since = last.free_since if is_same_launch and last.free_since is not None else now
         return LeaseView(
             stored=stored,
             is_renewed=is_same_launch
             and (last.is_renewed or last.stored.version != stored.version),
-            free_since=free_since if is_free else None,
+            free_since=free_since if is_free or is_early else None,
+            is_early=is_early,
             agents=frozenset(live - {""}),
         )
 

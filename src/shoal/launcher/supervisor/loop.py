@@ -51,6 +51,7 @@ class Supervisor:
 
     Args:
         supervisor_state: This machine's copy of the previous supervisor's tables, if its workers still run.
+        is_early: ``previous`` has neither expired nor been released.
 
     Raises:
         UsageError: A port or the run directory is unavailable. Nothing was written.
@@ -65,6 +66,7 @@ class Supervisor:
         previous: StoredLease,
         token: str,
         supervisor_state: Mapping[str, Any] | None = None,
+        is_early: bool = False,
     ) -> None:
         self.config = config
         self.machine = machine
@@ -120,7 +122,13 @@ class Supervisor:
         with contextlib.ExitStack() as undo:
             undo.callback(self._server.close)
             listen(reachable).close()
-            self._lease = HeldLease(storage.lease, record, previous)
+            self._lease = HeldLease(
+                storage.lease,
+                record,
+                previous,
+                is_early=is_early,
+                has_standby=lambda: config.takeover or self._handlers.standby_polled_at > 0,
+            )
             undo.pop_all()
 
     def run(self, on_finish: Callable[[Path], None] | None, workers: WorkerFactory | None) -> int:
@@ -164,8 +172,7 @@ class Supervisor:
         return time.monotonic() + RUNNING_FRACTION * self.config.lease_seconds
 
     def _count_valid_seconds(self) -> float:
-        is_revoked = self.storage.lease.is_revoked(self._handlers.launch)
-        return 0.0 if is_revoked else self._lease.valid_until - time.monotonic()
+        return self._lease.count_valid_seconds()
 
     def _prepare(self, create_workers: WorkerFactory | None) -> None:
         """Let the survivors continue at once, and then fetch what this machine lacks."""

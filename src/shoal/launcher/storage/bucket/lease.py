@@ -13,7 +13,7 @@ import secrets
 from dataclasses import asdict, fields
 from typing import Any
 
-from shoal._support.bucket import Bucket, StoredObject, WriteConflict
+from shoal._support.bucket import WRITE_INTERVAL_SECONDS, Bucket, StoredObject, WriteConflict
 from shoal.errors import UsageError
 from shoal.launcher.storage.lease import LeaseLost, LeaseRecord, StoredLease
 
@@ -50,6 +50,7 @@ class BucketLease:
     """The ``LeaseStore`` of a bucket."""
 
     poll_seconds = 0.2
+    renew_seconds = WRITE_INTERVAL_SECONDS
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
