@@ -12,6 +12,7 @@ joiner. Those that it takes to its death are not listed, and another worker must
 
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -22,10 +23,12 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 import shoal
 from shoal import sync
 from shoal.data.reading import SpanReader
+from shoal.distributed.base import PendingWork
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.control.supervisor_client import HttpSupervisorClient
 from shoal.fleet.replica import Replica
 from shoal.fleet.rounds.driver import SyncDriver
+from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.strategies import balance
 
 SAMPLES, LOCAL_BATCH, PERIOD = 200, 4, 4
@@ -168,10 +171,37 @@ class CountingOptimizer(torch.optim.SGD):
                 self.unreported += counts.nonzero().flatten().tolist()
 
 
+def hang_in_a_sum(trigger):
+    """Block for ever in a sum, as a stuck GPU does, once the file ``trigger`` exists."""
+    wait = PendingWork.wait
+
+    def wait_for_stuck_device(work):
+        if trigger.exists():
+            threading.Event().wait()
+        return wait(work)
+
+    PendingWork.wait = wait_for_stuck_device
+
+
+def disconnect_after_a_round(trigger):
+    """Lose the peers just before the next round's transfer starts, and remove the file ``trigger``."""
+    send_early = FleetExchange.send_early
+
+    def send_disconnected(exchange, messages):
+        if exchange.workers > 1 and trigger.exists():
+            trigger.unlink()
+            exchange._world._rendezvous.group.close()
+        return send_early(exchange, messages)
+
+    FleetExchange.send_early = send_disconnected
+
+
 def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     if (directory / "ignore-remote-leaves").exists() and os.environ["SHOAL_WORKER"][0] == "x":
         HttpSupervisorClient.is_stopping = False
         HttpSupervisorClient.leave_requested = lambda self: False
+    hang_in_a_sum(directory / f"hang-{os.getpid()}")
+    disconnect_after_a_round(directory / f"disconnect-{os.getpid()}")
     stop = directory / "stop"
     model = Counter(epochs * SAMPLES)
     optimizer = CountingOptimizer(model.parameters(), lr=1.0)

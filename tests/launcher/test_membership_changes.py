@@ -121,6 +121,7 @@ def test_worker_stuck_in_its_own_step_is_killed(run):
     (hang,) = one.until_events("hang", 1)
     assert (hang["worker"], hang["phase"]) == ("w0", "compute")
     one.until_at_work("w1")
+    assert one.out.count(" in work\n") == 1
     one.finish()
     assert one.wait() == 0
 

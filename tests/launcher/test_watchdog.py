@@ -2,6 +2,7 @@
 
 import pytest
 
+from shoal.launcher.membership.quorums import PeerRequest
 from shoal.launcher.membership.registry import WorkerRecord
 from shoal.launcher.membership.watchdog import HangWatchdog
 
@@ -141,3 +142,34 @@ def test_silence_is_ignored_before_connect_and_after_disconnect():
     for now in range(0, 102, 3):
         found = phases(watchdog, [at_work, done, dead, stuck], float(now))
         assert found == ([("w9", "start")] if now > 100 else [])
+
+
+@pytest.mark.parametrize(
+    ("phase", "peers", "asked", "transfer_seconds", "found_at"),
+    [
+        ("exchange", 2, None, 0, None),
+        ("exchange", 2, PeerRequest("current", has_failed=True), 0, 61),
+        ("exchange", 2, PeerRequest("earlier", has_failed=True), 0, None),
+        ("exchange", 2, PeerRequest("current", has_failed=False), 0, 151),
+        ("exchange", 2, PeerRequest("current", has_failed=False), 200, 301),
+        ("exchange", 0, None, 0, 101),
+        ("quorum", 0, None, 0, None),
+        ("quorum", 0, PeerRequest("next", has_failed=True), 0, 151),
+        ("quorum", 0, PeerRequest("next", has_failed=True), 200, 301),
+        ("busy", 2, PeerRequest("current", has_failed=True), 0, None),
+    ],
+)
+def test_a_wait_is_a_hang_once_the_peers_have_moved_on(
+    phase, peers, asked, transfer_seconds, found_at
+):
+    watchdog = HangWatchdog(10.0, 100.0)
+    worker = member(connected_at=0.0)
+
+    def is_found(now):
+        record_report(worker, now, phase=phase, seconds=now)
+        worker.row |= {"membership": "current", "peers": peers}
+        worker.row["transfers"] = min(now, transfer_seconds)
+        awaited = {"w0": {asked: 50}} if asked and now >= 50 else {}
+        return watchdog.find_hung([worker], now, awaited=awaited)
+
+    assert next(filter(is_found, range(400)), None) == found_at

@@ -170,6 +170,7 @@ class _WorkerExits:
         self.unreported: dict[str, int] = {}
         self.final_errors: dict[str, str] = {}  # those that make a replacement pointless
         self.cancelled: set[str] = set()  # terminated before they connected
+        self.hung: set[str] = set()  # killed on the supervisor's order
         self.restarting: set[str] = set()  # replaced together, once all have exited
         self.postponed = 0  # replacements that wait for the end of an outage
         self.own_code = RESUMABLE
@@ -624,6 +625,10 @@ class NodeAgent:
             return self._handle_silence()
         self.link.store_orders(orders)
         self.is_stopping |= orders["stopping"]
+        hung = set(orders.get("hung", ())) - self._exits.hung
+        self._exits.hung |= hung
+        for name, stack in self._machine.workers.kill_hung(hung, self.config.run_dir).items():
+            self._machine.console.print_stack(name, stack)
         for name in orders["kill"]:
             self._machine.workers.kill(name)
         for name in set(orders["end"]) - self._exits.cancelled:

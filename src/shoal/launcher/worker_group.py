@@ -24,10 +24,12 @@ from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.forking.preload import RESUME_ARGUMENTS_VARIABLE
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.membership.registry import NO_LIMIT
+from shoal.launcher.membership.watchdog import is_running
 from shoal.launcher.rundir import has_trained, log_file
 from shoal.launcher.worker.kept_files import KeptFiles
 from shoal.launcher.worker.processes import ProcessManager
 from shoal.launcher.worker.setup_files import describe_run
+from shoal.launcher.worker.stacks import fetch_stacks
 
 # Lets backward reuse one gradient's memory for the next. glibc's thread cache keeps the padding of
 # aligned allocations, which leaves a freed block too small, so the heap grows by the model's size.
@@ -83,6 +85,18 @@ class WorkerGroup(Protocol[ProcessT]):
             self.processes[name].kill()
         return name in self.processes
 
+    def kill_hung(self, names: Iterable[str], run_dir: Path) -> dict[str, str]:
+        """Kill those of the workers that are in this group, and return the Python stacks that they print."""
+        own = [name for name in names if name in self.processes]
+        logs = {name: log_file(run_dir, name) for name in own if self._handles_signals(name)}
+        stacks = fetch_stacks(logs, lambda name, signum: self.processes[name].send(signum))
+        for name in own:
+            self.kill(name)
+        return {name: stack for name, stack in stacks.items() if stack}
+
+    def _handles_signals(self, name: str) -> bool:
+        return True
+
     def exclude_node(self, name: str, training: Iterable[str]) -> bool:
         """Stop using the node of a refused worker, and return whether it can be placed on another."""
         return False
@@ -131,6 +145,10 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
         )
         self._process_manager.after_exit(process, partial(self._put_back_files, name))
         self.processes[name], self._local_ranks[name] = process, local_rank
+
+    def _handles_signals(self, name: str) -> bool:
+        pid = self.processes[name].pid
+        return pid is not None and is_running(pid)
 
     def _put_back_files(self, name: str) -> None:
         """A worker that was killed during its set-up may have no successor that does this."""

@@ -269,3 +269,45 @@ def test_one_barrier_confirms_all_earlier_reductions(groups: list[ElasticProcess
 
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(exchange, groups)) == [([[2.0], [4.0], [6.0], [8.0]], 3)] * 2
+
+
+def test_a_non_blocking_communicator_connects_in_its_first_reduction(uuids, monkeypatch) -> None:
+    monkeypatch.setenv("TORCH_NCCL_USE_COMM_NONBLOCKING", "1")
+    monkeypatch.delattr(FakeNcclGroup, "eager_connect_single_device")
+    monkeypatch.setattr(FakeNcclGroup, "size", 1)
+    options = FakeNcclGroup.Options()
+    monkeypatch.setattr(FakeNcclGroup, "Options", lambda: options)
+    uuids[GPU] = "a"
+    nccl.check_alone("w0", GPU)
+    assert options.config.blocking == 0
+
+
+def test_an_abort_that_hangs_ends_the_process(monkeypatch, capfd) -> None:
+    exited = threading.Event()
+    monkeypatch.setattr(nccl, "_ABORT_SECONDS", 0.01)
+    monkeypatch.setattr(os, "_exit", lambda code: exited.set())
+    backend = FakeNcclGroup()
+    backend.abort = partial(exited.wait, 30)
+    communicator = NcclCommunicator(backend, GPU)
+    communicator.all_reduce(torch.ones(1), 0.01)
+    communicator.abort()
+    assert exited.is_set() and "most recent call first" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("is_broken", "seconds", "looks", "is_aborted"),
+    [(False, 9, 99, False), (True, 0, 99, True), (False, 11, 99, True), (False, 11, 0, False)],
+)
+def test_another_thread_aborts_failed_kernels(
+    clock, monkeypatch, is_broken, seconds, looks, is_aborted
+) -> None:
+    monkeypatch.setattr(torch.cuda, "synchronize", lambda device: None)
+    backend = FakeNcclGroup()
+    backend.work = Work(looks)
+    group = ElasticProcessGroup(mock.Mock(), {}, 0, lambda _: NcclCommunicator(backend, GPU))
+    group.broken = lambda: is_broken
+    group.connect_gpus()
+    group.all_reduce(mock.Mock(is_cuda=True), 10)
+    clock.pass_seconds(seconds)
+    group.abort_failed_kernels()
+    assert backend.message == ["aborted"] * is_aborted

@@ -48,6 +48,13 @@ class ResponseHead:
     headers: Mapping[str, str]
 
 
+class BulkTransfers:
+    """Counts this process's reads and writes of large bodies, which tell a slow transfer from a hang."""
+
+    MIN_BYTES = 1 << 14
+    count = 0
+
+
 class Connection:
     """A connection to a listener that has proven to have the token. See :mod:`.security`.
 
@@ -187,6 +194,7 @@ class Connection:
     def filling(self, view: memoryview) -> Iterator[int]:
         """Like :meth:`fill`, but yield the size of each read."""
         while view:
+            BulkTransfers.count += len(view) >= BulkTransfers.MIN_BYTES
             count = min(len(self._unread), len(view))
             view[:count] = self._unread[:count]
             del self._unread[:count]
@@ -225,6 +233,7 @@ class Connection:
         """Write bytes as they are, without compression."""
         unsent = memoryview(data)
         while unsent:
+            BulkTransfers.count += len(unsent) >= BulkTransfers.MIN_BYTES
             unsent = unsent[self._wait(partial(self.socket.send, unsent[:_SEND_BYTES])) :]
 
     def _receive(self, view: memoryview) -> int:

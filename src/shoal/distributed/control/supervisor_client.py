@@ -27,6 +27,7 @@ from shoal.distributed.control.client import (
     RequestRejected,
     versions,
 )
+from shoal.distributed.control.connection import BulkTransfers
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.control.failover import (
     PATIENCE_VARIABLE,
@@ -115,6 +116,8 @@ class _Outbox:
         posted, posted_at = self._posted
         if latest and (latest is not posted or now - posted_at >= HEARTBEAT_SECONDS):
             row, reported_at = latest
+            if "membership" in row:
+                row = {**row, "transfers": BulkTransfers.count}
             call("progress", {"name": name, "row": row, "age_seconds": now - reported_at})
             self._posted = (latest, now)
 

@@ -4,6 +4,12 @@ NCCL may not notice a dead peer, so the group's Gloo connections provide livenes
 polls each reduction. An abort leaves arbitrary data in the tensors, so every reduction of an
 aborted communicator counts as failed.
 
+NCCL recommends non-blocking communicators, so that a call that waits for a peer can be aborted. torch made
+blocking ones its default again after hangs in that mode (pytorch/pytorch#154055). This module keeps torch's
+default and obeys its ``TORCH_NCCL_USE_COMM_NONBLOCKING``. Only connecting waits for peers on the host, so
+all of it happens in a thread that can be abandoned. In either mode all ranks must abort
+(pytorch/pytorch#118692), and an abort that hangs must end the process (pytorch/pytorch#102599).
+
 The backend is the one that torch itself uses for ``"nccl"``. The one of torch 2.15 and later can be
 reconfigured, but that also destroys the communicator and creates another, and leaves finding the members
 and dead peers to the caller. So each membership gets a new backend object on every version.
@@ -14,10 +20,11 @@ Limits: tested on a simulated device only, not on a GPU. NCCL needs a separate G
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import logging
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from dataclasses import dataclass
 from datetime import timedelta
@@ -39,6 +46,8 @@ _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 20e-6
 _LONGEST_PAUSE_SECONDS = 1e-3
 _CONNECT_SECONDS = 120.0
+# Below the timeout after which torch gives up an abort, and leaves the kernels running.
+_ABORT_SECONDS = 100.0
 _POLL_SECONDS = 0.01
 _SYSTEM_SETTINGS = "/etc/nccl.conf"
 _ADVICE = "Run with NCCL_DEBUG=WARN for the cause, and check the driver and NCCL_SOCKET_IFNAME."
@@ -138,8 +147,7 @@ def connect(
     set_option(options, "_timeout", timeout)
     # Rank 0 probes the networks before it writes NCCL's id to the store, which can be slow.
     store.set_timeout(timeout)
-    # Keep torch's default. Non-blocking communicators have failed or hung in several versions.
-    options.config.blocking = 1
+    options.config.blocking = int(_is_blocking())
     # torch passes the new backend a device here, which would connect before it can be aborted.
     backend = backend_class(store, rank, len(names), options)
     engine = NcclCommunicator(backend, device, store)
@@ -163,6 +171,29 @@ def connect(
         threads.start(engine.abort, "shoal-destroy-group")
         raise RuntimeError(str(error)) from error
     return engine
+
+
+def _is_blocking() -> bool:
+    return os.environ.get("TORCH_NCCL_USE_COMM_NONBLOCKING") != "1"
+
+
+@contextlib.contextmanager
+def _exit_if_stuck(device: torch.device, seconds: float) -> Iterator[None]:
+    """End the process if the block takes too long. If all members hang, none is left to report them."""
+
+    def end() -> None:
+        faulthandler.dump_traceback(file=2)
+        _log.error("NCCL's kernels on %s did not stop within %g s. Exiting.", device, seconds)
+        os._exit(1)
+
+    timer = threading.Timer(seconds, end)
+    timer.daemon = True
+    with contextlib.suppress(RuntimeError):  # Python 3.12 cannot start threads during shutdown.
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torch.device) -> None:
@@ -194,11 +225,15 @@ class NcclCommunicator:
         self._in_flight: list[dist.Work] = []
         self._abort_lock = threading.Lock()
         self._destroyed = False
+        self._limit_seconds = 0.0
         self.aborted = False
 
     def initialize(self, size: int) -> None:
         """Connect and run a test reduction, so that problems surface before training."""
-        self._engine.eager_connect_single_device(self._device)
+        # Python cannot wait for a non-blocking connection, so there the reduction has to make it
+        # (meta-pytorch/torchft#320).
+        if _is_blocking():
+            self._engine.eager_connect_single_device(self._device)
         if self.aborted:
             raise RuntimeError("the communicator was aborted")
         count = torch.ones(1, device=self._device)
@@ -209,6 +244,7 @@ class NcclCommunicator:
     def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
         """Start an in-place sum after the work already queued on the current stream."""
         self._in_flight = [work for work in self._in_flight if not work.is_completed()]
+        self._limit_seconds = limit_seconds
         work = self._reduce(tensor)
         self._in_flight.append(work)
         return NcclReduction(work, lambda: self.aborted, monotonic() + limit_seconds)
@@ -228,12 +264,21 @@ class NcclCommunicator:
             # After a lasting CUDA error this raises. The worker then ends, and is replaced.
             was_busy = any(not work.is_completed() for work in self._in_flight)
             try:
-                self._engine.abort()
-                if was_busy:
-                    torch.cuda.synchronize(self._device)
+                with self._limit_abort():
+                    self._engine.abort()
+                    if was_busy:
+                        torch.cuda.synchronize(self._device)
             except RuntimeError as error:
                 _log.warning("Could not abort the NCCL communicator: %s", error)
             self._in_flight = []
+
+    def _limit_abort(self) -> contextlib.AbstractContextManager[None]:
+        if (
+            not self._limit_seconds
+        ):  # It never trained, and is aborted in a thread that nothing waits for.
+            return contextlib.nullcontext()
+        # The abort also waits for the step's own kernels.
+        return _exit_if_stuck(self._device, max(_ABORT_SECONDS, self._limit_seconds))
 
 
 @dataclass(slots=True, eq=False)
@@ -243,6 +288,9 @@ class NcclReduction:
     work: dist.Work
     is_aborted: Callable[[], bool]
     deadline: float
+
+    def is_overdue(self) -> bool:
+        return monotonic() >= self.deadline and not (self.is_aborted() or self.work.is_completed())
 
     def wait(self, is_lost: Callable[[], bool]) -> None:
         """Wait for the kernel. Raise RuntimeError on failure, abort, timeout or ``is_lost()``."""

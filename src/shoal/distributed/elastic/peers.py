@@ -107,13 +107,20 @@ class PeerMonitor:
     These do not close their connections, and the reduction timeout must be long to allow for slow
     peers. A thread therefore polls the peers in turn and calls ``on_silent`` with one that has not
     responded for ``silent_peer_seconds``. A peer whose training hangs still responds, and is left
-    to the supervisor.
+    to the supervisor. The thread also calls ``on_poll`` at each turn.
     """
 
-    def __init__(self, secret: str, timing: ElasticTimeouts, on_silent: Callable[[str], None]):
+    def __init__(
+        self,
+        secret: str,
+        timing: ElasticTimeouts,
+        on_silent: Callable[[str], None],
+        on_poll: Callable[[], None] = lambda: None,
+    ):
         self._secret = secret
         self._timeout_seconds = timing.silent_peer_seconds
         self._on_silent_peer = on_silent
+        self._on_poll = on_poll
         self._peers: Sequence[PeerInfo] = ()
         self._since: float | None = None
         self._stop = threading.Event()
@@ -146,6 +153,7 @@ class PeerMonitor:
         """Poll one peer per period until this exchange ends, staying with a silent one."""
         last_reply_at = exchange
         for peer in itertools.cycle(self._peers):
+            self._on_poll()
             while fetch_status(peer.state, self._secret, self._period) is None:
                 if self._since == exchange and monotonic() - last_reply_at > self._timeout_seconds:
                     self._since = None

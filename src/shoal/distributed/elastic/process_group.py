@@ -184,6 +184,22 @@ class ElasticProcessGroup:
             # The training thread may be blocked inside NCCL.
             engine.abort()
 
+    def abort_failed_kernels(self) -> None:
+        """Abort NCCL's reductions if a peer has given up or their time is over. Thread-safe.
+
+        NCCL expects every rank to abort, and a peer's abort can wait for this one's. The training thread
+        cannot do that while it waits for the device.
+        """
+        engine = self._nccl
+        pending = list(self._unconfirmed)
+        if engine is None or not pending:
+            return
+        with contextlib.suppress(RuntimeError):  # The training thread gets a CUDA error too.
+            if self.broken():
+                engine.abort()
+            elif any(reduction.is_overdue() for reduction in pending):
+                self.abort()
+
     def close(self) -> None:
         """Disconnect and release the group. Idempotent."""
         engine, self._engine = self._engine, None

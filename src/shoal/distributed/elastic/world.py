@@ -84,7 +84,7 @@ class ElasticWorld:
         )
         self.rank_store = self._rendezvous.rank_store
         self._guard = EvaluationGuard(link.name, self._rendezvous.server)
-        self._monitor = PeerMonitor(link.token, timing, self._on_silent_peer)
+        self._monitor = PeerMonitor(link.token, timing, self._on_silent_peer, self._check_gpus)
         self._protocol = ReconfigurationProtocol(link.name, self._rendezvous)
         # Members disagree on this only after a failure, which the others then see too.
         self._needs_quorum = True
@@ -198,8 +198,18 @@ class ElasticWorld:
         self._sync_requested = True
 
     def finish_sync_point(self) -> None:
+        """End a sync point whose awaited operations have all succeeded.
+
+        One that was only started, such as the transfer for the next round, may have failed already. That
+        equals a failure just after the sync point: its result and its leaves stand, and a quorum follows.
+        """
+        failure, self._failure = self._failure, None
         leaving = self._find_leavers()
         self.finish_step(torch.tensor(self._protocol.leave_flags(self._membership, leaving)))
+        if failure is not None:
+            self._failure = failure
+            self._protocol.leavers = leaving if self.left else frozenset()
+            self._require_quorum()
 
     def is_awaited(self) -> bool:
         """Ask whether a peer is waiting at the next sync point. Thread-safe."""
@@ -356,15 +366,18 @@ class ElasticWorld:
         self._monitor.exchange_ends()
         self._rendezvous.end_exchange(keep=bool(self._metadata))
         if flags is None:
-            self._protocol.drop()
-            self._rendezvous.disconnect()
-            self._close_mesh()
-            self._needs_quorum = True
-            self._timeout.interrupted()
+            self._require_quorum()
             return
         assert self._failure is None, "Call finish_step(None) after a failed exchange."
         self._timeout.committed()
         self._protocol.apply_flags(flags.tolist(), self._membership)
+
+    def _require_quorum(self) -> None:
+        self._protocol.drop()
+        self._rendezvous.disconnect()
+        self._close_mesh()
+        self._needs_quorum = True
+        self._timeout.interrupted()
 
     def request_leave(self) -> None:
         self._leave = self._guard.is_leaving = True
@@ -382,7 +395,9 @@ class ElasticWorld:
         return taken
 
     def report(self, progress: Mapping[str, float | int | str]) -> None:
-        self.link.report(progress)
+        membership = self._rendezvous.membership
+        token = "" if membership is None else membership.token
+        self.link.report({**progress, "membership": token, "peers": len(self._rendezvous.peers)})
 
     def event(self, row: Mapping[str, object]) -> None:
         self.link.event(row)
@@ -432,6 +447,10 @@ class ElasticWorld:
             elif ran_out:
                 self._heal_seconds *= 2
         return ExchangeFailed(f"The exchange failed because a peer was lost: {error}")
+
+    def _check_gpus(self) -> None:
+        if (group := self._rendezvous.group) is not None:
+            group.abort_failed_kernels()
 
     def _on_silent_peer(self, name: str) -> None:
         """Abort the exchange, from the monitor's thread."""

@@ -9,10 +9,17 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Set
-from typing import Any
+from typing import Any, NamedTuple
 
 from shoal.distributed.control.http import HttpRequest
-from shoal.distributed.control.quorum import QuorumRule, worker_of
+from shoal.distributed.control.quorum import GROUPS, QuorumRule, worker_of
+
+
+class PeerRequest(NamedTuple):
+    """A peer is done with the exchanges of ``membership``, because one ``has_failed`` or in due course."""
+
+    membership: str
+    has_failed: bool
 
 
 class _Waiter:
@@ -52,6 +59,7 @@ class QuorumService:
         self._waiters: dict[str, dict[str, _Waiter]] = defaultdict(dict)
         self._last_replies: dict[str, bytes] = {}
         self._connections: dict[tuple[str, str], HttpRequest] = {}
+        self._awaited: dict[str, dict[PeerRequest, float]] = defaultdict(dict)
 
     def on_attend(self, request: HttpRequest, quorum: str, name: str) -> None:
         """The participant attends until this connection closes.
@@ -79,12 +87,31 @@ class QuorumService:
             self._dismiss(quorum, name)
             self._waiters[quorum][name] = waiter
             self._rules[quorum].ask(name, self.clock(), members)
+            self._note_awaited(quorum, name, members, entry)
             self._form(quorum)
         if not waiter.done.wait(min(seconds, threading.TIMEOUT_MAX)):
             with self.lock:
                 if not waiter.done.is_set():
                     self._dismiss(quorum, name)
         return waiter.reply
+
+    def _note_awaited(
+        self, quorum: str, name: str, members: list[str], entry: dict[str, Any]
+    ) -> None:
+        self._awaited.pop(name, None)
+        if quorum == GROUPS:  # Another group may train for any length of time.
+            return
+        # A round of a sync rule can outlast a failure, since not all of it needs the process group.
+        has_failed = not (entry.get("active") or entry.get("note"))
+        request = PeerRequest(str(entry.get("last", "")), has_failed)
+        for member in members:
+            if member not in self._waiters[quorum] and (quorum, member) in self._connections:
+                self._awaited[member].setdefault(request, self.clock())
+
+    def list_awaited(self) -> dict[str, dict[PeerRequest, float]]:
+        """Return the workers that have not followed a peer's request for a quorum, and since when."""
+        with self.lock:
+            return {name: dict(requests) for name, requests in self._awaited.items()}
 
     def on_last_quorum(self, quorum: str) -> bytes:
         """Return the ``entries`` of the last quorum, from which a worker learns where the members are."""
@@ -109,6 +136,7 @@ class QuorumService:
         with self.lock:
             if self._connections.get((quorum, name)) is request:  # it may have reconnected
                 del self._connections[quorum, name]
+                self._awaited.pop(name, None)
                 self._rules[quorum].leave(name)
                 self._dismiss(quorum, name)
                 self._form(quorum)

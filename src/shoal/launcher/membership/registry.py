@@ -334,7 +334,10 @@ class WorkerRegistry:
         if not self.state.is_serving:
             return None
         since = self.clock() - self.timing.timeouts.heartbeat_timeout_seconds
-        running = (m for m in self._members.values() if m.is_running and m.alive)
+        # A worker that hangs in a driver can outlive SIGKILL, with its connections open.
+        running = (
+            m for m in self._members.values() if m.is_running and m.alive and m.killed != "hang"
+        )
         heard_at = self.quorums.heard_at
         return {m.name for m in running if max(m.heartbeat_at, heard_at.get(m.name, 0.0)) > since}
 

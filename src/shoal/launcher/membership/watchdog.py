@@ -1,24 +1,29 @@
 """Detect hung workers from their progress reports, and stopped ones from their processes.
 
-A hung worker's process still runs, so its peers wait without an
-error. They report the phase ``exchange`` or ``quorum`` and are never killed for waiting. A worker
-that is suspended or holds the GIL sends no reports at all.
+A hung worker's process still runs, so its peers wait without an error. They report the phase ``exchange``
+or ``quorum``, and are never killed for waiting. A worker that is suspended or holds the GIL sends no
+reports at all.
+
+A worker can also hang in those phases: the host only queues a GPU's kernels, and first blocks where it
+needs the sum. Its peers' exchange then times out. They close their connections, which ends every real
+wait at once, and ask for a quorum. So a worker that stays behind after that request is not waiting for them.
 
 A worker's parent knows whether it runs, even while it holds the GIL, and tells the supervisor.
 """
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from shoal.distributed.control.client import BackgroundCaller, ControlClient
 from shoal.launcher.forking.client import ChildProcess
+from shoal.launcher.membership.quorums import PeerRequest
 from shoal.launcher.membership.registry import WorkerRecord, get_number
 
-# Waiting for peers, or inside ``fleet.long_operation()``.
-UNLIMITED_PHASES = frozenset({"exchange", "quorum", "busy"})
+WAITING_PHASES = frozenset({"exchange", "quorum"})
 # Multiplies the limit for user code outside the batch loop and for a worker's first step or
 # evaluation, which may include compilation and cold caches.
 GRACE_FACTOR = 10.0
@@ -49,26 +54,46 @@ class HangWatchdog:
         self._current: dict[str, tuple[tuple[str, float], float]] = {}
         self._first_step: dict[str, float] = {}
         self._stepped: set[str] = set()
+        self._transfers: dict[str, tuple[float, float]] = {}  # the count, and when it changed
         self._last_check: float | None = None
         self._paused_until = 0.0
 
     def find_hung(
-        self, members: Iterable[WorkerRecord], now: float, *, is_over: bool = False, scale: int = 1
+        self,
+        members: Iterable[WorkerRecord],
+        now: float,
+        *,
+        is_over: bool = False,
+        scale: int = 1,
+        awaited: Mapping[str, Mapping[PeerRequest, float]] | None = None,
     ) -> list[HungWorker]:
         """Return the workers that are hung at monotonic time ``now``.
 
         Once training ``is_over``, user code has no time limit. After the supervisor itself was
         suspended, workers get ``hang_seconds`` to report again. A large fleet's reports can wait long to be
         read, so the limit on silence grows with its timeouts' ``scale``.
+
+        Args:
+            awaited: By worker, the peers' requests for a quorum that it has not followed, and their times.
         """
         if self._last_check is not None and now - self._last_check > self.hang_seconds / 2:
             self._paused_until = now + self.hang_seconds
         self._last_check = now
-        hangs = [self._check(member, now, is_over, scale) for member in members if member.alive]
+        awaited = awaited or {}
+        hangs = [
+            self._check(member, now, is_over, scale, awaited.get(member.name, {}))
+            for member in members
+            if member.alive
+        ]
         return [hang for hang in hangs if hang is not None] if now >= self._paused_until else []
 
     def _check(
-        self, member: WorkerRecord, now: float, is_over: bool, scale: int
+        self,
+        member: WorkerRecord,
+        now: float,
+        is_over: bool,
+        scale: int,
+        requests: Mapping[PeerRequest, float],
     ) -> HungWorker | None:
         if member.killed is not None or member.closed:
             return None
@@ -84,11 +109,38 @@ class HangWatchdog:
         phase = str(member.row.get("phase", ""))
         seconds = member.reported_at - member.phase_started_at
         self._track_phase(member, phase, seconds)
-        if is_over and phase == "user":
+        # ``busy`` is the inside of ``fleet.long_operation()``.
+        if phase in ("", "busy") or (is_over and phase in ("user", *WAITING_PHASES)):
             return None
-        if not phase or phase in UNLIMITED_PHASES or seconds <= self._limit(member.name, phase):
-            return None
-        return HungWorker(name=member.name, phase=phase, seconds=seconds)
+        if phase in WAITING_PHASES:
+            is_hung = member.reported_at > self._find_wait_deadline(member, requests, now, scale)
+        else:
+            is_hung = seconds > self._limit(member.name, phase)
+        return HungWorker(name=member.name, phase=phase, seconds=seconds) if is_hung else None
+
+    def _find_wait_deadline(
+        self, member: WorkerRecord, requests: Mapping[PeerRequest, float], now: float, scale: int
+    ) -> float:
+        """Return until when a worker may claim to wait. A slow transfer of weights counts as progress."""
+        count = get_number(member.row, "transfers", 0)
+        if count != self._transfers.setdefault(member.name, (0, -math.inf))[0]:
+            self._transfers[member.name] = count, now
+        active_at = max(member.phase_started_at, self._transfers[member.name][1])
+        grace_seconds = GRACE_FACTOR * self.hang_seconds
+        if member.row["phase"] == "quorum":  # It may be copying or loading the state.
+            return max(active_at, min(requests.values(), default=math.inf)) + grace_seconds
+        # Most of a GPU's step can fall into the exchange.
+        usual_seconds = SLOWDOWN_FACTOR * self._longest.get((member.name, "exchange"), 0.0)
+        if member.row.get("peers") == 0:
+            return active_at + max(grace_seconds, usual_seconds)
+        abort_seconds = min(max(scale * self.hang_seconds, usual_seconds), grace_seconds)
+        deadlines = [
+            max(active_at, asked_at) + (abort_seconds if request.has_failed else grace_seconds)
+            for request, asked_at in requests.items()
+            # A peer that was cut off asks about a membership that the others have replaced.
+            if request.membership == member.row.get("membership")
+        ]
+        return min(deadlines, default=math.inf)
 
     def _track_phase(self, member: WorkerRecord, phase: str, seconds: float) -> None:
         """Record the duration of a phase once it has completed."""

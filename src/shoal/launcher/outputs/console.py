@@ -171,6 +171,14 @@ class RunConsole:
             self.print(f"The last output of {name} was:")
             self._write_lines(escape_controls(traceback))
 
+    def print_stack(self, name: str, stack: str) -> None:
+        """Print where a worker hung, unless its own output shows that."""
+        if name == self._shown and name in self._logs:
+            self._copy(name)
+        elif not self._shows_all:
+            self.print(f"{name} hung here:")
+            self._write_lines(escape_controls(stack))
+
     def print_failure(self, error: str, advice: str) -> None:
         """End a failed run's output with its error on standard error, without repeating it on one screen."""
         self.end_display()

@@ -19,7 +19,12 @@ from shoal.launcher.membership import grouping
 from shoal.launcher.membership.mode import Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
-from shoal.launcher.membership.watchdog import GRACE_FACTOR, HangWatchdog, is_running
+from shoal.launcher.membership.watchdog import (
+    GRACE_FACTOR,
+    WAITING_PHASES,
+    HangWatchdog,
+    is_running,
+)
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
@@ -340,20 +345,26 @@ class FleetKeeper:
         is_over = self.registry.state.finished
         watched = [m for m in self.registry.alive() if m.name not in self.outputs.console.debugged]
         scale = self.registry.timing.timeout_scale
-        for hang in self._watchdog.find_hung(watched, now, is_over=is_over, scale=scale):
+        awaited = self.registry.quorums.list_awaited()
+        hung: list[str] = []
+        for hang in self._watchdog.find_hung(
+            watched, now, is_over=is_over, scale=scale, awaited=awaited
+        ):
             member = self.registry.get(hang.name)
             assert member is not None
             if hang.phase == "start" and self._modes.mode is Mode.UNDECIDED:
                 self._note_slow_start(hang.seconds)
                 continue
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
-            if hang.phase not in ("start", "silent"):
+            if hang.phase not in ("start", "silent", *WAITING_PHASES):
                 self.outputs.note(
                     f"If {hang.name} was working, wrap that code in `with "
                     "fleet.long_operation():`, or raise --hang-seconds."
                 )
             self.exits.on_hang(member)
-            self.workers.kill(hang.name)
+            hung.append(hang.name)
+        for name, stack in self.workers.kill_hung(hung, self.config.run_dir).items():
+            self.outputs.console.print_stack(name, stack)
 
     def _note_slow_start(self, seconds: float) -> None:
         """A script that may never call shoal has no time limit: it may be preparing data, or training."""

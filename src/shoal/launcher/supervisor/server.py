@@ -232,6 +232,8 @@ class ControlHandlers:
             0 if copy else registry.timing.slow_poll_seconds,
         )
         reply |= {"fleet": registry.state.fleet, "seconds": seconds, "mode": self.modes.mode}
+        if hung := [m.name for m in map(registry.get, kill) if m and m.killed == "hang"]:
+            reply["hung"] = hung
         if registry.state.final_step is not None:
             reply["valid_seconds"] = self.count_valid_seconds()
         if copy:

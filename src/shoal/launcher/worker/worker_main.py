@@ -32,6 +32,7 @@ from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.import_watch import after_import
 from shoal.launcher.worker.script_link import ScriptLink
 from shoal.launcher.worker.setup_files import protect_run_files
+from shoal.launcher.worker.stacks import print_stack_on_signal
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as Buffer
@@ -214,6 +215,7 @@ def preload_and_fork(command: list[str]) -> None:
 def prepare() -> None:
     """Do what must precede the script's imports."""
     ignore_output_errors()
+    print_stack_on_signal()
     _WARNINGS.set(logging.lastResort, "formatter", WarningFormatter())
     after_import("torch.distributed.distributed_c10d", _link.watch_process_group)
     after_import("accelerate.state", hide_ranks_from_accelerate)
