@@ -11,7 +11,7 @@ export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-gpu nightly bench docs lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-gpu test-slurm test-kubernetes nightly bench docs lint clean
 
 install: $(STAMP)
 
@@ -58,6 +58,10 @@ test-oldest: install
 
 test-gpu: install
 	$(BIN)/python -m pytest -m gpu tests/gpu --tb=short
+
+# These need root, and fetch their scheduler. SCENARIOS names the ones to run, by default all.
+test-slurm test-kubernetes: test-%: install
+	$(BIN)/python -m tests.schedulers $* $(SCENARIOS)
 
 nightly: install
 	$(PYTEST) -m nightly --timeout 3600

@@ -46,6 +46,9 @@ if [ "$(ends)" != "$ends_before" ]; then
 fi
 # 75 means stopped and resumable. Without a new checkpoint, the job would repeat forever.
 if [ "$status" = 75 ] && [ "$(checkpoints)" != "$checkpoints_before" ]; then
-    scontrol requeue "$SLURM_JOB_ID"
+    # In any other state the job was cancelled, or Slurm requeues it itself.
+    if [ "$(squeue --noheader --jobs "$SLURM_JOB_ID" --format %T)" = RUNNING ]; then
+        scontrol requeue "$SLURM_JOB_ID"
+    fi
 fi
 exit "$status"

@@ -12,6 +12,7 @@ from shoal.cli import application
 SCRIPT = Path(__file__).parents[2] / "examples" / "slurm.sh"
 STUBS = {
     "scontrol": 'if [ "$1" = show ]; then printf "first\\nsecond\\n"; else echo "$@" >> requeued; fi',
+    "squeue": 'echo "${STATE:-RUNNING}"',
     "hostname": "echo 10.0.0.7 10.1.0.7",
     "getent": 'echo "${RESOLVED:-10.1.0.7} STREAM first"',
     "srun": """
@@ -91,6 +92,11 @@ def test_stopped_job_is_requeued_only_after_progress(submit, tmp_path):
     assert (tmp_path / "requeued").read_text() == "requeue 17\n"
     status, _ = submit(75, CHECKPOINT="step-000000000009.part")
     assert status == 75 and (tmp_path / "requeued").read_text() == "requeue 17\n"
+
+
+def test_cancelled_job_is_not_requeued(submit, tmp_path):
+    assert submit(75, CHECKPOINT="step-000000000005", STATE="COMPLETING")[0] == 75
+    assert not (tmp_path / "requeued").exists()
 
 
 def test_lost_node_does_not_decide_the_exit_code(submit):

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import get_worker_info
 
-from shoal._support.processes import die_with_parent, internet_sockets, release_descriptors
+from shoal._support.processes import die_with_parent, internet_sockets, obey_only_parents_sigterm, release_descriptors
 from shoal.data.order import Indices, Order
 from shoal.data.shards import ShardedOrder
 from shoal.data.sources import IndexedSource
@@ -214,6 +214,7 @@ class LoaderProcessSetup:
         if self.dies_with_parent:
             die_with_parent(self.parent)
         if self.inherits:
+            obey_only_parents_sigterm()
             # Open copies would hide from peers that this worker has disconnected or died.
             release_descriptors(internet_sockets())
         info: Any = get_worker_info()

@@ -20,7 +20,7 @@ from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.patches import Patch
-from shoal._support.processes import die_with_parent
+from shoal._support.processes import die_with_parent, obey_only_parents_sigterm
 from shoal._support.setup_end import end_setup
 from shoal._support.start_seeds import read_start_seed
 from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
@@ -61,6 +61,11 @@ _ACCELERATE_STATE = Patch(
     "`accelerate.PartialState.__init__`",
     active="Under `shoal run`, once the script has called shoal or imported an adapter",
     purpose="Accelerate would take `LOCAL_RANK` for a sign of torchrun, and open its own process group.",
+)
+_LOADER_SIGNALS = Patch(
+    "The signal handlers of every forked `DataLoader` process",
+    active="Under `shoal run`",
+    purpose="They ignore a scheduler's `SIGTERM`, so that their worker can finish its step and leave.",
 )
 _OUTPUT = Patch(
     "`sys.stdout` and `sys.stderr`",
@@ -103,6 +108,18 @@ def hide_ranks_from_accelerate(module: Any) -> None:
             torch.cuda.set_device(state.device)
 
     _ACCELERATE_STATE.set(module.PartialState, "__init__", initialize_alone)
+
+
+def protect_loader_processes(module: Any) -> None:
+    """Cover the loaders that the script iterates itself too, as for a validation."""
+    if (set_handlers := getattr(module, "_set_worker_signal_handlers", None)) is None:
+        return
+
+    def protect_and_set_handlers() -> None:
+        obey_only_parents_sigterm()
+        set_handlers()
+
+    _LOADER_SIGNALS.set(module, "_set_worker_signal_handlers", protect_and_set_handlers)
 
 
 def expected_exit_code(error: BaseException) -> int | None:
@@ -218,6 +235,7 @@ def prepare() -> None:
     print_stack_on_signal()
     _WARNINGS.set(logging.lastResort, "formatter", WarningFormatter())
     after_import("torch.distributed.distributed_c10d", _link.watch_process_group)
+    after_import("torch.utils.data._utils.signal_handling", protect_loader_processes)
     after_import("accelerate.state", hide_ranks_from_accelerate)
     after_import("transformers.training_args", use_own_gpu)
     # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
