@@ -16,6 +16,7 @@ advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --l
 check: TRAIN.PY [ARGS]... --steps --json --module/-m
 doctor: [RUN] --json
 recipes: [NAME] --variant --json
+release: RUN [DEVICE] --json
 report: RUN --json
 reproduce batch-size: --quick --long --out --json --strict --long-searches
 reproduce cifar10: --data --out --json --strict --only

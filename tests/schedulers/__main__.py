@@ -45,7 +45,9 @@ def main():
     if not set(arguments.scenarios) <= set(known):
         parser.error(f"The scenarios are: {', '.join(known)}.")
     if os.geteuid() or not all(map(shutil.which, ("ip", "unshare", "nsenter"))):
-        parser.error("These tests create namespaces. Run them as root, with iproute2 and util-linux.")
+        parser.error(
+            "These tests create namespaces. Run them as root, with iproute2 and util-linux."
+        )
     scheduler.download()
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     results = [run_isolated(arguments.scheduler, name) for name in arguments.scenarios or known]

@@ -65,7 +65,9 @@ class Kubelet:
         grace_seconds = pod["metadata"].get("deletionGracePeriodSeconds")
         if (code := node.process.poll()) is not None:
             code = self.exit_codes[name] = code if code >= 0 else 128 - code
-            self._set_status(name, pod, "Failed" if code else "Succeeded", {"terminated": {"exitCode": code}})
+            self._set_status(
+                name, pod, "Failed" if code else "Succeeded", {"terminated": {"exitCode": code}}
+            )
             if grace_seconds is not None:
                 self._request("DELETE", f"{CORE}/pods/{name}", {"gracePeriodSeconds": 0})
         elif grace_seconds is not None and name not in self._kill_at:
@@ -76,5 +78,8 @@ class Kubelet:
 
     def _set_status(self, name, pod, phase, state):
         (container,) = pod["spec"]["containers"]
-        status = {"phase": phase, "containerStatuses": [{"name": container["name"], "state": state}]}
+        status = {
+            "phase": phase,
+            "containerStatuses": [{"name": container["name"], "state": state}],
+        }
         self._request("PATCH", f"{CORE}/pods/{name}/status", {"status": status})

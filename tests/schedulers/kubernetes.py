@@ -85,7 +85,9 @@ class Cluster:
     def request(self, method, path, body=None):
         kind = "merge-patch+json" if method == "PATCH" else "json"
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": f"application/{kind}"}
-        with contextlib.closing(http.client.HTTPSConnection(SERVER, context=self._tls, timeout=60)) as connection:
+        with contextlib.closing(
+            http.client.HTTPSConnection(SERVER, context=self._tls, timeout=60)
+        ) as connection:
             connection.request(method, path, body and json.dumps(body), headers)
             reply = connection.getresponse()
             if reply.status >= 300:

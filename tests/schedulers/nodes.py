@@ -17,7 +17,9 @@ def call(*words, **options):
 def start(command, log, **options):
     """Start a process that ends with the namespaces at the latest."""
     with log.open("a") as file:
-        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, **options)
+        return subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, **options
+        )
 
 
 def create_network():

@@ -72,14 +72,22 @@ class Cluster:
         key.parent.mkdir()
         key.touch(0o600)
         key.write_bytes(os.urandom(128))
-        call("munged", "--force", f"--key-file={key}", "--log-file=/run/munge/log", "--seed-file=/run/munge/seed")
+        call(
+            "munged",
+            "--force",
+            f"--key-file={key}",
+            "--log-file=/run/munge/log",
+            "--seed-file=/run/munge/seed",
+        )
         self.nodes = {node.name: node for node in map(Node, (1, 2, 3))}
         Path("/run/controller").mkdir()
         start(["slurmctld", "-D", "-c"], directory / "slurmctld.log")
         for name, node in self.nodes.items():
             Path(f"/run/spool-{name}").mkdir()
             node.boot(["bash", "-c", f"slurmd -D -N {name} & wait"], directory / f"{name}.log")
-        until(lambda: call("sinfo", "-h", "-p", "main", "-t", "idle", "-o", "%D") == "3", "idle nodes")
+        until(
+            lambda: call("sinfo", "-h", "-p", "main", "-t", "idle", "-o", "%D") == "3", "idle nodes"
+        )
         self.training = Training(directory, f"slurm-{JOB}")
 
     def submit(self, *options):
@@ -92,7 +100,9 @@ class Cluster:
         return re.search(rf"\b{field}=(\S+)", call("scontrol", "show", "job", JOB))[1]
 
     def crash(self, index):
-        self.nodes[call("scontrol", "show", "hostnames", self.show("NodeList")).split()[index]].crash()
+        self.nodes[
+            call("scontrol", "show", "hostnames", self.show("NodeList")).split()[index]
+        ].crash()
 
     def check_end(self, expected):
         """Wait until the job no longer runs, and compare its state."""
@@ -131,7 +141,14 @@ def time_limit(cluster):
 
 def preemption(cluster):
     cluster.submit()
-    call("sbatch", "--partition=urgent", "--nodes=3", "--exclusive", "--wrap=true", cwd=cluster.directory)
+    call(
+        "sbatch",
+        "--partition=urgent",
+        "--nodes=3",
+        "--exclusive",
+        "--wrap=true",
+        cwd=cluster.directory,
+    )
     cluster.check_end("PENDING")
     cluster.resume_without_loss()
 

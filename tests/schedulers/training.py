@@ -44,7 +44,9 @@ class Training:
         until(has_trained, f"steps of {workers} workers")
 
     def find_checkpoint(self):
-        names = [path.name.removeprefix("step-") for path in self.run_dir.glob("checkpoints/step-*")]
+        names = [
+            path.name.removeprefix("step-") for path in self.run_dir.glob("checkpoints/step-*")
+        ]
         return max((int(name) for name in names if name.isdecimal()), default=0)
 
     def check_graceful_stop(self):

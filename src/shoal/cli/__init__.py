@@ -24,6 +24,7 @@ SUBCOMMANDS = (
     "check",
     "status",
     "resize",
+    "release",
     "recipes",
     "study",
     "advise",

@@ -13,6 +13,7 @@ EXAMPLES = {
     "shoal check": "shoal check train.py --epochs 3",
     "shoal status": "shoal status runs/train-1 --watch",
     "shoal resize": "shoal resize runs/train-1 2",
+    "shoal release": "shoal release runs/train-1 node7:3",
     "shoal recipes": "shoal recipes resnet8-cifar10",
     "shoal advise": "shoal advise studies/train --link 10gbe",
     "shoal simulate": "shoal simulate simulation.toml --out simulation",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -19,6 +19,15 @@ def resize(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
+    reply = call_run(run, "resize", {"workers": workers})
+    if as_json:
+        echo(json.dumps(reply))
+    else:
+        echo(f"{run}: workers {reply['workers_before']} → {reply['workers_after']}")
+
+
+def call_run(run: str, route: str, body: dict[str, object]) -> dict[str, Any]:
+    """Call the supervisor of a run, or raise ``UsageError``."""
     from shoal._support.urls import parse_url
     from shoal.distributed.control.client import ControlClient, RequestRejected
     from shoal.errors import UsageError
@@ -33,7 +42,7 @@ def resize(
         address, token = find_control(str(directory))
     client = ControlClient(address, token)
     try:
-        reply = client.call("resize", {"workers": workers})
+        return client.call(route, body)
     except RequestRejected as error:
         raise UsageError(f"{run}: {error}") from None
     except OSError as error:
@@ -42,7 +51,3 @@ def resize(
         ) from None
     finally:
         client.close()
-    if as_json:
-        echo(json.dumps(reply))
-    else:
-        echo(f"{run}: workers {reply['workers_before']} → {reply['workers_after']}")

@@ -209,7 +209,7 @@ def run(
         int,
         typer.Option(
             "--max-restarts",
-            help="Maximum restarts without training progress.",
+            help="Maximum restarts without training progress, on one device or in the run.",
             rich_help_panel=_FAILURES,
         ),
     ] = LaunchConfig.max_restarts,

@@ -21,7 +21,12 @@ from typing import Any
 import numpy as np
 from torch.utils.data import get_worker_info
 
-from shoal._support.processes import die_with_parent, internet_sockets, obey_only_parents_sigterm, release_descriptors
+from shoal._support.processes import (
+    die_with_parent,
+    internet_sockets,
+    obey_only_parents_sigterm,
+    release_descriptors,
+)
 from shoal.data.order import Indices, Order
 from shoal.data.shards import ShardedOrder
 from shoal.data.sources import IndexedSource

@@ -23,6 +23,7 @@ from shoal.distributed.control.overrides import RunOverrides, is_under_torchrun
 from shoal.distributed.single import SingleWorld
 from shoal.errors import UsageError, install_excepthook
 from shoal.fleet import arguments
+from shoal.fleet.checks.missing_gpu import check_cpu_is_meant
 from shoal.fleet.evaluation.trackers import ExperimentTrackers, check_trackers
 from shoal.fleet.fleet import Fleet, close_fleets_of
 from shoal.fleet.overrides import run_overrides
@@ -126,7 +127,7 @@ def init(
             ``"capped:N"``, ``"advised"`` (with ``scaling=Measured(STUDY)``), or a policy object.
         precision: ``"fp32"``, ``"bf16"`` for autocast, or ``"fp16"`` for autocast with loss scaling.
         device: ``"auto"`` is CUDA device ``LOCAL_RANK`` if CUDA is available, and otherwise the CPU. A
-            CUDA device becomes the current one.
+            CUDA device becomes the current one. Under a launcher, a GPU that CUDA cannot use is an error.
         batch_norm: ``"worker"``, ``"ghost:N"`` or ``"sync"``.
         deterministic: sum gradients exactly, so that a constant global batch gives the same bits for any
             number of workers. Sends four times the bytes.
@@ -345,9 +346,12 @@ def _checkpoint_interval(seconds: float | None) -> float:
 
 def _device(name: str | torch.device) -> torch.device:
     """Resolve the device, and make a CUDA device the current one."""
-    if name == "auto":
+    is_automatic = name == "auto"
+    if is_automatic:
         name = "cuda" if torch.cuda.is_available() else "cpu"
     device = torch.device(name)
+    if device.type == "cpu":
+        check_cpu_is_meant(is_automatic=is_automatic)
     if device.type != "cuda":
         return device
     count = torch.cuda.device_count()

@@ -31,12 +31,12 @@ from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
+from shoal.launcher.membership.devices import DeviceHealth
 from shoal.launcher.membership.mode import Mode
 from shoal.launcher.membership.registry import get_number
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
     INTERRUPTED,
-    MIN_PROGRESS_STEPS,
     RESUMABLE,
     SUCCESS,
     USER_ERROR,
@@ -45,7 +45,7 @@ from shoal.launcher.membership.restart_policy import (
 from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.storage.lease import RUNNING_FRACTION
-from shoal.launcher.supervisor.exit_handler import advise_on
+from shoal.launcher.supervisor.exit_handler import advise_on, describe_failure
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import Endpoint
@@ -162,38 +162,35 @@ class SupervisorLink:
 
 
 class _WorkerExits:
-    """The exits of an agent's workers, the restarts that are left, and how the agent itself will end."""
+    """The exits of an agent's workers, which are replaced, and how the agent itself will end."""
 
-    def __init__(self, config: LaunchConfig) -> None:
+    def __init__(self, config: LaunchConfig, devices: DeviceHealth) -> None:
         self.started_at: dict[str, float] = {}
         self.codes: dict[str, int] = {}
         self.unreported: dict[str, int] = {}
         self.final_errors: dict[str, str] = {}  # those that make a replacement pointless
         self.cancelled: set[str] = set()  # terminated before they connected
+        self.reached: dict[str, list[float]] = {}  # their progress, as the supervisor saw it
         self.hung: set[str] = set()  # killed on the supervisor's order
         self.restarting: set[str] = set()  # replaced together, once all have exited
-        self.postponed = 0  # replacements that wait for the end of an outage
+        self.postponed = 0  # replacements that wait for the end of an outage or a backoff
         self.own_code = RESUMABLE
         self.message = ""
         self._config = config
-        self._restarts_left = config.max_restarts
-        self._samples_at_failure = 0.0
+        self._devices = devices
         self._repeated_errors = RepeatedErrorDetector()
 
     def record(self, name: str, code: int) -> None:
         self.codes[name] = self.unreported[name] = code
 
     def count_failure(self, name: str, code: int, rows: list[dict[str, Any]]) -> None:
-        """Allow restarts again after progress, and none after an error that repeats without it.
+        """Allow no restart after an error that repeats while the run makes no progress.
 
         Args:
             rows: The last report of each of the run's workers.
         """
         samples = max(get_number(row, "samples", 0) for row in rows)
         step = max(get_number(row, "global_batch", 1) for row in rows)
-        if samples > self._samples_at_failure + MIN_PROGRESS_STEPS * step:
-            self._restarts_left = self._config.max_restarts
-        self._samples_at_failure = samples
         traceback = last_traceback(rundir.log_file(self._config.run_dir, name))
         times = {"started_at": self.started_at[name], "now": time.monotonic()}
         if code > 0 and self._repeated_errors.is_repeated(
@@ -206,25 +203,43 @@ class _WorkerExits:
         log = rundir.log_file(self._config.run_dir, name)
         if name in self.cancelled or name in self.restarting:
             return False
+        error = describe_failure(log, code, has_hung=name in self.hung)
         if name in self.final_errors:
             self.own_code, self.message = FAILURE, self.final_errors[name]
+            self._devices.exclude(name, error)
         elif code in (SUCCESS, RESUMABLE) or is_stopping:
             return False
-        elif code == USER_ERROR or (code == DIVERGED and not rejoin):
-            self.own_code = USER_ERROR if code == USER_ERROR else FAILURE
-            self.message, self._restarts_left = last_line(log), 0
-        elif self._restarts_left > 0:
-            self._restarts_left -= 1
-            return True
+        elif code == DIVERGED and not rejoin:
+            self.own_code, self.message = FAILURE, last_line(log)
+        elif code == USER_ERROR:
+            self.own_code, self.message = USER_ERROR, last_line(log)
+            self._devices.exclude(name, self.message)
         else:
+            # Divergence can recur however far the run advances, so it always counts.
+            reached = () if code == DIVERGED else self.reached.get(name, ())
+            due = self._devices.schedule_restart(
+                name,
+                time.monotonic(),
+                reached=reached,
+                error=error,
+                max_restarts=self._config.max_restarts,
+            )
+            if due is not None:
+                return True
             self.own_code, self.message = FAILURE, last_traceback(log)
         return False
+
+    def forget_failure(self) -> None:
+        """Let the run's result be the agent's, although one of its devices has failed."""
+        if self.own_code in (FAILURE, USER_ERROR):
+            self.own_code = RESUMABLE
+            self.message = ""
 
 
 class NodeAgent:
     """Keeps ``config.start`` workers running for a supervisor on another machine, and for its successors.
 
-    It replaces failed workers up to ``max_restarts`` times without progress. Workers advertise
+    It replaces a device's workers up to ``max_restarts`` times without progress. Workers advertise
     ``advertise``, ``bind``, or the address from which this machine reaches the supervisor, in that
     order of preference.
 
@@ -252,7 +267,8 @@ class NodeAgent:
         self._machine = machine
         self._own = config  # this machine's options, some of which the run's settings replace
         self._script = ScriptChangeWatcher(config.train_script)
-        self._exits = _WorkerExits(config)
+        self._devices = machine.workers.devices
+        self._exits = _WorkerExits(config, self._devices)
         self._is_leaving = False
         self._kill_at = math.inf
 
@@ -383,13 +399,19 @@ class NodeAgent:
             self._report_exit(*self._exits.unreported.popitem())
         self._exits.restarting.clear()
         self._exits.postponed = 0
+        self._devices.end_backoffs()
+        usable = config.start - len(self._devices.set_aside)
         self.has_given_up = False
         if self.processes or self.is_stopping:
             self.needs_workers = False
             self._request_leave(list(self.processes) if self._is_leaving else [])
-            for _ in range(0 if self.is_stopping else config.start - len(self.processes)):
+            for _ in range(0 if self.is_stopping else usable - len(self.processes)):
                 self._replace_worker()
             return
+        if usable <= 0 and self._devices.set_aside:
+            raise JoinRefused(
+                "All devices of this machine are set aside. Repair them, and start it again."
+            )
         if not is_shared:
             rundir.check_joined(config.run_dir)
         rundir.check_writable(config.run_dir)
@@ -399,7 +421,7 @@ class NodeAgent:
             listen(own_address).close()
         except UsageError as error:
             raise JoinRefused(str(error)) from None
-        reply = self._register(config.start)  # Nothing is written before it accepts this machine.
+        reply = self._register(usable)  # Nothing is written before it accepts this machine.
         self.config = replace(
             config.with_shared_fields(reply["shared"]),
             **reply["settings"],
@@ -440,8 +462,9 @@ class NodeAgent:
             self._machine.print(str(change["text"]))
         self._machine.console.follow({name: name for name in self.processes})
         self._reap()
-        if self._exits.postponed and self.is_answered and not self.is_stopping:
-            count, self._exits.postponed = self._exits.postponed, 0
+        count = self._exits.postponed - self._devices.count_waiting(time.monotonic())
+        if count > 0 and self.is_answered and not self.is_stopping:
+            self._exits.postponed -= count
             self._replace_worker(count)
         if self.processes:
             return False
@@ -597,7 +620,13 @@ class NodeAgent:
     def _describe(self, *, is_new: bool = False) -> dict[str, object]:
         """Build a poll. A standby says how much of the tables it has, and is sent only the rest."""
         link = self.link
-        body = {"names": list(self.processes), "host": platform.node(), "agent": link.agent_id}
+        body: dict[str, object] = {
+            "names": list(self.processes),
+            "host": platform.node(),
+            "agent": link.agent_id,
+        }
+        if self._devices.set_aside:
+            body["set_aside"] = list(self._devices.set_aside.values())
         if self.is_standby:
             body["copy"] = {
                 "version": -1 if is_new else link.table["version"],
@@ -625,6 +654,9 @@ class NodeAgent:
             return self._handle_silence()
         self.link.store_orders(orders)
         self.is_stopping |= orders["stopping"]
+        if count := self._devices.release(orders.get("release", ())):
+            self._exits.postponed += count
+            self._exits.forget_failure()
         hung = set(orders.get("hung", ())) - self._exits.hung
         self._exits.hung |= hung
         for name, stack in self._machine.workers.kill_hung(hung, self.config.run_dir).items():
@@ -679,7 +711,10 @@ class NodeAgent:
                 return
             del self._exits.unreported[name]
             if self._exits.take_restart(name, code, rejoin=rejoin, is_stopping=self.is_stopping):
-                self._replace_worker()
+                self._exits.postponed += 1
+            elif code == SUCCESS and self._devices.set_aside:
+                self._exits.forget_failure()
+            self._announce_set_aside(name)
             if rejoin and code != DIVERGED and not self.is_stopping:
                 self._replace_worker()
         if self._exits.restarting and not (self.processes or self._exits.unreported):
@@ -687,6 +722,16 @@ class NodeAgent:
             self._exits.restarting.clear()
             if not self.is_stopping:
                 self._replace_worker(count)
+
+    def _announce_set_aside(self, name: str) -> None:
+        for row in self._devices.set_aside.values():
+            if row["worker"] == name:
+                self._machine.print(
+                    f"Device {row['device']} is set aside, so {name} is not replaced."
+                )
+                # If it was the last device, there is no next poll.
+                with contextlib.suppress(OSError, RequestRejected):
+                    self._call("orders", self._describe(), 0.0)
 
     def _report_exit(self, name: str, code: int) -> bool | None:
         """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
@@ -700,6 +745,7 @@ class NodeAgent:
         except OSError:
             return None
         self.link.awaits_result |= reply["has_completed"]
+        self._exits.reached[name] = reply["reached"]
         if reply["restart"]:
             self._exits.restarting.add(name)
         return reply["rejoin"]

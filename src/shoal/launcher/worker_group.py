@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import signal
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -23,6 +24,7 @@ from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.forking.preload import RESUME_ARGUMENTS_VARIABLE
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
+from shoal.launcher.membership.devices import DeviceHealth
 from shoal.launcher.membership.registry import NO_LIMIT
 from shoal.launcher.membership.watchdog import is_running
 from shoal.launcher.rundir import has_trained, log_file
@@ -116,7 +118,7 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
         self._file: Path | None = None
         self._variables: dict[str, str] = {}
         self.processes: dict[str, ChildProcess] = {}
-        self._local_ranks: dict[str, int] = {}
+        self.devices = DeviceHealth()
 
     def set_endpoint(
         self, config: LaunchConfig, endpoint: Endpoint, *, may_change: bool = False
@@ -135,7 +137,8 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
 
     def start(self, name: str, group: int | None = None) -> None:
         """Start a worker, or raise ``OSError``. One that waits for its fork starts in :meth:`reap`."""
-        config, local_rank = self._config, lowest_free(self._local_ranks.values())
+        config = self._config
+        local_rank = self.devices.assign(name, self.processes, time.monotonic())
         control = self._endpoint.address, self._endpoint.token
         process = self._process_manager.start(
             "worker_main.py",
@@ -144,7 +147,7 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
             log_file(config.run_dir, name),
         )
         self._process_manager.after_exit(process, partial(self._put_back_files, name))
-        self.processes[name], self._local_ranks[name] = process, local_rank
+        self.processes[name] = process
 
     def _handles_signals(self, name: str) -> bool:
         pid = self.processes[name].pid
@@ -164,14 +167,13 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
             code = process.poll()
             if code is not None:
                 self._process_manager.forget(process)
-                del self.processes[name], self._local_ranks[name]
+                del self.processes[name]
                 yield name, code
 
     def discard(self, names: Iterable[str] | None = None) -> None:
         """Kill workers, by default all, and forget them without reporting their exits."""
         for name in list(self.processes if names is None else names):
             process = self.processes.pop(name)
-            del self._local_ranks[name]
             process.kill()
             process.wait()
             self._process_manager.forget(process)
@@ -184,17 +186,6 @@ def threads_per_worker(config: LaunchConfig) -> int:
     """
     max_workers = max(worker_counts(config.events, config.start, config.minimum))
     return max(1, available_cpus() // max_workers)
-
-
-def lowest_free(taken: Iterable[int]) -> int:
-    """Return the smallest non-negative integer that is not taken.
-
-    Example:
-        >>> lowest_free([0, 1, 3])
-        2
-    """
-    known = set(taken)
-    return next(number for number in range(len(known) + 1) if number not in known)
 
 
 def worker_environment(

@@ -54,6 +54,7 @@ class WorkerRecord:
     reported_at: float | None = None
     row: dict[str, object] = field(default_factory=dict)
     phase_started_at: float = 0.0
+    first_step: float = 0.0  # the step count at its first report with the fleet's state
     advanced_at: float = 0.0  # when its step count last changed
     agent_polled_at: float = 0.0  # when its node agent last listed it as running
     heartbeat_at: float = math.inf  # its launcher's last one. The supervisor's children need none.
@@ -627,6 +628,7 @@ class WorkerRegistry:
             if member.commits > 0:
                 self.state.ever_committed = True
                 if not committed_before:
+                    member.first_step = get_number(row, "step", 0)
                     self.notify()
             if self.timing.report_triggers != (None, None):
                 self.wake()

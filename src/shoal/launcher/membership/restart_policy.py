@@ -7,7 +7,7 @@ import re
 import signal
 from dataclasses import dataclass
 
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRecord, get_number
 from shoal.launcher.worker.worker_main import DIVERGED, RESUMABLE
 
 FIRST_DELAY_SECONDS = 0.5
@@ -23,6 +23,25 @@ INTERRUPTED = 128 + signal.SIGINT
 _CRASH_SIGNALS = frozenset(
     {signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP}
 )
+
+
+def compute_delay(failures: int) -> float:
+    """Return the seconds before the restart that follows this many failures."""
+    if failures == 1:
+        return 0.0
+    return min(MAX_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** min(failures - 2, 64))
+
+
+def measure_progress(member: WorkerRecord) -> tuple[float, ...]:
+    """Return the fleet number and the commits that a failed worker reached, or nothing if it did not train.
+
+    A joiner inherits the fleet's counts. So one that crashes or hangs must have made steps of its own.
+    """
+    own_steps = get_number(member.row, "step", 0) - member.first_step
+    is_suspect = member.killed == "hang" or _is_own_fault(member.code or 0)
+    if member.commits <= 0 or (is_suspect and own_steps < MIN_PROGRESS_STEPS):
+        return ()
+    return member.fleet, member.commits
 
 
 class RestartPolicy:
@@ -74,9 +93,7 @@ class RestartPolicy:
         count = len(self._failures)
         if count > self._max_restarts:
             return None
-        if count == 1:
-            return now
-        return now + min(MAX_DELAY_SECONDS, FIRST_DELAY_SECONDS * 2.0 ** (count - 2))
+        return now + compute_delay(count)
 
     def is_script_broken(self, *, by_exception: bool, ever_committed: bool) -> bool:
         """Record a failure and return whether the script keeps raising before its first step."""

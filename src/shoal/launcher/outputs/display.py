@@ -40,6 +40,8 @@ _EVENT_SENTENCES = {
     "rebalance": "Moving {worker} from group {group} to group {to_group}.",
     "coordinator_restarted": "Restarted the coordinator at {address}.",
     "hang": "Worker {worker} has made no progress for {seconds:.0f} s (phase: {phase}), and is killed.",
+    "device_set_aside": "Device {machine}:{device} is set aside until `shoal release`: {reason}",
+    "device_released": "Device {machine}:{device} is in use again.",
     "kill_overdue": "Worker {worker} did not leave within --drain-seconds, and is killed.",
     "checkpoint_failed": "The checkpoint at step {step} was not written: {error}",
     "partition": "Parts of group {group} have trained the same samples apart.",

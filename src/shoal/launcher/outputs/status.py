@@ -48,6 +48,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "mode": next((e["mode"] for e in reversed(events) if e.get("kind") == "mode"), None),
         "restarts": sum(event.get("kind") == "restart" for event in events),
         "workers": [],
+        "set_aside": live.get("set_aside", []) if live else [],
     }
     if live is not None:
         status |= {key: value for key, value in live.get("progress", {}).items() if value}
@@ -160,4 +161,7 @@ def format_status(status: dict[str, Any]) -> str:
             if has_shares:
                 line += f"  micro-batches: {worker['micro_batches'] or 0:.0f}"
         lines.append(line.rstrip() + "  straggler" * worker["is_straggler"])
+    for row in status.get("set_aside", ()):
+        left = ", and its machine has left" if row["has_left"] else ""
+        lines.append(f"Device {row['machine']}:{row['device']} is set aside{left}: {row['reason']}")
     return "\n".join(lines)

@@ -7,10 +7,12 @@ import re
 import signal
 import time
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from shoal._support.fs import last_line
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.devices import DeviceHealth
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import (
     FAILURE,
@@ -23,6 +25,7 @@ from shoal.launcher.membership.restart_policy import (
     RestartPolicy,
     SurvivorFailureTracker,
     classify_exit,
+    measure_progress,
 )
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.worker.processes import last_traceback
@@ -45,6 +48,17 @@ _MEMORY_ADVICE = (
 def advise_on(error: str) -> str:
     """Return what to do about a run's final error, if shoal can tell."""
     return f"shoal: {_MEMORY_ADVICE}" if _OUT_OF_MEMORY.search(error) else ""
+
+
+def describe_failure(log: Path, code: int, *, has_hung: bool) -> str:
+    """Say in a line how a worker has failed."""
+    if has_hung:
+        return "it hung"
+    if code < 0:
+        return _SIGNAL_NAMES.get(-code, f"signal {-code}")
+    # CUDA's errors end in several lines of general advice.
+    errors = re.findall(r"^[\w.]+(?:Error|Exception)\b.*", last_traceback(log), re.MULTILINE)
+    return errors[-1] if errors else last_line(log) or f"exit code {code}"
 
 
 class RunShutdown:
@@ -115,6 +129,7 @@ class ExitHandler:
 
     Args:
         repeat_setup: Restarts all workers if that may cure this one's error, and returns whether.
+        devices: Those of this machine.
     """
 
     def __init__(
@@ -125,6 +140,7 @@ class ExitHandler:
         shutdown: RunShutdown,
         workers: WorkerGroup[Any],
         repeat_setup: Callable[[WorkerRecord], bool] = lambda _failed: False,
+        devices: DeviceHealth | None = None,
     ) -> None:
         self.config = config
         self.registry = registry
@@ -132,6 +148,7 @@ class ExitHandler:
         self.shutdown = shutdown
         self.workers = workers
         self.repeat_setup = repeat_setup
+        self.devices = devices or DeviceHealth()
 
         self._survivors = SurvivorFailureTracker()
         self._policy = RestartPolicy(config.max_restarts)
@@ -185,6 +202,7 @@ class ExitHandler:
         """Forget that training had ended, because the script trains another model."""
         self._writers.clear()
         self._past_loop.clear()
+        self.devices.end_backoffs()
         # The counts of steps and samples start again.
         self._max_commits = -1.0
         self._policy = RestartPolicy(self.config.max_restarts)
@@ -267,6 +285,7 @@ class ExitHandler:
         elif decision.reason == "user-error":
             registry.grow(-1)
             self.outputs.note(f"{member.name} is not replaced: {last_line(log)}")
+            self.devices.exclude(member.name, last_line(log))
 
     def on_spawn_failure(self, member: WorkerRecord, error: OSError, now: float) -> None:
         text = f"{member.name} could not be started: {error.strerror or error}"
@@ -412,12 +431,7 @@ class ExitHandler:
         self, member: WorkerRecord, decision: ExitDecision, now: float
     ) -> float | None:
         if decision.reason != "diverged":
-            return self._policy.schedule_restart(
-                now,
-                took_part=member.commits > 0,
-                fleet_commits=self._max_commits,
-                started_at=member.started_at,
-            )
+            return self._schedule_after_failure(member, now)
         newest, due = self._diverged.get(member.group, (-1, None))
         if member.index > newest:  # count a group's divergence once
             # Divergence can recur however far other groups advance, so it always counts.
@@ -427,6 +441,31 @@ class ExitHandler:
             newest = max(m.index for m in self.registry.members())
             self._diverged[member.group] = (newest, due)
         return due
+
+    def _schedule_after_failure(self, member: WorkerRecord, now: float) -> float | None:
+        """Count a failure against its device, and against the whole run unless others train on."""
+        reached = measure_progress(member)
+        others_train = sum(m.is_training for m in self.registry.alive()) >= self.config.minimum
+        device_due: float | None = now
+        if member.name in self.devices:
+            log = self.outputs.log_path(member.name)
+            error = describe_failure(log, member.code or 0, has_hung=member.killed == "hang")
+            device_due = self.devices.schedule_restart(
+                member.name,
+                now,
+                reached=reached,
+                error=error,
+                max_restarts=self.config.max_restarts,
+            )
+            if others_train or device_due is None:
+                return device_due
+        run_due = self._policy.schedule_restart(
+            now,
+            took_part=bool(reached) if others_train else member.commits > 0,
+            fleet_commits=self._max_commits,
+            started_at=member.started_at,
+        )
+        return None if run_due is None else max(run_due, device_due)
 
     def _replace(
         self,

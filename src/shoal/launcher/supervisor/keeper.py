@@ -6,6 +6,7 @@ An event script changes that size, and kills workers, at given steps.
 from __future__ import annotations
 
 import math
+import platform
 import signal
 import sys
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ from shoal.distributed.control.event_script import ScriptedEvent
 from shoal.errors import ResumableStop
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership import grouping
+from shoal.launcher.membership.devices import SetAsideTable
 from shoal.launcher.membership.mode import Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE
@@ -140,7 +142,7 @@ class FleetKeeper:
         self.shutdown = RunShutdown()
         self._repeater = SetupRepeater(registry, modes, outputs)
         self.exits = ExitHandler(
-            config, registry, outputs, self.shutdown, workers, self._repeater.begin
+            config, registry, outputs, self.shutdown, workers, self._repeater.begin, local.devices
         )
         self.restarts = RestartCoordinator(config, registry, modes, outputs, self.exits, workers)
         self.script = ScriptChangeWatcher(config.train_script)
@@ -153,6 +155,10 @@ class FleetKeeper:
         self._lapsed_at = -math.inf  # the last pass in which the workers could not run
         self._unrecorded: list[WorkerRecord] = []
         self._below_minimum_since: float | None = None
+        # This launcher may have been an agent before.
+        local.devices.end_backoffs()
+        if count := len(local.devices.set_aside):
+            registry.target_local = min(registry.target_local, max(0, config.start - count))
 
     def collect_exits(self, now: float) -> None:
         """Handle the workers that have exited or fallen silent, and log what was lost with them."""
@@ -160,6 +166,14 @@ class FleetKeeper:
         self._reserve_workers()
         self._reap(now)
         self._log_losses()
+
+    def update_devices(self, table: SetAsideTable) -> None:
+        """List this machine's devices that are set aside, and use those again that the user has released."""
+        registry = self.registry
+        devices = self.local.devices
+        if count := devices.release(table.update("", platform.node(), devices.set_aside.values())):
+            room = registry.maximum - registry.remote_workers - registry.target_local
+            registry.grow(max(0, min(count, room)))
 
     def adjust(self, now: float) -> None:
         """End the workers that have to go, and then start the missing ones."""
@@ -401,8 +415,10 @@ class FleetKeeper:
         if self._repeater.is_waiting or not self.restarts.allows_starts(now):
             return
         # A leaving worker keeps its LOCAL_RANK, and so its GPU, until it exits.
-        self._local_slots = max(self._local_slots, self.registry.target_local)
-        free = min(self._local_slots, self.registry.local_capacity) - len(self.workers.processes)
+        set_aside = len(self.local.devices.set_aside)
+        self._local_slots = max(self._local_slots, self.registry.target_local + set_aside)
+        usable = self._local_slots - set_aside - self.local.devices.count_waiting(now)
+        free = min(usable, self.registry.local_capacity) - len(self.workers.processes)
         for _ in range(min(free, self.count_missing() - self.exits.pending_restarts(now))):
             self._watch_script(now, force=True)
             member = self.registry.add()

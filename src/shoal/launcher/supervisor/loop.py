@@ -292,6 +292,7 @@ class Supervisor:
             keeper.exits.on_next_fleet()
             keeper.outputs.record("next_fleet", number=self.registry.state.fleet)
         keeper.collect_exits(now)
+        keeper.update_devices(self._handlers.set_aside)
         self._fetch_checkpoints()
         keeper.update_quorums()
         self._handle_notice()
@@ -426,6 +427,7 @@ class Supervisor:
             "stopping": self.registry.state.stopping,
             "step": max((get_number(m.row, "step", 0) for m in self.registry.alive()), default=0),
             **({} if self.config.groups is None else {"group_sizes": self.registry.sizes()}),
+            "set_aside": self._handlers.set_aside.list_rows(),
             "members": [
                 {
                     "name": m.name,

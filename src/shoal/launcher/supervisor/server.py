@@ -15,8 +15,10 @@ from shoal.distributed.control.coordination_client import WAIT_SECONDS
 from shoal.distributed.control.http import HttpError, HttpServer, Route, Text, json_routes
 from shoal.distributed.control.supervisor_client import WATCH_SECONDS
 from shoal.errors import UsageError
+from shoal.launcher.membership.devices import SetAsideTable
 from shoal.launcher.membership.mode import Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.membership.restart_policy import measure_progress
 from shoal.launcher.membership.setup_exchange import SetupExchange
 from shoal.launcher.worker.worker_main import DIVERGED
 
@@ -26,6 +28,7 @@ IDLE_SECONDS = 60.0
 ORDERS_SECONDS = 0.2  # between an agent's polls, in a small fleet
 _RESULT_SECONDS = 10.0
 _NO_COPY: Reply = {}
+_NO_DEVICES: list[Reply] = []
 
 
 class ControlHandlers:
@@ -61,6 +64,7 @@ class ControlHandlers:
         self._store = registry.store
         self.setup = SetupExchange(registry)
         self.modes = ModeService(registry, self.setup)
+        self.set_aside = SetAsideTable(registry.events.put, registry.clock)
         self.launch = ""
         self.standby_polled_at = -math.inf
         self._exit_code: int | None = None
@@ -90,6 +94,9 @@ class ControlHandlers:
             raise UsageError(self.modes.refusal)
         before, after = self.registry.resize(workers)
         return {"workers_before": before, "workers_after": after}
+
+    def on_release(self, target: str = "") -> Reply:
+        return {"released": self.set_aside.request_release(target)}
 
     def on_leave(self, name: str) -> Reply:
         if not self.registry.request_leave(name):
@@ -211,6 +218,7 @@ class ControlHandlers:
             "rejoin": rejoin and not self.registry.state.stopping,
             "restart": member.will_return,
             "has_completed": has_completed,
+            "reached": measure_progress(member),
         }
 
     def on_confirm_result(self, agent: str) -> None:
@@ -219,7 +227,12 @@ class ControlHandlers:
             self._informed.notify_all()
 
     def on_orders(
-        self, names: list[str], host: str = "", agent: str = "", copy: Reply = _NO_COPY
+        self,
+        names: list[str],
+        host: str = "",
+        agent: str = "",
+        copy: Reply = _NO_COPY,
+        set_aside: list[Reply] = _NO_DEVICES,
     ) -> Reply:
         """Tell an agent what to do. One that could take over says what it has a ``copy`` of."""
         registry = self.registry
@@ -232,6 +245,8 @@ class ControlHandlers:
             0 if copy else registry.timing.slow_poll_seconds,
         )
         reply |= {"fleet": registry.state.fleet, "seconds": seconds, "mode": self.modes.mode}
+        if agent and (released := self.set_aside.update(agent, host, set_aside)):
+            reply["release"] = released
         if hung := [m.name for m in map(registry.get, kill) if m and m.killed == "hang"]:
             reply["hung"] = hung
         if registry.state.final_step is not None:
