@@ -473,7 +473,8 @@ class NodeAgent:
         if self.is_stopping or (self.has_given_up and not self.is_standby):
             return True
         self.needs_workers |= self.has_given_up
-        if self.needs_workers or self._exits.unreported or self._exits.postponed:
+        has_postponed = self._exits.postponed > 0 and not self.link.awaits_result
+        if self.needs_workers or self._exits.unreported or has_postponed:
             return False
         is_known = not self.is_standby and self.link.orders["exit_code"] is not None
         return is_known or self._exits.own_code != RESUMABLE or not self.link.awaits_result
