@@ -1,4 +1,4 @@
-# One fleet on four pods. NOT RUN ON A CLUSTER: checked against the Kubernetes schema only.
+# One fleet on four pods. Tested with the real API server and Job controller, but without containers.
 # It needs Kubernetes 1.33, all ports open between the pods, and:
 #   - an image with shoal and train.py,
 #   - a ReadWriteMany PersistentVolumeClaim named shoal-runs, or else a bucket's URL as RUN_DIR, with

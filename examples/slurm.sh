@@ -28,12 +28,26 @@ checkpoints() { find "$RUN_DIR/checkpoints" -regex '.*/step-[0-9]+' 2>/dev/null 
 ends() { cat "$RUN_DIR/events.jsonl" 2>/dev/null | grep -E '"kind": ?"end"'; }
 checkpoints_before=$(checkpoints) ends_before=$(ends)
 
+# With --no-kill, a job can outlive its first node and this script. Nothing would then end or requeue it.
+# The other nodes train on until Slurm has dropped that node, and ask it only after a takeover.
+requeue_without_first_node() {
+    while sleep 10 && kill -0 $$; do
+        grep -q '"takeover": true' "$RUN_DIR/control.json" || continue
+        nodes=$(squeue --noheader --jobs "$SLURM_JOB_ID" --states RUNNING --format %N)
+        if [ -n "$nodes" ] && ! scontrol show hostnames "$nodes" | grep -qxF "$FIRST"; then
+            scontrol requeue "$SLURM_JOB_ID"
+        fi
+    done
+}
+export -f requeue_without_first_node
+
 # In Slurm 22.05 to 23.02, srun does not inherit --cpus-per-task.
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c '
     if [ "$SLURMD_NODENAME" = "$FIRST" ]; then
         role=(--bind "$ADDRESS" --port "$PORT" --auto-resume)
     else
         role=(--join "$ADDRESS:$PORT")
+        requeue_without_first_node >/dev/null 2>&1 &
     fi
     workers=${WORKERS:-$((SLURM_GPUS_ON_NODE > 0 ? SLURM_GPUS_ON_NODE : SLURM_CPUS_PER_TASK))}
     exec shoal run "${role[@]}" --run-dir "$RUN_DIR" --workers "$workers" --drain-seconds "$DRAIN_SECONDS" "$@"

@@ -164,15 +164,12 @@ def lost_node(cluster):
 
 
 def lost_first_node(cluster):
-    """The other node takes over, until Slurm requeues the job because its batch script is gone."""
-    cluster.submit("--checkpoint-every=5")
-    until(cluster.training.find_checkpoint, "a checkpoint")
+    """The other node takes over, and requeues the job once Slurm has noticed the loss."""
+    cluster.submit()
     cluster.crash(0)
+    cluster.training.until_training(2)
     cluster.check_end("PENDING")
-    step = cluster.training.find_checkpoint()
-    cluster.training.until_training(4)
-    assert cluster.training.events("resume")[-1]["step"] == step
-    cluster.finish(restarts=1)
+    cluster.resume_without_loss()
 
 
 SCENARIOS = (scancel, time_limit, preemption, lost_node, lost_first_node)
