@@ -59,6 +59,25 @@ def test_joiners_of_a_large_fleet_wait_for_each_other(reason):
     assert registry.wait_ready("w1", 0)
 
 
+@pytest.mark.parametrize("reason", ["asked", "late", "failure"])
+def test_a_quorum_does_not_split_joiners_that_pass_the_barrier_together(reason):
+    now = 0.0
+    registry = WorkerRegistry(start=1, clock=lambda: now)
+    registry.timing.timeout_scale = 2
+    assert registry.wait_ready(registry.add().name, 0)
+    registry.on_progress("w0", {"commits": 1}, 0)
+    assert registry.wait_ready(registry.add().name, 0)
+    entry = {"active": "token"}
+    assert registry.quorums.on_quorum("group-0", "w0", ["w0"], entry, 0) == b"{}"
+    if reason == "asked":
+        registry.on_announce("w1", 1)
+    elif reason == "late":
+        now = 10.0
+    else:
+        entry = {"active": ""}
+    assert b"entries" in registry.quorums.on_quorum("group-0", "w0", ["w0"], entry, 0)
+
+
 def test_start_is_refused_with_too_few_open_files(run):
     one = run(TRAIN, "--workers=64", place=with_open_files(128, 128))
     assert one.wait() == 2

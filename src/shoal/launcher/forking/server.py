@@ -33,6 +33,8 @@ SERVER_VARIABLE = "SHOAL_FORK_SERVER"
 RUN_FILES_VARIABLE = "SHOAL_RUN_FILES"
 # Every process gets what the server has printed since this mark.
 RESTART_MARK = b"\0shoal\0"
+# Forking a process with torch is slow on a busy machine, so batches of this size are forked in parallel.
+_BATCH = 8
 
 
 def serve(
@@ -114,18 +116,50 @@ def _fork_on_request(
         while requests.recv(1, socket.MSG_PEEK):
             load()
             state = random.getstate()
-            descriptors = socket.recv_fds(requests, 1, 1)[1]
-            if (middle := os.fork()) == 0:
-                middle = os.getpid()
-                if os.fork() != 0:
-                    os._exit(0)
-                os.setsid()
-                while os.getppid() == middle:
-                    time.sleep(0.001)
-                die_with_parent(owner)
-                random.setstate(state)  # A fork reseeds it.
-                return socket.socket(fileno=descriptors[0])
-            os.close(descriptors[0])
-            with contextlib.suppress(ChildProcessError):  # A library may ignore SIGCHLD.
-                os.waitpid(middle, 0)
+            descriptors = _receive_requests(requests)
+            middles = []
+            while descriptors:
+                batch, descriptors = descriptors[:_BATCH], descriptors[_BATCH:]
+                if (middle := os.fork()) == 0:
+                    _close_all(descriptors)
+                    channel = _fork_orphans(batch)
+                    die_with_parent(owner)
+                    random.setstate(state)  # A fork reseeds it.
+                    return channel
+                middles.append(middle)
+                _close_all(batch)
+            for middle in middles:
+                with contextlib.suppress(ChildProcessError):  # A library may ignore SIGCHLD.
+                    os.waitpid(middle, 0)
     os._exit(0)
+
+
+def _receive_requests(requests: socket.socket) -> list[int]:
+    """Return the sockets of all requests that have arrived."""
+    descriptors: list[int] = []
+    with contextlib.suppress(BlockingIOError):
+        while requests.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
+            descriptors += socket.recv_fds(requests, 1, 1)[1]
+    return descriptors
+
+
+def _fork_orphans(descriptors: list[int]) -> socket.socket:
+    """Fork once for each socket and exit. Each child returns its own, once it has been adopted."""
+    os.setsid()  # Linux shares the CPU between sessions, and each training worker is one.
+    middle = os.getpid()
+    exited, running = os.pipe()
+    for own in descriptors:
+        if os.fork() == 0:
+            os.setsid()
+            _close_all({running, *descriptors} - {own})
+            os.read(exited, 1)
+            os.close(exited)
+            while os.getppid() == middle:
+                time.sleep(0.001)
+            return socket.socket(fileno=own)
+    os._exit(0)
+
+
+def _close_all(descriptors: Iterable[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)

@@ -35,6 +35,7 @@ class QuorumService:
     Args:
         live_workers: Returns the workers that a quorum may wait for, or None to form none yet. It is
             called with ``lock`` held. Call :meth:`update` when its result may have changed.
+        expects_joiners: Returns whether a quorum of connected members should wait for more newcomers.
 
     Attributes:
         join_seconds: The ``--join-timeout``. Set it before the first request.
@@ -47,10 +48,12 @@ class QuorumService:
         live_workers: Callable[[], Set[str] | None],
         lock: threading.Condition,
         clock: Callable[[], float] = time.monotonic,
+        expects_joiners: Callable[[], bool] = lambda: False,
     ) -> None:
         self.live_workers = live_workers
         self.lock = lock
         self.clock = clock
+        self.expects_joiners = expects_joiners
 
         self.join_seconds = math.inf
         self.heard_at: dict[str, float] = {}
@@ -148,6 +151,9 @@ class QuorumService:
 
     def _form(self, quorum: str) -> None:
         if not self._waiters[quorum] or (live := self.live_workers()) is None:
+            return
+        entries = (waiter.entry for waiter in self._waiters[quorum].values())
+        if self.expects_joiners() and any(entry.get("active") for entry in entries):
             return
         names = self._rules[quorum].form(lambda name: worker_of(name) in live, self.clock())
         self.admitted |= names

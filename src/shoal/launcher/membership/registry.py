@@ -27,6 +27,8 @@ _T = TypeVar("_T")
 REMOTE_SILENCE_SECONDS = 5.0
 # A large fleet's joiners wait this long, times the timeout scale, for those still starting.
 JOIN_BATCH_SECONDS = 5.0
+# A quorum then waits this long, times the scale, for their requests.
+JOIN_REQUEST_SECONDS = 1.0
 MAX_REPORT_SECONDS = 8.0
 # A fleet must stay smaller for this long before its timeouts shrink.
 SHRINK_DELAY_SECONDS = 30.0
@@ -296,12 +298,16 @@ class WorkerRegistry:
         self.clock = clock
 
         self.target_local = start
-        self._changed = threading.Condition(threading.RLock())
+        lock = threading.RLock()
+        self._changed = threading.Condition(lock)
+        # Waking each deferred joiner at each change would take time cubic in their number.
+        self._all_arrived = threading.Condition(lock)
+        self._passed_barrier_at = -math.inf
         self._members: dict[str, WorkerRecord] = {}
         self._next_index = 0
         self._version = 0
         self.store = CoordinationStore(clock)
-        self.quorums = QuorumService(self.live_workers, self._changed, clock)
+        self.quorums = QuorumService(self.live_workers, self._changed, clock, self._expects_joiners)
         self.events = RowInbox()
         self.metrics = RowInbox()
         self.state = RunState()
@@ -482,6 +488,8 @@ class WorkerRegistry:
         with self._changed:
             self._version += 1
             self._changed.notify_all()
+            if self.timing.timeout_scale > 1 and all(m.at_barrier for m in self.active()):
+                self._all_arrived.notify_all()
             self.wake()
 
     def admit(self, count: int, host: str) -> list[WorkerRecord]:
@@ -578,8 +586,13 @@ class WorkerRegistry:
             while not (is_open() or self.state.stopping or self.is_unneeded(name)):
                 if (left := end - self.clock()) <= 0:
                     break
-                self._changed.wait(min(0.5 * self.timing.timeout_scale, left))
-            return is_open() and not self.is_unneeded(name)
+                is_deferred = member is not None and self._defers_join(member)
+                condition = self._all_arrived if is_deferred else self._changed
+                condition.wait(min(0.5 * self.timing.timeout_scale, left))
+            may_pass = is_open() and not self.is_unneeded(name)
+            if may_pass:
+                self._passed_barrier_at = self.clock()
+            return may_pass
 
     def is_unneeded(self, name: str) -> bool:
         """Return whether a worker became unnecessary before it trained."""
@@ -607,6 +620,13 @@ class WorkerRegistry:
         if self.clock() - member.connected_at > JOIN_BATCH_SECONDS * self.timing.timeout_scale:
             return False
         return member.commits <= 0 and not all(other.at_barrier for other in self.active())
+
+    def _expects_joiners(self) -> bool:
+        """Return whether joiners are passing the barrier together, and some have yet to ask for a quorum."""
+        scale = self.timing.timeout_scale
+        if scale == 1 or self.clock() - self._passed_barrier_at > JOIN_REQUEST_SECONDS * scale:
+            return False
+        return any(m.at_barrier and m.commits <= 0 and not m.join_requests for m in self.active())
 
     def on_progress(self, name: str, row: dict[str, object], age_seconds: float) -> None:
         with self._changed:
