@@ -1,6 +1,6 @@
 """The cost of elasticity: step time against DDP, and the stall at each membership change.
 
-Everything runs on loopback with the defaults of ``shoal run``.
+Everything runs on one machine with the defaults of ``shoal run``.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 
 from benchmarks.elastic.check import check_rows
 from benchmarks.elastic.large import MODELS, checkpoint_rows, large_model_rows, staging_rows
+from benchmarks.elastic.machines import machines_rows
 from benchmarks.elastic.membership import kill_and_join_rows, leave_rows
 from benchmarks.elastic.restart import restart_rows
 from benchmarks.elastic.scale import scale_rows, start_rows
@@ -25,6 +26,7 @@ HERE = Path(__file__).parent
 SIZES = ("13k", "351k", "3m", "25m")
 GROUPS = (
     "step",
+    "machines",
     "rank_state",
     "straggler",
     "memory",
@@ -128,6 +130,8 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
         results: list[Row] = []
         if "step" in groups:
             results += step_rows(out, pairs=10 if quick else 40)
+        if "machines" in groups:
+            results += machines_rows(out, pairs=2 if quick else 30)
         if "rank_state" in groups:
             results += rank_state_rows(out, pairs=10 if quick else 200)
         if "straggler" in groups:

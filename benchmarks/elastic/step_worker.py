@@ -1,4 +1,4 @@
-"""One of two workers that train the same model with shoal and with DDP, in alternating blocks.
+"""One of the workers that train the same model with shoal and with DDP, in alternating blocks.
 
 Both sides share the processes, and use one thread and the same bucket size, data and optimizer.
 """
@@ -48,16 +48,23 @@ class ShoalTrainer:
 
 
 class DdpTrainer:
-    """The same loop with DDP on Gloo. Each rank takes half of each epoch's permutation."""
+    """The same loop with DDP on Gloo. Each rank takes its share of each epoch's permutation."""
 
     def __init__(
-        self, sizes: tuple[int, ...], samples: int, rank: int, store: Path, bucket_bytes: int
+        self,
+        sizes: tuple[int, ...],
+        samples: int,
+        rank: int,
+        store: Path,
+        bucket_bytes: int,
+        workers: int = 2,
     ) -> None:
         if not dist.is_initialized():
             dist.init_process_group(
-                "gloo", store=dist.FileStore(str(store), 2), rank=rank, world_size=2
+                "gloo", store=dist.FileStore(str(store), workers), rank=rank, world_size=workers
             )
         self.rank = rank
+        self.global_batch = workers * LOCAL_BATCH
         self.model = DistributedDataParallel(
             mlp(sizes), bucket_cap_mb=bucket_bytes / 2**20, gradient_as_bucket_view=True
         )
@@ -71,11 +78,11 @@ class DdpTrainer:
         x, y = self.data
         start = time.perf_counter()
         for _ in range(steps):
-            if self.cursor + 2 * LOCAL_BATCH > len(x):
+            if self.cursor + self.global_batch > len(x):
                 self.order, self.cursor = torch.randperm(len(x)), 0
             first = self.cursor + self.rank * LOCAL_BATCH
             indices = self.order[first : first + LOCAL_BATCH]
-            self.cursor += 2 * LOCAL_BATCH
+            self.cursor += self.global_batch
             self.optimizer.zero_grad()
             functional.cross_entropy(self.model(x[indices]), y[indices]).backward()
             self.optimizer.step()
@@ -111,7 +118,7 @@ def main() -> None:
         result = {"peak_bytes": peak_bytes()}
     else:
         ours = ShoalTrainer(sizes, samples)
-        ddp = DdpTrainer(sizes, samples, ours.fleet.rank, store, BUCKET_BYTES)
+        ddp = DdpTrainer(sizes, samples, ours.fleet.rank, store, BUCKET_BYTES, ours.fleet.workers)
         for side in (ours, ddp):
             side.time_block(3 * arguments.steps)
         pairs = []
