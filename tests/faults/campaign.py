@@ -1,4 +1,4 @@
-"""Seeded fault scripts on three machines.
+"""Seeded fault scripts on three machines of two workers.
 
 Each script gets a network namespace per machine and a small tmpfs as its disk. The run directory of
 every fifth is in a bucket, on one S3 server for the whole campaign. A seed fixes the mode, the faults
@@ -18,6 +18,7 @@ import subprocess
 import tempfile
 import time
 import traceback
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -31,6 +32,7 @@ from tests.launcher.bucket.server import BUCKET, Proxy, serve_s3
 from tests.launcher.test_multi_host import connected_hosts, ip
 
 MACHINES = (0, 1, 2)
+WORKERS = 2  # per machine
 FAULTS = (
     "kill_worker",
     "freeze_worker",
@@ -42,6 +44,7 @@ FAULTS = (
     "partition",
     "notify_machine",
     "notify_supervisor",
+    "stop_job",
 )
 DISK_FAULTS = ("fill_disk", "truncate_checkpoint")
 BUCKET_FAULTS = ("outage", "notify_in_outage")
@@ -66,9 +69,9 @@ class FaultScript:
         mode = list(MODES)[seed % len(MODES)]
         self.faults = self.choose_faults()
         options = OPTIONS + ("--groups=2", "--group-by=machine") * ("groups" in mode)
-        data = ["uneven"] * (mode == "all-reduce" and seed % 2)
+        data = ["uneven" if seed % 2 else "loader-process"] * (mode == "all-reduce")
         self.cluster = self.create_cluster(
-            directory, mode, *options, epochs=4, hosts=hosts, data=data
+            directory, mode, *options, epochs=4 * WORKERS, hosts=hosts, data=data
         )
         self.result = {"seed": seed, "mode": mode, "shared": self.cluster.shared, "faults": []}
 
@@ -104,7 +107,7 @@ class FaultScript:
             # A fault struck while the results were written, and --resume writes them again.
             self.result["resumed_at_end"] = True
             for machine in reversed(MACHINES):
-                cluster.start(machine)
+                cluster.start(machine, f"--workers={WORKERS}")
             assert cluster.launchers[cluster.first].wait() == 0
         self.check()
 
@@ -136,20 +139,23 @@ class FaultScript:
         self.cluster.until(holds, what)
 
     def until_all_train(self):
-        self.until(lambda: all(map(self.cluster.workers, MACHINES)), "a worker on each machine")
+        def are_complete():
+            return all(len(self.cluster.workers(machine)) == WORKERS for machine in MACHINES)
+
+        self.until(are_complete, "all workers of each machine")
 
     def until_progress(self):
         before = len(self.cluster.steps())
-        self.until(lambda: len(self.cluster.steps()) > before + 12, "progress")
+        self.until(lambda: len(self.cluster.steps()) > before + 12 * WORKERS, "progress")
 
     def until_settled(self):
-        """Wait for new steps on each machine, so that no earlier fault is still taking effect."""
+        """Wait for new steps of each worker, so that no earlier fault is still taking effect."""
         cluster = self.cluster
         before = len(cluster.steps())
 
         def have_trained():
-            new = [launcher for launcher, _ in cluster.steps()[before:]]
-            return all(new.count(cluster.launchers[machine].pid) > 1 for machine in MACHINES)
+            new = Counter(worker for _, worker in cluster.steps()[before:])
+            return all(sum(new[pid] > 1 for pid in cluster.pids(m)) == WORKERS for m in MACHINES)
 
         self.until(have_trained, "new steps on each machine")
 
@@ -161,14 +167,20 @@ class FaultScript:
         # The first machine starts last, so that it does not train alone.
         for machine in sorted(MACHINES, key=lambda machine: machine == self.cluster.first):
             if machine not in self.cluster.alive and not self.has_finished:
-                self.cluster.start(machine, "--sigterm-is-notice")
+                self.cluster.start(machine, "--sigterm-is-notice", f"--workers={WORKERS}")
+
+    def choose_workers(self, machine):
+        """Return one of a machine's workers, or in the variant all."""
+        index = self.random.randrange(WORKERS)
+        workers = self.cluster.workers(machine)
+        return workers if self.variant else workers[index : index + 1] or workers
 
     def kill_worker(self, machine, _seconds):
         for victim in MACHINES if self.variant and machine == 0 else [machine]:
-            send(self.cluster.workers(victim), signal.SIGKILL)
+            send(self.choose_workers(victim), signal.SIGKILL)
 
     def freeze_worker(self, machine, seconds):
-        with self.cluster.frozen(self.cluster.workers(machine)):
+        with self.cluster.frozen(self.choose_workers(machine)):
             time.sleep(seconds)
 
     def kill_machine(self, machine, seconds):
@@ -233,7 +245,8 @@ class FaultScript:
         if self.has_finished:
             return
         survivors = {other: cluster.workers(other) for other in MACHINES if other != machine}
-        launcher.terminate()
+        # Kubernetes signals the launcher. Slurm and a machine's shutdown signal every process.
+        send(cluster.pids(machine)[: 1 if self.random.random() < 0.5 else None], signal.SIGTERM)
         meanwhile()
         if kill_seconds is None or stops_run:
             codes = [cluster.launchers[m].wait(90) for m in (MACHINES if stops_run else [machine])]
@@ -248,6 +261,18 @@ class FaultScript:
             launcher.kill()
         # Restarting the others would hide a notice that stopped them.
         assert stops_run or len(cluster.alive) == len(MACHINES) - 1 or self.has_finished
+        self.restart_machines()
+
+    def stop_job(self, _machine, _seconds):
+        """Signal every process of every machine, in the variant the launchers last, and requeue the job."""
+        cluster = self.cluster
+        self.until_settled()
+        if self.has_finished:
+            return
+        pids = [pid for machine in MACHINES for pid in cluster.pids(machine)]
+        send(reversed(pids) if self.variant else pids, signal.SIGTERM)
+        codes = [cluster.launchers[machine].wait(90) for machine in MACHINES]
+        assert set(codes) == {75} or self.has_finished, codes
         self.restart_machines()
 
     def fill_disk(self, machine, seconds):
@@ -400,6 +425,15 @@ def run_script(seed, out, s3):
     return {**script.result, "seconds": round(time.monotonic() - started, 1)}
 
 
+def measure_cpu_seconds():
+    """Sum over the processes of the campaign's namespace, and the children that they have reaped."""
+    ticks = 0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            ticks += sum(map(int, path.read_text().rpartition(")")[2].split()[11:15]))
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("out", type=Path)
@@ -421,4 +455,8 @@ def main():
             return "error" not in result
 
         with ThreadPoolExecutor(arguments.jobs) as pool:
-            return list(pool.map(passes, arguments.seeds)).count(False) > 0
+            failures = list(pool.map(passes, arguments.seeds)).count(False)
+        print(
+            f"{failures} of {len(arguments.seeds)} failed, in {measure_cpu_seconds():.0f} s of CPU time."
+        )
+        return failures > 0

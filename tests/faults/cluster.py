@@ -49,9 +49,10 @@ def enter_network(namespace):
 
 
 def send(pids, signum):
+    """Signal the process groups that these launchers and their children lead."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signum)
+            os.killpg(pid, signum)
 
 
 class Cluster:

@@ -107,6 +107,7 @@ def list_batches(fleet, kind):
         "batch-sampler": lambda: DataLoader(numbers, batch_sampler=uneven),
         "unsized": lambda: DataLoader(numbers, LOCAL_BATCH, sampler=UnsizedSampler()),
         "sampler": lambda: DataLoader(numbers, LOCAL_BATCH, sampler=range(SAMPLES - 1, -1, -1)),
+        "loader-process": lambda: DataLoader(range(SAMPLES), LOCAL_BATCH, num_workers=1),
         "drop-last": lambda: DataLoader(numbers, 7, shuffle=True, drop_last=True),
     }
     if kind in data:

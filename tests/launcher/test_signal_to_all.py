@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader
 model = torch.nn.Linear(1, 1)
 fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.01))
 data = [torch.zeros(1)] * 10_000
-validation = iter(DataLoader(data, num_workers=1))
+validation = iter(DataLoader(data, num_workers=1, multiprocessing_context="fork"))
 for x in fleet.batches(DataLoader(data, num_workers=1)):
     if fleet.step_count == 3:
         subprocess.run(["bash", "-c", f"kill -- {os.getppid()} -{os.getpid()}"], start_new_session=True)

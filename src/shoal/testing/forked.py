@@ -12,7 +12,9 @@ unless that is set.
 from __future__ import annotations
 
 import atexit
+import gc
 import importlib
+import multiprocessing
 import os
 import sys
 import traceback
@@ -29,6 +31,7 @@ def main(arguments: Sequence[str]) -> NoReturn:
     """Run ``shoal ARGUMENTS`` and exit with its code. Call this before starting any thread."""
     for module in (*PRELOAD, *worker_main.TRAINING_MODULES):
         importlib.import_module(module)
+    gc.freeze()  # A collection would copy the pages that this process shares with its parent.
     server = ForkServer()
     server.fork_from_here(_run_workers)
     with server.share():
@@ -39,6 +42,7 @@ def _run_workers() -> NoReturn:
     import torch
 
     serve()
+    multiprocessing.current_process().daemon = False  # A worker may start loader processes.
     torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
     code: object = 1
     try:
