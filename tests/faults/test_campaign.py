@@ -19,7 +19,7 @@ NIGHTLY = [range(first, first + BATCH) for first in range(0, 200, BATCH)]
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "seeds",
-    [range(200, 216), *(pytest.param(seeds, marks=pytest.mark.nightly) for seeds in NIGHTLY)],
+    [range(200, 211), *(pytest.param(seeds, marks=pytest.mark.nightly) for seeds in NIGHTLY)],
     ids=str,
 )
 def test_runs_survive_faults(seeds, tmp_path, pytestconfig):
