@@ -13,6 +13,7 @@ import logging
 import operator
 import random
 import zlib
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
@@ -27,6 +28,7 @@ from torch.utils.data import (
     DistributedSampler,
     IterableDataset,
     RandomSampler,
+    Sampler,
     SequentialSampler,
     default_collate,
 )
@@ -44,6 +46,17 @@ WorkerData = Literal["same", "unchecked", "shard"]
 _GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _ENDLESS_DRAWS = 10**9  # Scripts ask for a billion draws or more to get an endless loader.
 _END = object()
+_INNER_SAMPLERS = ("sampler", "batch_sampler")
+# The attributes in which the result of unshard() is meant to differ from the script's sampler.
+_UNSHARDED = {
+    "num_replicas",
+    "rank",
+    "num_samples",
+    "total_size",
+    "epoch",
+    "_epoch",
+    "_shoal_epoch",
+}
 _FEED = Patch(
     "The attribute in which a loader's wrapper holds that loader",
     active="While the wrapper processes one batch",
@@ -206,7 +219,7 @@ class LoaderSettings:
 
     def epoch_sampler(self) -> Any:
         """Return the sampler whose indices this worker needs: those of all ranks, or of its shard."""
-        return self.sampler if self.worker_data == "shard" else unshard(self.sampler)
+        return self.sampler if self.worker_data == "shard" else unshard(self.sampler, self.dataset)
 
 
 def parse_loader(
@@ -353,22 +366,72 @@ class SampledEpoch:
     generator: torch.Generator | None
 
 
-def unshard(sampler: Any) -> Any:
+def unshard(sampler: Any, dataset: Any) -> Any:
     """Undo a sampler's split between ranks, since shoal splits each step itself."""
     if _count_ranks(sampler) > 1:
         if not _has_standard_length(sampler):
-            return _SizedRanks(sampler) if isinstance(sampler, Sized) else _AllRanks(sampler)
+            kind = _SizedRanks if isinstance(sampler, Sized) else _AllRanks
+            return kind(sampler, dataset)
         whole: Any = copy.copy(sampler)  # as one rank, it needs no padding
         whole.num_replicas, whole.rank = 1, 0
         whole.num_samples = whole.total_size = len(whole.dataset)
         return whole
-    for name in ("sampler", "batch_sampler"):
+    for name in _INNER_SAMPLERS:
         inner = getattr(sampler, "__dict__", {}).get(name)
-        if inner is not None and inner is not sampler and (joined := unshard(inner)) is not inner:
+        if (
+            inner is not None
+            and inner is not sampler
+            and (joined := unshard(inner, dataset)) is not inner
+        ):
             whole = copy.copy(sampler)
             setattr(whole, name, joined)
             return whole
     return sampler
+
+
+def _keep_state(sampler: Any, whole: Any) -> None:
+    """Give the script's sampler what an epoch has assigned in its unsharded copy, such as a counter."""
+    if whole is sampler or type(whole) is not type(sampler):
+        return
+    for name, value in vars(whole).items():
+        if name in _INNER_SAMPLERS:
+            _keep_state(vars(sampler).get(name), value)
+        elif name not in _UNSHARDED:
+            vars(sampler)[name] = value
+
+
+def _copy_sampler(sampler: Any, dataset: Any) -> Any:
+    """Copy a sampler with its generators, containers and inner samplers, which a pass may change.
+
+    Other objects are shared, because they may be large or hold open files.
+    """
+    copies = {id(dataset): dataset}
+
+    def visit(value: Any) -> Any:
+        kind = type(value)
+        if id(value) in copies:
+            return copies[id(value)]
+        if isinstance(value, _GENERATORS) or kind in (np.ndarray, set):
+            other = copy.deepcopy(value)
+        elif kind is torch.Tensor:
+            other = value.detach().clone()
+        elif kind in (list, deque):
+            other = copies[id(value)] = copy.copy(value)
+            if value and not isinstance(value[0], int | float | str):
+                other.clear()
+                other.extend(map(visit, value))
+        elif kind in (dict, defaultdict):
+            other = copies[id(value)] = copy.copy(value)
+            other.update({key: visit(item) for key, item in value.items()})
+        elif (value is sampler or isinstance(value, Sampler)) and hasattr(value, "__dict__"):
+            other = copies[id(value)] = copy.copy(value)
+            vars(other).update(visit(vars(value)))
+        else:
+            return value
+        copies[id(value)] = other
+        return other
+
+    return visit(sampler)
 
 
 def _count_ranks(sampler: Any) -> int:
@@ -388,20 +451,26 @@ def _has_standard_length(sampler: Any) -> bool:
 class _AllRanks:
     """Runs a sampler as each of its ranks, and takes their indices in turn."""
 
-    def __init__(self, sampler: Any) -> None:
+    def __init__(self, sampler: Any, dataset: Any) -> None:
         self.sampler = sampler
+        self._dataset = dataset
 
     @property
     def generator(self) -> Any:
         return getattr(self.sampler, "generator", None)
 
     def __iter__(self) -> Iterator[Any]:
-        ranks = [self._copy_as(rank) for rank in range(_count_ranks(self.sampler))]
-        ranks[self.sampler.rank] = self.sampler  # so that its state advances once
-        start, drawn = GlobalRandomState(), []
-        for sampler in ranks:
-            start.restore()
-            drawn.append(list(sampler))
+        own_rank = self.sampler.rank
+        start = GlobalRandomState()
+        drawn = []
+        for rank in range(_count_ranks(self.sampler)):
+            if rank != own_rank:
+                other = _copy_sampler(self.sampler, self._dataset)
+                other.rank = rank
+                drawn.append(list(other))
+                start.restore()
+        # The script's sampler runs last, so every rank starts from its state, which advances once.
+        drawn.insert(own_rank, list(self.sampler))
         if len(drawn[0]) > 1 and len({trees.checksum(each) for each in drawn}) == 1:
             raise UsageError(
                 f"The sampler {type(self.sampler).__name__} fixed its share when it was created, so shoal "
@@ -409,18 +478,18 @@ class _AllRanks:
             )
         return (index for turn in zip_longest(*drawn) for index in turn if index is not None)
 
-    def _copy_as(self, rank: int) -> Any:
+
+class _SizedRanks(_AllRanks):
+    def __len__(self) -> int:
+        return sum(map(self._count_indices, range(_count_ranks(self.sampler))))
+
+    def _count_indices(self, rank: int) -> int:
         other = copy.copy(self.sampler)
         other.rank = rank
         for name, value in vars(self.sampler).items():
             if isinstance(value, _GENERATORS):
                 setattr(other, name, copy.deepcopy(value))
-        return other
-
-
-class _SizedRanks(_AllRanks):
-    def __len__(self) -> int:
-        return sum(len(self._copy_as(rank)) for rank in range(_count_ranks(self.sampler)))
+        return len(other)
 
 
 def draw_base_seed(settings: LoaderSettings, epoch: int) -> torch.Generator | None:
@@ -438,13 +507,17 @@ def set_epoch(target: Any, epoch: int, *, overrides: bool = False) -> None:
     Args:
         overrides: call it in any case, as shoal 0.2 did, to finish an epoch that it began.
     """
-    found = getattr(target, "epoch", getattr(target, "_epoch", 0))
+    found = _read_epoch(target)
     last = getattr(target, "_shoal_epoch", -1)
     # Some samplers count their passes on from the number that they were given.
     if overrides or not isinstance(found, int) or found <= 0 or found in (epoch, last, last + 1):
         target.set_epoch(epoch)
         with suppress(AttributeError):
             target._shoal_epoch = epoch
+
+
+def _read_epoch(target: Any) -> Any:
+    return getattr(target, "epoch", getattr(target, "_epoch", 0))
 
 
 def _epoch_setters(sampler: Any) -> list[Any]:
@@ -457,7 +530,18 @@ def may_remember_epochs(settings: LoaderSettings) -> bool:
     """Whether the sampler may keep state from one epoch to the next."""
     sampler = settings.epoch_sampler()
     is_known = _epoch_setters(sampler) or _iterates_as_in_torch(sampler)
-    return not is_known or getattr(sampler, "generator", None) is not None
+    if not is_known or getattr(sampler, "generator", None) is not None:
+        return True
+    if _iterates_as_in_torch(sampler):
+        return False
+    # A sampler with set_epoch may still shuffle a list in place, or keep a generator.
+    copied = replace(
+        settings, sampler=_copy_sampler(settings.sampler, settings.dataset), generator=None
+    )
+    first, second = (
+        run_sampler(copied, seed=0, epoch=0, missed=0, overrides_epoch=True) for _ in range(2)
+    )
+    return first.checksum != second.checksum
 
 
 def shares_random_state(one: LoaderSettings, other: LoaderSettings) -> bool:
@@ -497,6 +581,8 @@ def run_sampler(
             "Give it num_samples=len(dataset), and loop over fleet.steps, which starts new epochs."
         )
     setters = _epoch_setters(sampler)
+    # The script may have set this epoch already, but the missed ones need their own numbers.
+    overrides_epoch |= bool(missed) and all(_read_epoch(setter) == epoch for setter in setters)
     drawn: list[Any] = []
     generator = None
     for each in range(epoch - missed, epoch + 1):
@@ -507,6 +593,7 @@ def run_sampler(
             # DataLoader draws a base seed first, and the sampler may share its generator.
             generator = draw_base_seed(settings, each)
             drawn = [list(b) for b in sampler] if settings.samples_batches else list(sampler)
+    _keep_state(settings.sampler, sampler)
     boundaries = None
     if settings.samples_batches:
         boundaries = [0, *accumulate(len(batch) for batch in drawn if batch)]

@@ -191,7 +191,7 @@ class DatasetReader(EpochReader):
         settings, progress, last = self.settings, self.progress, self.progress.data
         since = last.get("since", 0)
         missed = max(0, epoch - max(since, self.next_epoch))
-        if settings.sampler is not None and not may_remember_epochs(settings):
+        if missed and settings.sampler is not None and not may_remember_epochs(settings):
             return 0
         if missed == 1 and not self.next_epoch and last.get("epoch") == since:
             # The run stopped after one epoch with a sampler. The script may make a new one for each.

@@ -1,0 +1,75 @@
+"""A sampler that splits by rank and keeps state between epochs gives DDP's order, also after a resume."""
+
+import random
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, Sampler
+
+import shoal
+
+DATA = torch.arange(12.0)
+EPOCHS = 4
+
+
+class ShufflesInPlace(Sampler):
+    def __init__(self, rank):
+        self.rank = rank
+        self.num_replicas = 2
+        self.random = random.Random(0)
+        self.buckets = {"all": list(range(12))}
+
+    def __len__(self):
+        return 6
+
+    def __iter__(self):
+        self.random.shuffle(self.buckets["all"])
+        return iter(self.buckets["all"][self.rank :: 2])
+
+
+class SeededByEpoch(ShufflesInPlace):
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+        self.random.seed(epoch)
+
+
+class CountsPasses(DistributedSampler):
+    def __init__(self, rank):
+        super().__init__(DATA, 2, rank)
+
+    def __iter__(self):
+        self.seed += 10
+        return super().__iter__()
+
+
+def set_epoch(sampler, epoch):
+    if hasattr(sampler, "set_epoch"):
+        sampler.set_epoch(epoch)
+
+
+def train(sampler, stop_at=None, **options):
+    model = torch.nn.Linear(1, 1)
+    loader = DataLoader(DATA, 4, sampler=sampler)
+    seen = []
+    with shoal.init(model, torch.optim.SGD(model.parameters()), **options) as fleet:
+        for epoch in fleet.epochs(EPOCHS):
+            set_epoch(sampler, epoch)
+            for batch in fleet.batches(loader):
+                seen += batch.tolist()
+                fleet.backward(model(batch[:, None]).mean())
+                if fleet.step() and fleet.step_count == stop_at:
+                    fleet.stop()
+    return seen
+
+
+@pytest.mark.parametrize("stop_at", [3, 6, 7])
+@pytest.mark.parametrize("kind", [ShufflesInPlace, SeededByEpoch, CountsPasses])
+def test_the_order_is_that_of_ddp(kind, stop_at, tmp_path):
+    ranks = [kind(0), kind(1)]
+    expected = []
+    for epoch in range(EPOCHS):
+        for sampler in ranks:
+            set_epoch(sampler, epoch)
+        expected += [index for pair in zip(*ranks, strict=True) for index in pair]
+    before = train(kind(0), stop_at, run_dir=tmp_path)
+    assert before + train(kind(1), run_dir=tmp_path, resume=True) == expected
