@@ -91,6 +91,31 @@ class Wrapper(torch.optim.Optimizer):
         self.steps = state["steps"]
 
 
+class OmitsInner(torch.optim.Optimizer):
+    """As in SAM, its ``state_dict`` lacks the moments of the optimizer that it wraps."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.02})
+        self.inner = torch.optim.Adam(self.param_groups)
+
+    def step(self):
+        self.inner.step()
+
+
+class OmitsOwn(Wrapper):
+    """A Lookahead whose ``state_dict`` lacks its slow weights, with a plain dict for its hooks."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters)
+        self._optimizer_step_pre_hooks = {}
+        self.state = {p: {"slow": p.detach().clone()} for p in self.param_groups[0]["params"]}
+
+    def step(self):
+        super().step()
+        for p, state in self.state.items():
+            p.data.copy_(state["slow"].lerp_(p.data, 0.5))
+
+
 def timm_optimizer(name):
     def make(parameters):
         from timm.optim import create_optimizer_v2
@@ -138,6 +163,8 @@ def fleet_run(make, *, stop_at=None, **options):
     [
         Unusual,
         Wrapper,
+        OmitsInner,
+        OmitsOwn,
         pytest.param(timm_optimizer("lookahead_adam"), marks=pytest.mark.slow),
         pytest.param(timm_optimizer("adafactorbv"), marks=pytest.mark.slow),
         pytest.param(fabric_optimizer, marks=pytest.mark.slow),

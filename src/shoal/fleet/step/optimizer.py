@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from shoal._support.patches import Patch, Undo
+from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
 from shoal.fleet.step.combined import list_wrapped, split
@@ -34,6 +35,8 @@ _SCALED_RATES = "_shoal_scaled_rates"
 _ATTRIBUTES = "changed_attributes"
 _TENSORS = "tensor_attributes"
 _REMOVED = "removed_parameters"
+_LAYER_STATES = "layer_states"
+_STEP_HOOKS = "_optimizer_step_pre_hooks"
 _OWN_LAYOUT = "own_layout"
 """Holds a state dict that does not have torch's layout."""
 
@@ -71,8 +74,8 @@ class ManagedOptimizer:
         reverts: list[Callable[[], object]] = []
         for number, layer in enumerate(self._layers):
             self._attributes.watch(str(number), layer)
-            # A wrapper that skips Optimizer.__init__ has no hooks of its own.
-            if "_optimizer_step_pre_hooks" in vars(layer):
+            # A wrapper that skips Optimizer.__init__ has no table of hooks, or one that torch cannot add to.
+            if isinstance(vars(layer).get(_STEP_HOOKS), OrderedDict):
                 reverts.append(layer.register_step_pre_hook(self._reject_direct_step).remove)
             if _has_load_hooks(layer):
                 hook = layer.register_load_state_dict_post_hook(self.rates.ignore_reload)
@@ -166,20 +169,49 @@ class ManagedOptimizer:
                 "The optimizer's state refers to itself, so shoal cannot store it. Leave that "
                 "reference out in the optimizer's state_dict()."
             ) from None
-        return packed | {"param_groups": groups, _NAMES: self._group_names()} | self._list_omitted()
+        packed |= {"param_groups": groups, _NAMES: self._group_names()}
+        return packed | self._list_omitted(saved)
 
-    def _list_omitted(self) -> dict[str, Any]:
+    def _list_omitted(self, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Return the state that the optimizer's own ``state_dict`` does not describe."""
         tensors = map(list_tensor_attributes, self._layers)
         held = {p for group in self._optimizer.param_groups for p in group["params"]}
         omitted = {
             _ATTRIBUTES: self._attributes.state_dict(),
             _TENSORS: {number: found for number, found in enumerate(tensors) if found},
+            _LAYER_STATES: self._save_layer_states(saved),
             _REMOVED: [
                 self.names[p] for p in self._initial_parameters if self.names and p not in held
             ],
         }
         return {key: value for key, value in omitted.items() if value}
+
+    def _save_layer_states(self, saved: Mapping[str, Any]) -> dict[int, Any]:
+        """Return each ``state`` of a wrapper or a wrapped optimizer that ``saved`` does not hold.
+
+        SAM's ``state_dict`` omits its base optimizer's moments, and some Lookaheads omit their slow weights.
+        """
+        if len(self._layers) == len(self._parts):
+            return {}
+        held = set(map(id, list_tensors(saved)))
+        states = {}
+        for number, layer in enumerate(self._layers):
+            own = vars(layer).get("state", {})
+            by_index = {i: own[p] for i, p in enumerate(self._parameters) if p in own}
+            tensors = set(map(id, list_tensors(by_index)))
+            # An empty state is saved too, so that a first step can be undone.
+            if "state" in vars(layer) and held.isdisjoint(tensors):
+                states[number] = self._packer.pack(by_index, in_object=True)
+                held |= tensors
+        return states
+
+    def _load_layer_states(self, states: Mapping[int, Any]) -> None:
+        for number, layer in enumerate(self._layers):
+            if number in states:
+                by_index = self._packer.unpack(states[number])
+                for parameter in self._parameters:
+                    layer.state.pop(parameter, None)
+                layer.state.update({self._parameters[i]: value for i, value in by_index.items()})
 
     def match_removals(self, saved: Mapping[str, Any]) -> None:
         """Take out the parameters that the run has taken out of its groups, as some freezing code does."""
@@ -195,6 +227,7 @@ class ManagedOptimizer:
         """Make a worker keep its own moments when it loads ``saved``, if that has none."""
         if not saved["state"] and saved.get(_NAMES) == self._group_names():
             saved["state"] = self.state_dict()["state"]
+            saved.pop(_LAYER_STATES, None)
 
     def state_by_name(self) -> dict[str, Any]:
         """Return :meth:`state_dict` in a form that does not depend on the order of the parameters."""
@@ -241,7 +274,7 @@ class ManagedOptimizer:
             keep_dtypes: If False, tensors take their parameter's dtype, as in torch.
         """
         optimizer = self._optimizer
-        own_keys = (_ATTRIBUTES, _TENSORS, _REMOVED)
+        own_keys = (_ATTRIBUTES, _TENSORS, _REMOVED, _LAYER_STATES)
         state = self._packer.unpack({k: v for k, v in saved.items() if k not in own_keys})
         groups, names = state["param_groups"], state.pop(_NAMES, [])
         for indices in missing:
@@ -269,6 +302,7 @@ class ManagedOptimizer:
             for layer in self._layers:
                 stack.enter_context(_loading(layer, keep_dtypes=keep_dtypes))
             optimizer.load_state_dict(state.get(_OWN_LAYOUT, state))
+        self._load_layer_states(saved.get(_LAYER_STATES, {}))
         self._attributes.load_state_dict(saved.get(_ATTRIBUTES, {}))
         for number, layer in enumerate(self._layers):
             for key, value in saved.get(_TENSORS, {}).get(number, {}).items():
@@ -327,7 +361,7 @@ class ManagedOptimizer:
 
 
 def _has_load_hooks(optimizer: torch.optim.Optimizer) -> bool:
-    return "_optimizer_load_state_dict_post_hooks" in vars(optimizer)
+    return isinstance(vars(optimizer).get("_optimizer_load_state_dict_post_hooks"), OrderedDict)
 
 
 @contextmanager
