@@ -21,6 +21,7 @@ from typing import Any
 
 import numpy as np
 from torch import Tensor
+from torch.utils.dlpack import from_dlpack, to_dlpack
 
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import tree_leaves
@@ -109,7 +110,9 @@ def map_children(function: Callable[[Any], Any], value: Any) -> Any:
 
 def read_bytes(tensor: Tensor) -> memoryview:
     """Return a dense tensor's bytes. They share its memory if it is contiguous and on the CPU."""
-    return byte_view(tensor.cpu()).numpy().data
+    # numpy() forbids resizing a storage forever, and quantization observers resize their buffers.
+    # An alias from DLPack has a storage of its own.
+    return from_dlpack(to_dlpack(byte_view(tensor.cpu()))).numpy().data
 
 
 def tensor_sha256(tensor: Tensor) -> str:

@@ -232,3 +232,20 @@ def test_a_reshaped_buffer_is_skipped_with_a_warning(
     lines = [line for line in caplog.text.splitlines() if "seen" in line]
     assert len(lines) == 2 and len(set(lines)) == 1
     assert "Buffer seen" in lines[0] and "persistent=False" in lines[0]
+
+
+def test_a_buffer_can_be_resized_in_place_as_a_quantization_observer_does(tmp_path):
+    def train(world):
+        model = nn.Linear(1, 1)
+        model.register_buffer("scale", torch.ones(1))
+        optimizer = torch.optim.SGD(model.parameters())
+        with shoal.init(model, optimizer, world=world, run_dir=tmp_path) as fleet:
+            for batch in fleet.steps(torch.ones(8, 1), local_batch=1, max_steps=3):
+                # A failed resize_ leaves a tensor that crashes the process.
+                assert model.scale.untyped_storage().resizable()
+                model.scale.resize_(fleet.step_count + 1).fill_(1)
+                fleet.backward(model(batch).sum())
+                fleet.step()
+        return len(model.scale)
+
+    assert run_workers(2, train) == [3, 3]

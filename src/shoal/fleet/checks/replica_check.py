@@ -299,7 +299,7 @@ def _checksums(entries: Entries) -> list[int]:
         if kind != "buffer" and len(data) > _SMALL_BYTES and is_aligned:
             sums[value.device][i] = data.view(torch.int32).sum(dtype=torch.int32)
         else:
-            checksums[i] = zlib.crc32(data.cpu().numpy().data)
+            checksums[i] = zlib.crc32(trees.read_bytes(data))
     for by_index in sums.values():  # one transfer for each device
         for i, total in zip(by_index, torch.stack(list(by_index.values())).tolist(), strict=True):
             checksums[i] = total

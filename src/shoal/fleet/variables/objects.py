@@ -35,6 +35,7 @@ from torch.utils.data import DataLoader
 
 from shoal._support.tensors import byte_view, is_dense
 from shoal._support.torch_internals import MODULE_TABLES, version_of
+from shoal._support.trees import read_bytes
 from shoal.fleet.script.stack import MODULE_INTERNALS, find_dict_descriptor
 from shoal.fleet.state.attributes import GENERATORS
 
@@ -83,6 +84,7 @@ _FRAMEWORK_ATTRIBUTES = {
         *("_total_loss_scalar", "_globalstep_last_logged", "_tr_loss", "_train_batch_size"),
         *("current_gradient_accumulation_steps", "_eval_dataloaders", "_signature_columns"),
         *("gather_function", "_memory_tracker", "_grad_norm", "_initial_num_input_tokens_seen"),
+        *("_last_update", "_planned_steps", "_best_checkpoint_metric"),  # the adapter's
     ),
 }
 _NO_SYNC_FLAGS = ("require_backward_grad_sync", "require_forward_param_sync")
@@ -528,7 +530,7 @@ def digest_elements(tensor: Tensor) -> object:
     """Return a summary of a dense tensor that its copies share."""
     shape = tuple(tensor.shape)
     if tensor.nbytes <= _MAX_CRC_BYTES:
-        return shape, zlib.crc32(byte_view(tensor).cpu().numpy().data)
+        return shape, zlib.crc32(read_bytes(tensor))
     sample = tensor.detach()
     if sample.numel() > _MAX_SUMMED_ELEMENTS:
         sample = _sample(sample, is_contiguous=sample.is_contiguous())
