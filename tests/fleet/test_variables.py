@@ -441,6 +441,7 @@ def test_a_counter_in_a_registered_modules_child_is_reported(per_rank, tmp_path,
     teacher = fleet.register("teacher", nn.Sequential(Annealed()), per_rank=per_rank)
     run_steps(fleet, model, lambda: teacher(X))
     assert reported(caplog) == ["teacher[0].steps"]
+    assert ("per_rank=True)`" in caplog.text) == per_rank
 
 
 def test_the_advice_for_objects_in_a_container_works(tmp_path, caplog):

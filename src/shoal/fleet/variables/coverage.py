@@ -15,7 +15,7 @@ from torch import nn
 
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.attributes import GLOBAL_GENERATORS
-from shoal.fleet.state.parts import Part
+from shoal.fleet.state.parts import Ownership, Part
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
 from shoal.fleet.variables.search import Change, Record
@@ -145,6 +145,12 @@ class Coverage:
         assert self._ids
         ancestors = (id(each.get()) for each in record.list_ancestors())
         return next((self._savers[each] for each in ancestors if each in self._savers), None)
+
+    def is_in_rank_part(self, record: Record) -> bool:
+        """Whether an object that is registered with ``per_rank=True`` leads to a record."""
+        parts = (part for part in self._session.replica.parts if part.ownership is Ownership.RANK)
+        registered = {id(value) for part in parts for value in part.list_objects()}
+        return any(id(each.get()) in registered for each in record.list_ancestors())
 
     def remove_saved(self, changes: list[Change]) -> list[Change]:
         """Return the changes that no custom ``state_dict`` holds."""

@@ -57,7 +57,7 @@ ZIPPED = Finding(
 
 
 def describe(
-    change: Change, *, is_derived: bool, is_in_epoch: bool, is_partly_saved: bool
+    change: Change, *, is_derived: bool, is_in_epoch: bool, is_partly_saved: bool, is_per_rank: bool
 ) -> Finding:
     """Rank a change, and find the line that carries it.
 
@@ -66,6 +66,7 @@ def describe(
         is_in_epoch: whether the variable is set again for each epoch.
         is_partly_saved: whether a ``save`` function holds other changes of the same object. The finding
             then names the location instead of the object.
+        is_per_rank: whether it is inside an object that is registered with ``per_rank=True``.
     """
     whole = change.whole
     if is_partly_saved or (whole is not None and _holds_objects(whole.get())):
@@ -76,7 +77,8 @@ def describe(
         likelihood = Likelihood.UNLIKELY
     if is_in_epoch:  # Its object does not exist before the loop.
         return Finding(name, likelihood)
-    return Finding(name, likelihood, _write_line(change, name, whole))
+    options = ", per_rank=True" if is_per_rank else ""
+    return Finding(name, likelihood, _write_line(change, name, whole, options))
 
 
 def _find_smallest_whole(change: Change, *, is_partly_saved: bool) -> Record | None:
@@ -126,7 +128,7 @@ def _is_meter(change: Change) -> bool:
     return any(map(_is_measurement, objects.read_fields(change.record.get()).values()))
 
 
-def _write_line(change: Change, name: str, whole: Record | None) -> str:
+def _write_line(change: Change, name: str, whole: Record | None, options: str) -> str:
     record = change.record
     if not all(map(_has_expression, (whole or record).list_ancestors())):
         return ""
@@ -138,7 +140,7 @@ def _write_line(change: Change, name: str, whole: Record | None) -> str:
             is_plain and not issubclass(type(value), set)
         )
         can_register &= not _holds_objects(value)
-        return f'fleet.register("{label}", {name})' if can_register else ""
+        return f'fleet.register("{label}", {name}{options})' if can_register else ""
     assert change.field is not None
     table, attribute = change.field
     if table in ("cell", "item") or not _is_storable(change.value):
@@ -151,7 +153,7 @@ def _write_line(change: Change, name: str, whole: Record | None) -> str:
         load = f"globals().update({name}=value)"
     else:
         load = f'setattr({record.name.removesuffix(".")}, "{attribute}", value)'
-    return f'fleet.register("{label}", save=lambda: {name}, load=lambda value: {load})'
+    return f'fleet.register("{label}", save=lambda: {name}, load=lambda value: {load}{options})'
 
 
 def _holds_objects(value: Any, depth: int = _NESTED_CONTAINERS) -> bool:

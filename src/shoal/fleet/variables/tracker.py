@@ -184,6 +184,9 @@ class ChangeTracker:
         """Whether a record belongs to a registered object whose ``state_dict`` may omit it."""
         return self._coverage.find_saver(record) is not None
 
+    def is_in_rank_part(self, record: Record) -> bool:
+        return self._coverage.is_in_rank_part(record)
+
     def is_relevant(self, change: Change) -> bool:
         if change.field is not None and _is_stateless(change.value):
             return False

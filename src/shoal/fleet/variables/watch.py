@@ -207,6 +207,7 @@ class ScriptVariables:
                 is_in_epoch=baseline is tracker.epoch_baseline,
                 is_partly_saved=change.whole in partly_saved
                 or tracker.is_in_registered(change.record),
+                is_per_rank=tracker.is_in_rank_part(change.record),
             )
             for baseline, change in found
             if id(change) in unsaved and change.subject not in self._reported
