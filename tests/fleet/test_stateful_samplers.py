@@ -7,6 +7,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, Sampler
 
 import shoal
+from shoal.testing.threads import ThreadScript, run_workers
 
 DATA = torch.arange(12.0)
 EPOCHS = 4
@@ -73,3 +74,29 @@ def test_the_order_is_that_of_ddp(kind, stop_at, tmp_path):
         expected += [index for pair in zip(*ranks, strict=True) for index in pair]
     before = train(kind(0), stop_at, run_dir=tmp_path)
     assert before + train(kind(1), run_dir=tmp_path, resume=True) == expected
+
+
+@pytest.mark.parametrize("step", [2, 3, 6, 7])
+def test_a_registered_generator_of_the_loader_advances_once(step, tmp_path):
+    def run(stop_at=None, **options):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.ones_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        generator = torch.Generator().manual_seed(0)
+        loader = DataLoader(DATA, 2, shuffle=True, generator=generator)
+        with shoal.init(model, optimizer, batch_policy="constant:4", **options) as fleet:
+            fleet.register("generator", generator)
+            for _ in fleet.epochs(EPOCHS):
+                batches = fleet.batches(loader)
+                assert len(batches)
+                for batch in batches:
+                    fleet.backward((model.weight - batch).square().mean())
+                    if fleet.step() and fleet.step_count == stop_at:
+                        fleet.stop()
+        return model.weight.item()
+
+    expected = pytest.approx(run(), rel=1e-5)
+    run(step, run_dir=tmp_path)
+    assert run(run_dir=tmp_path, resume=True) == expected
+    joined = run_workers(2, lambda world: run(world=world), ThreadScript(joins={1: step}))
+    assert joined == [expected] * 2

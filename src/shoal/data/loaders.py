@@ -520,6 +520,10 @@ def _read_epoch(target: Any) -> Any:
     return getattr(target, "epoch", getattr(target, "_epoch", 0))
 
 
+def _is_set_to(sampler: Any, epoch: int) -> bool:
+    return all(_read_epoch(setter) == epoch for setter in _epoch_setters(sampler))
+
+
 def _epoch_setters(sampler: Any) -> list[Any]:
     inner = getattr(sampler, "sampler", None)
     nested = inner.sampler if isinstance(inner, _AllRanks) else None
@@ -544,13 +548,19 @@ def may_remember_epochs(settings: LoaderSettings) -> bool:
     return first.checksum != second.checksum
 
 
+def list_generators(settings: LoaderSettings) -> list[Any]:
+    """Return the random generators of a loader and its samplers."""
+    samplers = [settings.sampler, getattr(settings.sampler, "sampler", None)]
+    values = [value for each in samplers for value in getattr(each, "__dict__", {}).values()]
+    return [value for value in (settings.generator, *values) if isinstance(value, _GENERATORS)]
+
+
 def shares_random_state(one: LoaderSettings, other: LoaderSettings) -> bool:
     """Whether two loaders have a sampler or a generator in common."""
 
     def parts(settings: LoaderSettings) -> set[int]:
         samplers = [settings.sampler, getattr(settings.sampler, "sampler", None)]
-        values = [value for each in samplers for value in getattr(each, "__dict__", {}).values()]
-        found = [*samplers, settings.generator, *(v for v in values if isinstance(v, _GENERATORS))]
+        found = [*samplers, *list_generators(settings)]
         return {id(part) for part in found if part is not None}
 
     return bool(parts(one) & parts(other))
@@ -564,7 +574,9 @@ def continues_order(settings: LoaderSettings, *, seed: int, checksum: int) -> bo
     except Exception:  # nothing speaks against it
         return True
     copied = replace(settings, sampler=sampler, generator=generator)
-    return run_sampler(copied, seed=seed, epoch=0, missed=0).checksum == checksum
+    is_set = _is_set_to(copied.epoch_sampler(), 1)
+    first = run_sampler(copied, seed=seed, epoch=0, missed=0, overrides_epoch=is_set)
+    return first.checksum == checksum
 
 
 def run_sampler(
@@ -582,7 +594,7 @@ def run_sampler(
         )
     setters = _epoch_setters(sampler)
     # The script may have set this epoch already, but the missed ones need their own numbers.
-    overrides_epoch |= bool(missed) and all(_read_epoch(setter) == epoch for setter in setters)
+    overrides_epoch |= bool(missed) and _is_set_to(sampler, epoch)
     drawn: list[Any] = []
     generator = None
     for each in range(epoch - missed, epoch + 1):

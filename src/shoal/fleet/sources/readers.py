@@ -20,6 +20,7 @@ from shoal.data.loaders import (
     continues_order,
     draw_base_seed,
     is_permutation,
+    list_generators,
     may_remember_epochs,
     parse_loader,
     run_sampler,
@@ -43,6 +44,12 @@ from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ShoalError, UsageError
 from shoal.fleet.sources.fingerprint import Fingerprint, fingerprint_dataset
 from shoal.fleet.sources.legacy_fingerprint import match_legacy_fingerprint
+from shoal.fleet.state.attributes import (
+    GENERATORS,
+    GLOBAL_GENERATORS,
+    read_generator,
+    write_generator,
+)
 from shoal.fleet.state.progress import TrainingProgress
 
 _log = logging.getLogger(__name__)
@@ -140,6 +147,8 @@ class DatasetReader(EpochReader):
         self._sampled: SampledEpoch | None = None
         self._epoch = -1
         self._refreshed_for = -1
+        # The generators' states before their first epoch, and after the latest epoch was drawn.
+        self._generator_states: dict[str, list[str]] = {}
         self._is_comparable = True
         self.draws = self._open()
         self.size = self._count_positions()
@@ -275,6 +284,8 @@ class DatasetReader(EpochReader):
         if epoch != self._epoch:
             if self._epoch >= 0 and self._refreshed_for < epoch and progress.sets_differ:
                 self._check_skipped_epoch_start()
+            self._rewind_loaded_generators()
+            before = self._read_generators()
             generator = None
             if settings.sampler is not None:
                 self._sampled = self._sample(epoch)
@@ -282,6 +293,7 @@ class DatasetReader(EpochReader):
             elif settings.generator is not None:
                 for each in range(epoch - self._count_missed(epoch), epoch + 1):
                     generator = draw_base_seed(settings, each)
+            self._record_generators(before)
             if settings.persistent_workers and progress.sets_differ and not self.next_epoch:
                 _log.warning(
                     "The data set has changed between epochs. Persistent loader processes do not see "
@@ -300,10 +312,40 @@ class DatasetReader(EpochReader):
                 raise UsageError(
                     f"The sampler's order for epoch {epoch} differs from the one that the run has "
                     "partly trained, so samples would be skipped or repeated. Use the run's sampler "
-                    "and seed, or a new run directory."
+                    "and seed, or a new run directory. Do not register what the sampler changes as it "
+                    "draws, because a new worker repeats its earlier epochs."
                 )
             progress.data = {"epoch": epoch, "checksum": checksum, "since": last.get("since", 0)}
+            progress.data |= self._generator_states
         return self._sampled
+
+    def _list_generators(self) -> list[Any]:
+        found = list_generators(self.settings) if self.settings.worker_data != "shard" else []
+        return [
+            each for each in found if type(each) in GENERATORS and each not in GLOBAL_GENERATORS
+        ]
+
+    def _read_generators(self) -> list[str]:
+        return [read_generator(generator) for generator in self._list_generators()]
+
+    def _record_generators(self, before: list[str]) -> None:
+        last = self.progress.data
+        is_new = not self.next_epoch or last.get("since", 0) == self.progress.epoch
+        first = before if is_new else last.get("first_generators")
+        if first:
+            self._generator_states = {
+                "first_generators": first,
+                "last_generators": self._read_generators(),
+            }
+
+    def _rewind_loaded_generators(self) -> None:
+        """A new worker repeats the earlier epochs, but a registered generator is past them already."""
+        last = self.progress.data
+        if not self.next_epoch and last.get("last_generators") == self._read_generators():
+            for generator, state in zip(
+                self._list_generators(), last["first_generators"], strict=True
+            ):
+                write_generator(generator, state)
 
     def _check_skipped_epoch_start(self) -> None:
         """A worker that loads a later epoch's state in mid-loop has not run the top of that epoch."""
