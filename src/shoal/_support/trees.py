@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.dlpack import from_dlpack, to_dlpack
+from torch.utils.dlpack import from_dlpack, to_dlpack  # pyright: ignore[reportPrivateImportUsage]
 
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import tree_leaves
