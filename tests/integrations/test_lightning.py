@@ -381,6 +381,26 @@ def resume_and_join(train, step=7):
     return [resumed, *survivors(3, lambda world: train(strategy(world=world)), script)]
 
 
+def test_a_training_metric_that_lacks_a_lost_workers_samples_is_reported(caplog):
+    class Computing(Scheduled):
+        def training_step(self, batch):
+            loss = nn.functional.mse_loss(batch[0] @ self.weight, batch[1])
+            self.mean.update(loss.detach())
+            return loss
+
+        def on_train_epoch_end(self):
+            self.mean.compute()
+            self.mean.reset()
+
+    def train(strategy, *extra):
+        return fit(strategy, module=Computing, extra=extra, patience=0)
+
+    train(ShoalStrategy(run_dir="run"), stop_at(7))
+    assert "the metric 'mean'" not in caplog.text
+    train(ShoalStrategy(run_dir="run", resume=True))
+    assert "the metric 'mean'" in caplog.text
+
+
 def test_what_the_save_hooks_omit_is_reported(caplog):
     class Forgetting(Remembering):
         def __init__(self):

@@ -447,7 +447,7 @@ class WorkerSession:
             _log.warning(
                 "This epoch lost a worker or was resumed. If %s at %s combines totals of its training "
                 "steps, the result lacks the samples of the workers that are gone. Totals of a "
-                "validation are not affected.",
+                "validation are not affected, nor are those that are registered with per_rank=True.",
                 call,
                 line,
             )

@@ -22,7 +22,12 @@ from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse
-from shoal.integrations.lightning.metrics import merge_logged, report_logged, synchronizing
+from shoal.integrations.lightning.metrics import (
+    find_metrics,
+    merge_logged,
+    report_logged,
+    synchronizing,
+)
 from shoal.integrations.lightning.package import (
     Precision,
     _FitLoop,
@@ -289,6 +294,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         module, metrics = trainer.lightning_module, trainer._logger_connector._callback_metrics
         if logged := report_logged(self._results, module):
             run.workers.warn_if_epoch_is_partial("self.log(on_epoch=True)")
+        for name, metric in find_metrics(module).items():
+            if metric.update_called and name not in self.val_loop.metric_names:
+                run.workers.warn_if_epoch_is_partial(f"the metric {name!r}")
         if run.workers.can_gather:
             own = metrics, logged, is_validation_due
             parts = run.workers.gather((*own, run.position.validated_batches))
