@@ -12,6 +12,7 @@ from pathlib import Path
 
 from benchmarks.elastic.check import check_rows
 from benchmarks.elastic.large import MODELS, checkpoint_rows, large_model_rows, staging_rows
+from benchmarks.elastic.long_run import history_rows, survivor_rows
 from benchmarks.elastic.machines import machines_rows
 from benchmarks.elastic.membership import kill_and_join_rows, leave_rows
 from benchmarks.elastic.restart import restart_rows
@@ -39,6 +40,8 @@ GROUPS = (
     "leave",
     "join",
     "takeover",
+    "history",
+    "survivor",
     "scale",
     "start",
     "check",
@@ -161,6 +164,10 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
             results += start_rows(out, workers=8 if quick else 64, times=1 if quick else 3)
         if "takeover" in groups:
             results += takeover_rows(out, pairs=1 if quick else 3)
+        if "history" in groups:
+            results += history_rows(out, times=1 if quick else 3)
+        if "survivor" in groups:
+            results += survivor_rows(out, kills=30 if quick else 1000)
         if "check" in groups:
             results += check_rows(out, times=1 if quick else 3)
         rows += [row.as_dict() for row in results]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from safetensors.numpy import load_file
 
-from benchmarks.elastic.shoal_job import JournalCache
+from benchmarks.elastic.shoal_job import WHOLE_JOURNALS, JournalCache
 from benchmarks.launch import environment, stop_process
 from benchmarks.pairing import Row, measured
 from shoal._support.journal import read
@@ -106,7 +106,7 @@ def _launch(directory: Path, *options: str) -> Iterator[CountingJob]:
         *options,
         str(WORKER),
     ]
-    process = subprocess.Popen(command, env=environment(), stdout=subprocess.DEVNULL)
+    process = subprocess.Popen(command, env=environment(WHOLE_JOURNALS), stdout=subprocess.DEVNULL)
     try:
         yield CountingJob(directory, process)
     finally:

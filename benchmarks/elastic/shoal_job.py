@@ -17,6 +17,7 @@ from benchmarks.launch import set_pause, shoal_run, stop_process
 from shoal.distributed.election import rank_order
 
 HERE = Path(__file__).parent
+WHOLE_JOURNALS = {"SHOAL_HISTORY_MB": "inf"}  # which a JournalCache needs
 
 
 class JournalCache:
@@ -57,7 +58,11 @@ class ShoalJob:
             str(HERE / "shoal_worker.py"),
             directory=directory,
             workers=workers,
-            variables={"SHOAL_BENCH_SIZE": size, "SHOAL_BENCH_SIGNAL_DIR": str(self.signal_dir)},
+            variables={
+                "SHOAL_BENCH_SIZE": size,
+                "SHOAL_BENCH_SIGNAL_DIR": str(self.signal_dir),
+                **WHOLE_JOURNALS,
+            },
         )
         self.wait_for(workers)
 

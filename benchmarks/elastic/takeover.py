@@ -11,7 +11,7 @@ from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
 
-from benchmarks.elastic.shoal_job import HERE, JournalCache
+from benchmarks.elastic.shoal_job import HERE, WHOLE_JOURNALS, JournalCache
 from benchmarks.launch import running
 from benchmarks.pairing import Row, alternate, measured, paired
 
@@ -39,7 +39,7 @@ def _take_over(out: Path, victim: int, signum: int) -> float:
     run = out / "run"
     command = [sys.executable, "-m", "shoal", "run", "--auto-resume", "--sigterm-is-notice"]
     command += ["--no-report", "--run-dir", str(run), str(HERE / "shoal_worker.py")]
-    variables = {"SHOAL_BENCH_SIGNAL_DIR": str(out)}
+    variables = {"SHOAL_BENCH_SIGNAL_DIR": str(out), **WHOLE_JOURNALS}
     events = JournalCache(run / "events.jsonl", dict)
     steps = JournalCache(run / "metrics/x1.jsonl", itemgetter("time", "workers"))
     with ExitStack() as stack:

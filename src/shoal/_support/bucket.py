@@ -178,7 +178,10 @@ class Bucket:
                 self._upload_seconds *= 2
                 self._uploads = self._connect(4, timeout=timedelta(seconds=self._upload_seconds))
             raise
-        self._uploaded_at[key] = time.monotonic()
+        now = self._uploaded_at[key] = time.monotonic()
+        for other, uploaded_at in self._uploaded_at.copy().items():
+            if now - uploaded_at > WRITE_INTERVAL_SECONDS:
+                self._uploaded_at.pop(other, None)
 
     def replace(self, key: str, content: bytes, version: dict[str, Any] | None) -> dict[str, Any]:
         """Write a small object if it has this version, or is absent for None. Return the new version."""

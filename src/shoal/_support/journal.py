@@ -11,8 +11,9 @@ import json
 import math
 import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from shoal.errors import UsageError
 
@@ -20,6 +21,7 @@ NON_FINITE_KEY = "_nonfinite"
 _NON_FINITE = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
 _ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
 _TAIL_BYTES = 1 << 16
+_BATCH_BYTES = 1 << 21
 
 
 class Journal:
@@ -47,6 +49,10 @@ class Journal:
         self._lock = threading.Lock()
         self._end = _complete_lines_end(self._fd)
         os.ftruncate(self._fd, self._end)
+
+    @property
+    def size_bytes(self) -> int:
+        return self._end
 
     def append(self, row: Mapping[str, object]) -> None:
         """Append a row completely or not at all. Thread-safe.
@@ -122,9 +128,27 @@ def read(path: str | os.PathLike[str]) -> list[dict[str, object]]:
     return _parse_rows(Path(path).read_bytes(), str(path))
 
 
-def _parse_rows(content: bytes, source: str) -> list[dict[str, object]]:
+def read_batches(path: Path) -> Iterator[list[dict[str, object]]]:
+    """Like :func:`read`, but yield a few megabytes of rows at a time."""
+    first_line = 1
+    with path.open("rb") as file:
+        while content := b"".join(file.readlines(_BATCH_BYTES)):
+            if rows := _parse_rows(content, str(path), first_line):
+                first_line += len(rows)
+                yield rows
+            if not content.endswith(b"\n"):
+                return  # The rest of this line may arrive before the next read.
+
+
+def _parse_rows(content: bytes, source: str, first_line: int = 1) -> list[dict[str, object]]:
+    lines = content.split(b"\n")[:-1]
+    # One document parses faster, and its rows share their keys. The loop below finds a damaged line.
+    with contextlib.suppress(ValueError):
+        parsed = json.loads((b"[%b]" % b",\n".join(lines)).decode())
+        if len(parsed) == len(lines):
+            return [_restore(row) for row in parsed]
     rows: list[dict[str, object]] = []
-    for number, line in enumerate(content.split(b"\n")[:-1], start=1):
+    for number, line in enumerate(lines, start=first_line):
         try:
             rows.append(decode(line.decode()))
         except ValueError as error:
@@ -152,7 +176,10 @@ def encode(row: Mapping[str, object]) -> str:
 
 def decode(line: str) -> dict[str, object]:
     """Invert :func:`encode`. Raises ``ValueError`` if the line is not a JSON object."""
-    row = json.loads(line)
+    return _restore(json.loads(line))
+
+
+def _restore(row: Any) -> dict[str, object]:
     if not isinstance(row, dict):
         raise ValueError(f"found a {type(row).__name__}")
     for location, value in row.pop(NON_FINITE_KEY, {}).items():
@@ -187,6 +214,16 @@ def _escape(key: str) -> str:
 
 def _unescape(key: str) -> str:
     return key.replace("~1", "/").replace("~0", "~")
+
+
+def has_writer(path: Path) -> bool:
+    """Return whether a :class:`Journal` is known to have this file open."""
+    try:
+        with path.open("rb") as file:
+            _lock(file.fileno(), exclusive=True)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def _open_for_writing(path: Path) -> int:

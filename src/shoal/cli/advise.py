@@ -390,11 +390,11 @@ def _report_run(
     from shoal.study.advise.slow_links import compare_for_run, format_rules
     from shoal.study.advise.steps import InconclusiveStudyError
 
-    data = load_run(run)
+    data = load_run(run, thinned=True)
     if data.noise_scale is None:
         raise InconclusiveStudyError(
             f"{run} measured the gradient noise in fewer than {FEWEST_MEASUREMENTS} of its "
-            f"{len(data.steps):,} steps. Train for more steps with all-reduce and "
+            f"{data.steps.step.max(initial=0):,.0f} steps. Train for more steps with all-reduce and "
             "noise_scale=True, or add --probe to branch from this run. A run with a sync rule can "
             "only be a --compare for one with all-reduce."
         )
@@ -413,7 +413,7 @@ def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) ->
 
     sys.path.insert(0, str(Path.cwd()))  # The run's workers found modules there too.
     with redirect_stdout(sys.stderr):
-        config = load_run(run).config
+        config = load_run(run, thinned=True).config
         result = probe_run(run, config, recipe_file=recipe, samples=samples, log=print)
     echo(to_json(asdict(result)) if as_json else "\n".join(format_probe(result)))
 

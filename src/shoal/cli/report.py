@@ -26,7 +26,7 @@ def report(
 
     try:
         with open_run(run) as directory:
-            loaded = load_run(directory)
+            loaded = load_run(directory, thinned=True)
             path = write_run_page(directory, loaded)
     except UsageError as error:
         echo(f"shoal report: {error}", err=True)

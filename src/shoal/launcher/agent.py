@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.fs import last_line
+from shoal._support.history import GENERATION_KEY, read_generation
 from shoal._support.journal import Journal, decode
+from shoal._support.thinning import count_merged
 from shoal.distributed.control.client import (
     TIMEOUT_SECONDS,
     ControlClient,
@@ -74,26 +76,36 @@ class MetricsForwarder:
     def __init__(self, client: ControlClient, run_dir: Path) -> None:
         self._client = client
         self._metrics = run_dir / "metrics"
-        self._sent: dict[str, tuple[int, int]] = {}  # bytes and rows
+        self._sent: dict[str, tuple[int, int, int]] = {}  # the file's generation, bytes and rows
 
     def forward(self, name: str) -> None:
         """Send a worker's new rows. After ``OSError`` or ``RequestRejected``, the next call retries."""
-        offset, count = self._sent.get(name, (0, 0))
+        generation, offset, count = self._sent.get(name, (0, 0, 0))
         with (
             contextlib.suppress(FileNotFoundError),
             (self._metrics / f"{name}.jsonl").open("rb") as file,
         ):
+            if (current := read_generation(file)) != generation:
+                generation, offset, count = current, 0, 0
             file.seek(offset)
             while lines := [line for line in islice(file, ROWS_PER_POST) if line.endswith(b"\n")]:
                 rows = [decode(line.decode()) for line in lines]
+                rows[0].pop(GENERATION_KEY, None)
                 body = {"name": name, "first": count, "rows": rows}
                 expected = self._client.call("metrics", body, wait_seconds=TIMEOUT_SECONDS)["next"]
                 if expected < count:
                     return  # A new supervisor is still fetching the earlier rows.
                 # It may have more than these, from the run's bucket.
                 file.seek(offset)
-                skipped = [len(line) for line in islice(file, expected - count)]
-                offset, count = self._sent[name] = offset + sum(skipped), count + len(skipped)
+                for line in file:
+                    if not line.endswith(b"\n"):
+                        break
+                    end = count + count_merged(decode(line.decode()))
+                    if end > expected:
+                        break
+                    offset, count = offset + len(line), end
+                self._sent[name] = generation, offset, count
+                file.seek(offset)
 
 
 class SupervisorLink:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
 
-from shoal._support.journal import read
+from shoal._support.history import read_series
 from shoal._support.limits import available_cpus
 from shoal.distributed.control.client import MAX_PORT
 from shoal.distributed.control.event_script import ScriptedEvent
@@ -189,7 +189,7 @@ class LaunchConfig:
         """On a resume, take the run's :attr:`shared_fields`, except those that are given again."""
         rows: list[dict[str, Any]] = []
         with contextlib.suppress(OSError):  # the supervisor reports an unreadable directory
-            rows = read(self.run_dir / "events.jsonl") if self.resume else []
+            rows = read_series(self.run_dir / "events.jsonl") if self.resume else []
         stored = next((dict(row) for row in reversed(rows) if "start_seed" in row), None)
         if stored is None:
             return self

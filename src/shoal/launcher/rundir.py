@@ -13,7 +13,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from shoal._support.fs import atomic_write
-from shoal._support.journal import read
+from shoal._support.history import read_series
+from shoal._support.journal import read_batches
+from shoal._support.thinning import count_merged
 from shoal._support.urls import parse_url
 from shoal.distributed.control.failover import LOCK_FILE
 from shoal.errors import ShoalError, UsageError
@@ -74,7 +76,7 @@ def has_trained(run_dir: Path) -> bool:
 
 def read_events(run_dir: Path) -> list[dict[str, object]]:
     path = run_dir / "events.jsonl"
-    return read(path) if path.exists() else []
+    return read_series(path) if path.exists() else []
 
 
 def is_complete(checkpoint: Path) -> bool:
@@ -219,8 +221,9 @@ def log_file(run_dir: Path, name: str) -> Path:
 
 
 def count_metrics(run_dir: Path, name: str) -> int:
-    with contextlib.suppress(OSError), (run_dir / "metrics" / f"{name}.jsonl").open("rb") as file:
-        return sum(line.endswith(b"\n") for line in file)
+    with contextlib.suppress(OSError, UsageError):
+        batches = read_batches(run_dir / "metrics" / f"{name}.jsonl")
+        return sum(count_merged(row) for rows in batches for row in rows)
     return 0
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from shoal._support.thinning import count_merged
 from shoal.report.panels import (
     EVENT_STYLES,
     FAINT,
@@ -64,6 +65,7 @@ _LEGEND: dict[str, Any] = {"frameon": False, "fontsize": 8, "labelcolor": MUTED,
 _LEGEND |= {"handlelength": 1.6, "columnspacing": 1.2, "borderaxespad": 0, "handletextpad": 0.5}
 _SMALL_LEGEND = _LEGEND | {"fontsize": 7, "handlelength": 1.1, "columnspacing": 0.8}
 DRAWN_POINTS = 1500
+_MAX_OVERLAPPING_EVENTS = 100
 
 
 @dataclass(frozen=True)
@@ -143,15 +145,20 @@ def _label_samples(axes: Axes, run: RunData, ticks: int) -> None:
 
 
 def _mark_events(axes: Axes, run: RunData) -> None:
-    """Draw a line and marker per event, skipping checkpoint ticks that would overlap."""
+    """Draw a line and marker per event, skipping checkpoints that would overlap.
+
+    Among many events, those of the other kinds are skipped likewise.
+    """
     low, high = axes.get_xlim()
-    ticked = -math.inf
+    marked_at: dict[str, float] = {}
+    is_crowded = sum(row["kind"] != "checkpoint" for row in run.events) > _MAX_OVERLAPPING_EVENTS
     for place, row in enumerate(run.events):
         at = to_float(row["at"])
         is_tick = row["kind"] == "checkpoint"
-        if not math.isfinite(at) or (is_tick and at - ticked < 0.008 * (high - low)):
+        overlaps = at - marked_at.get(row["kind"], -math.inf) < 0.008 * (high - low)
+        if not math.isfinite(at) or (overlaps and (is_tick or is_crowded)):
             continue
-        ticked = at if is_tick else ticked
+        marked_at[row["kind"]] = at
         mark = EVENT_STYLES[str(row["kind"])]
         line: dict[str, Any] = {"lw": 1.2, "alpha": 0.85}
         marker: dict[str, Any] = {"ms": 7, "mec": "white", "mew": 0.7, "zorder": 4.1}
@@ -219,9 +226,13 @@ def _draw_loss(axes: Axes, run: RunData) -> None:
     x = run.steps.samples
     loss = run.steps.loss
     axes.plot(*downsample(x, loss), color=FAINT, lw=0.7, label=_OPTIONAL_LABEL)
+    # Merged rows are wider than single steps, so the mean is taken over evenly spaced steps.
+    step = np.maximum.accumulate(np.nan_to_num(run.steps.step))
+    even = np.searchsorted(step, np.linspace(step[0], step[-1], len(step)))
     if len(loss) > (window := max(5, len(loss) // 50)):
-        mean = downsample(x, smooth(loss, window))
-        axes.plot(*mean, color=INK, lw=1.8, label=f"mean of {window}")
+        mean = downsample(x[even], smooth(loss[even], window))
+        window_steps = round(window * (step[-1] - step[0] + 1) / len(step))
+        axes.plot(*mean, color=INK, lw=1.8, label=f"mean of {window_steps:,}")
     _draw_evaluations(axes, run, losses=True)
     finite = loss[np.isfinite(loss)]
     if not len(finite):
@@ -304,10 +315,11 @@ def _draw_rounds(axes: Axes, run: RunData) -> None:
     scores = [list(filter(math.isfinite, map(to_float, as_list(r.get("scores"))))) for r in rows]
     low = np.array([min(each, default=math.nan) for each in scores])
     axes.vlines(at, low, [max(each, default=math.nan) for each in scores], color=FAINT, lw=0.8)
+    counts = np.array([count_merged(row) for row in rows])
     leaders = np.array([str(row["leader"]) for row in rows])
     for place, name in enumerate(dict.fromkeys(leaders)):
         chosen = leaders == name
-        share = f"{escape_label(name)} {100 * chosen.mean():.0f} %"
+        share = f"{escape_label(name)} {100 * counts[chosen].sum() / counts.sum():.0f} %"
         label = share if place < _NAMED_LEADERS else None
         axes.plot(at[chosen], low[chosen], "o", ms=3.2, color=SERIES[place % 4], label=label)
 
@@ -391,7 +403,9 @@ def compute_throughput(run: RunData, bins: int = 120) -> tuple[Floats, Floats]:
     steps = run.steps
     if len(steps) < 2:
         return np.empty(0), np.empty(0)
-    index = np.unique(np.linspace(0, len(steps) - 1, min(bins, len(steps) - 1) + 1).astype(int))
+    step = np.maximum.accumulate(np.nan_to_num(steps.step))
+    edges = np.linspace(step[0], step[-1], min(bins, len(steps) - 1) + 1)
+    index = np.unique(np.searchsorted(step, np.floor(edges)))
     seconds = np.diff(steps.seconds[index])
     rate = np.where(seconds > 0, np.diff(steps.samples[index]) / np.maximum(seconds, 1e-9), np.nan)
     ends = steps.samples[index]

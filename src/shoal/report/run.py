@@ -7,21 +7,29 @@ from __future__ import annotations
 
 import json
 import math
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
+from shoal._support.history import read_series
+from shoal._support.journal import read
+from shoal._support.thinning import count_merged, get_first
 from shoal.check.doctor.run_config import configuration
 from shoal.errors import UsageError
+from shoal.launcher.outputs.lineage import committed_rows, count_unlogged_steps, cut_row
+from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
+from shoal.launcher.outputs.summary import NEW_STARTS
 
 MEMBERSHIP_EVENTS = ("join", "leave", "kill")
 MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
 ROUND_EVENTS = ("round", "rounds", "replaced", "refused", "lock_in", "lost_round", "discarded")
+_CLOCK_SKEW_SECONDS = 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,8 +90,14 @@ def find_run(run: Path) -> Path:
     return named if not run.is_dir() and named.is_dir() else run
 
 
-def load_run(directory: Path) -> RunData:
+def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     """Read a run directory. The run need not be finished; ``notes`` lists what is missing.
+
+    ``steps`` has an entry for every step. Where a long run's metrics were merged, the steps of an interval
+    have its mean loss and last learning rate, and evenly spaced times and samples.
+
+    Args:
+        thinned: Return one entry for each such interval instead, in bounded memory.
 
     Raises:
         UsageError: ``directory`` is not a run directory.
@@ -99,19 +113,28 @@ def load_run(directory: Path) -> RunData:
     notes: list[str] = []
     config = _read_object(directory / "run.json", notes)
     summary = _read_object(directory / "summary.json", notes)
-    events = _read_journal(directory / "events.jsonl", notes)
+    path = directory / "events.jsonl"
+    notes += _note_incomplete([path, *sorted(directory.glob("metrics/*.jsonl"))])
+    read_events = read_series if thinned else read
+    events = read_events(path) if path.exists() else []
     config = configuration(config, events)
-    rows: list[Row] = []
-    for path in sorted((directory / "metrics").glob("*.jsonl")):
-        rows += [{"worker": path.stem, **row} for row in _read_journal(path, notes)]
-    chain, lineage = _select_committed(rows, events)
+    rows, _ = merge_workers(read_metrics(directory, may_thin=thinned))
+    chain = _select_committed(rows, events)
     finished = bool(summary) or _has_finished(events)
     if not finished:
         notes.append(_explain_missing_summary(directory))
     start = min(list_finite([*events, *chain], "time"), default=0.0)
+    start = min([start, *list_finite(chain[:1], "first_time")])
     steps = _to_columns(chain, start)
+    interval_steps = max(map(count_merged, chain), default=1)
+    notes += _note_nonfinite_loss(steps, is_merged=interval_steps > 1)
+    if interval_steps > 1:
+        notes.append(
+            f"Older steps are merged into intervals of up to {interval_steps:,}, with their mean loss."
+        )
+        steps = _expand(steps, chain, start, only_first=thinned)
+    metrics = read_metrics(directory, may_thin=thinned)
     marked = _locate_events(events, steps, start)
-    notes += _note_nonfinite_loss(steps)
 
     def select(*kinds: str) -> tuple[Row, ...]:
         return tuple(row for row in marked if row.get("kind") in kinds)
@@ -125,12 +148,12 @@ def load_run(directory: Path) -> RunData:
         events=select(*MEMBERSHIP_EVENTS, *MINOR_EVENTS),
         evaluations=select("evaluate"),
         rounds=select(*ROUND_EVENTS),
-        workers=_summarize_workers(lineage, marked, config.get("micro_batch")),
+        workers=_summarize_workers(metrics, chain, marked, config.get("micro_batch")),
         counts=_counts(summary, chain),
         notes=tuple(notes),
         decisions=select("advice", "release"),
         attempts=select("attempt_end"),
-        noise_scale=summarize_noise(lineage, chain),
+        noise_scale=summarize_noise(rows, chain),
     )
 
 
@@ -149,28 +172,21 @@ def _read_object(path: Path, notes: list[str]) -> Row:
     return {}
 
 
-def _read_journal(path: Path, notes: list[str]) -> list[Row]:
-    """Read a journal, noting an incomplete last line."""
-    from shoal._support.journal import read
-
-    if not path.exists():
-        return []
-    with path.open("rb") as stream:
-        stream.seek(max(path.stat().st_size - 1, 0))
-        if stream.read(1) not in (b"\n", b""):
-            notes.append(f"The last line of {path.name} is incomplete and was skipped.")
-    return [row for row in cast("list[object]", read(path)) if isinstance(row, dict)]
+def _note_incomplete(journals: Iterable[Path]) -> list[str]:
+    notes = []
+    for path in filter(Path.exists, journals):
+        with path.open("rb") as stream:
+            stream.seek(max(path.stat().st_size - 1, 0))
+            if stream.read(1) not in (b"\n", b""):
+                notes.append(f"The last line of {path.name} is incomplete and was skipped.")
+    return notes
 
 
-def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> tuple[list[Row], list[Row]]:
-    from shoal.launcher.outputs.summary import NEW_STARTS, committed_rows
-
-    whole = [row for row in rows if "row" in row and math.isfinite(to_float(row.get("commits")))]
+def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> list[Row]:
     starts = [row for row in events if row.get("kind") in NEW_STARTS]
     since = max(list_finite(starts, "time"), default=0.0)
-    chain = committed_rows(whole, since)
-    ids = {row["row"] for row in chain}
-    return chain, [row for row in whole if row["row"] in ids]
+    fleet_times = list_finite((row for row in starts if row["kind"] == "next_fleet"), "time")
+    return committed_rows(rows, since, fleet_times=fleet_times)
 
 
 def _has_finished(events: Sequence[Row]) -> bool:
@@ -188,11 +204,15 @@ def _explain_missing_summary(directory: Path) -> str:
     )
 
 
-def _note_nonfinite_loss(steps: StepColumns) -> list[str]:
+def _note_nonfinite_loss(steps: StepColumns, *, is_merged: bool) -> list[str]:
     bad = np.flatnonzero(~np.isfinite(steps.loss))
     if not len(bad):
         return []
     first = steps.step[bad[0]]
+    if is_merged:
+        return [
+            f"The training loss is not finite at {len(bad):,} or more steps, first by step {first:,.0f}."
+        ]
     return [
         f"The training loss is not finite at {len(bad):,} of {len(steps):,} committed steps, "
         f"first at step {first:,.0f}."
@@ -214,7 +234,7 @@ def _counts(summary: Row, chain: Sequence[Row]) -> dict[str, int]:
     return count_samples(chain)
 
 
-Row = Mapping[str, object]
+Row = Mapping[str, Any]
 Floats = NDArray[np.float64]
 
 
@@ -283,6 +303,28 @@ def _to_columns(chain: Sequence[Row], start: float) -> StepColumns:
     return StepColumns(**arrays, seconds=np.where(np.isfinite(ordered), ordered, 0.0))
 
 
+def _expand(
+    steps: StepColumns, chain: Sequence[Row], start: float, *, only_first: bool
+) -> StepColumns:
+    """Give each step of the merged rows an entry, or only the run's first step, where plots begin."""
+    counts = np.array([count_merged(row) for row in chain])
+    ends = np.cumsum(counts) - 1
+    wanted = np.union1d([0], ends) if only_first else np.arange(ends[-1] + 1)
+    rows = np.searchsorted(ends, wanted)
+    columns = {name: getattr(steps, name)[rows] for name in COLUMNS}
+    sizes = np.array([row.get("to", 0) - row.get("from", 0) for row in chain])
+    firsts = {
+        "step": np.array([get_first(row, "step") for row in chain]),
+        "seconds": np.array([get_first(row, "time") - start for row in chain]),
+        "samples": steps.samples - sizes + steps.global_batch,
+    }
+    for name, first in firsts.items():
+        per_step = (getattr(steps, name) - first) / np.maximum(counts - 1, 1)
+        columns[name] -= (ends[rows] - wanted) * np.nan_to_num(per_step)[rows]
+    columns["seconds"] = np.maximum.accumulate(columns["seconds"])
+    return StepColumns(**columns)
+
+
 def as_list(value: object) -> list[object]:
     return list(cast("list[object]", value)) if isinstance(value, list) else []
 
@@ -309,25 +351,47 @@ def _locate_events(events: Sequence[Row], steps: StepColumns, start: float) -> l
 
 
 def _summarize_workers(
-    rows: Iterable[Row], events: Sequence[Row], micro_batch: object
+    metrics: Iterable[tuple[str, Sequence[Row]]],
+    chain: Sequence[Row],
+    events: Sequence[Row],
+    micro_batch: object,
 ) -> tuple[WorkerActivity, ...]:
-    """Summarize workers in order of appearance. Sample counts require ``micro_batch``."""
-    own: dict[str, list[Row]] = {}
-    for row in sorted(rows, key=lambda row: to_float(row.get("commits"))):
-        own.setdefault(str(row["worker"]), []).append(row)
-    if len(own) == 1 and any(to_float(row.get("workers")) > 1 for row in next(iter(own.values()))):
-        micro_batch = None  # a virtual world runs several ranks in one process
+    """Summarize workers in order of appearance. Earlier releases' sample counts require ``micro_batch``."""
     came, went = _describe_membership(events)
-    return tuple(
-        WorkerActivity(
-            name=name,
-            steps=len(steps),
-            samples=_count_worker_samples(steps, micro_batch),
-            spells=_find_spans(steps),
-            came=came.get(name, "from the start" if to_float(steps[0]["step"]) <= 1 else "joined"),
-            went=went.get(name, "present at the end"),
-        )
-        for name, steps in own.items()
+    ids = {row["row"] for row in chain}
+    found: list[tuple[int, WorkerActivity]] = []
+    for name, rows in metrics:
+        parts = (row if row.get("row") in ids else _find_committed_part(row, chain) for row in rows)
+        own = sorted(filter(None, parts), key=lambda row: to_float(row.get("commits")))
+        if own:
+            first_step = get_first(own[0], "step")
+            worker = WorkerActivity(
+                name=name,
+                steps=sum(map(count_merged, own)),
+                samples=_count_worker_samples(own, micro_batch),
+                spells=_find_spans(own),
+                came=came.get(name, "from the start" if first_step <= 1 else "joined"),
+                went=went.get(name, "present at the end"),
+            )
+            found.append((first_step, worker))
+    if len(found) == 1 and any(to_float(row.get("workers")) > 1 for row in chain):
+        return (
+            replace(found[0][1], samples=None),
+        )  # a virtual world runs several ranks in one process
+    return tuple(worker for _, worker in sorted(found, key=lambda pair: pair[0]))
+
+
+def _find_committed_part(row: Row, chain: Sequence[Row]) -> Row | None:
+    """Match a row by its step and time, since a merged row of the lineage has only its last step's id."""
+    index = bisect_left(chain, get_first(row, "step"), key=lambda other: other.get("step", 0))
+    if index == len(chain) or "merged" not in chain[index] or "step" not in row:
+        return None
+    interval = chain[index]
+    earliest = interval["first_time"] - _CLOCK_SKEW_SECONDS
+    if not earliest <= get_first(row, "time") <= interval["time"] + _CLOCK_SKEW_SECONDS:
+        return None
+    return (
+        row if row["step"] <= interval["step"] else cut_row(row, interval["step"], interval["to"])
     )
 
 
@@ -351,7 +415,9 @@ def _count_worker_samples(rows: Sequence[Row], micro_batch: object) -> int | Non
     """Sum the worker's share of each step, if the run recorded its micro-batch."""
     from shoal.data.shares import shares
 
-    if not isinstance(micro_batch, int) or micro_batch < 1:
+    if all("own_samples" in row for row in rows):
+        return sum(row["own_samples"] for row in rows)
+    if not isinstance(micro_batch, int) or micro_batch < 1 or any("merged" in row for row in rows):
         return None
     cuts: dict[tuple[int, int], list[int]] = {}
     total = 0
@@ -370,7 +436,7 @@ def _count_worker_samples(rows: Sequence[Row], micro_batch: object) -> int | Non
 def _find_spans(rows: Sequence[Row]) -> tuple[tuple[float, float], ...]:
     spans: list[list[Row]] = []
     for row in rows:
-        if not spans or to_float(row.get("step")) > to_float(spans[-1][-1].get("step")) + 1:
+        if not spans or to_float(get_first(row, "step")) > to_float(spans[-1][-1].get("step")) + 1:
             spans.append([])
         spans[-1].append(row)
     return tuple(_make_span(span) for span in spans)
@@ -390,11 +456,15 @@ def count_samples(chain: Sequence[Row]) -> dict[str, int]:
     A step covers positions ``[from, to)``, counted per run or per epoch. The result is empty if a
     row has no positions.
     """
-    used = repeated = missed = 0
+    repeated = sum(row.get("repeated", 0) for row in chain)
+    missed = sum(row.get("skipped", 0) for row in chain)
+    used = repeated - missed
     epoch = math.nan
     passes: list[list[tuple[int, int]]] = []
-    for row in chain:
+    for index, row in enumerate(chain):
         begin, end = to_float(row.get("from")), to_float(row.get("to"))
+        if index and count_unlogged_steps(chain[index - 1], row):
+            begin = min(begin, passes[-1][-1][1])  # Steps whose rows were lost are not missed.
         if math.isnan(begin) or math.isnan(end):
             return {}
         if not passes or (to_float(row.get("epoch")) != epoch and begin < passes[-1][-1][1]):

@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
 from shoal._support.format import format_duration
 from shoal._support.names import format_csv
+from shoal._support.thinning import count_merged
 from shoal.launcher.outputs.noise_scale import format_noise
 from shoal.report.figures import overview, sample_range
 from shoal.report.html import NARROW_INCHES, WIDE_INCHES, PageFigure, render_svg, write_page
@@ -32,7 +33,7 @@ def write_run_page(
     directory: Path, run: RunData | None = None, figures: Sequence[PageFigure] = ()
 ) -> Path:
     """Write ``directory/report.html``, with ``figures`` first. Pass ``run`` if it is loaded."""
-    run = run if run is not None else load_run(directory)
+    run = run if run is not None else load_run(directory, thinned=True)
     headline = summarize_run(run)
     tooltips = [_describe_event(row) for row in run.events]
     times = [t for t in list_finite((*run.events, *run.evaluations), "time") if t > 86_400]
@@ -56,10 +57,18 @@ def write_run_page(
         events=Table([row for row in run.events if row["kind"] != "checkpoint"], _EVENT_COLUMNS),
         attempts=Table(list(run.attempts), _ATTEMPT_COLUMNS),
         noise=format_noise(run.noise_scale) if run.noise_scale else [],
-        leaders=Counter(str(row.get("leader")) for row in run.rounds if row["kind"] == "round"),
+        leaders=_count_by((row for row in run.rounds if row["kind"] == "round"), "leader"),
+        kinds=_count_by((*run.events, *run.rounds), "kind"),
         sample_range=sample_range(run),
         config=_config(run.config),
     )
+
+
+def _count_by(events: Iterable[Row], key: str) -> Counter[str]:
+    counts: Counter[str] = Counter()
+    for row in events:
+        counts[str(row.get(key))] += count_merged(row)
+    return counts
 
 
 def _describe_event(row: Row) -> str:

@@ -72,6 +72,33 @@ def test_a_journal_is_uploaded_in_parts_and_restored_whole(url, tmp_path, monkey
         assert download(bucket, tmp_path / str(len(content))) == {"events.jsonl": content}
 
 
+@pytest.mark.parametrize("name", ["events.jsonl", "metrics/w0.jsonl"])
+def test_a_thinned_journal_replaces_its_longer_copies(url, tmp_path, monkeypatch, name):
+    monkeypatch.setattr(mirror, "PART_BYTES", 16)
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    upload = bucket.upload
+
+    def lose_second_part(key, content):
+        if key.endswith("-1"):
+            raise BucketError("lost")
+        upload(key, content)
+
+    earlier = None
+    for generation in range(4):
+        content = b'{"thinned":%d}' % generation + b"%d" % generation * (30 - generation)
+        write_files(tmp_path / "run", {name: content})
+        if earlier:
+            monkeypatch.setattr(bucket, "upload", lose_second_part)
+            assert "lost" in uploader.flush(0)
+            assert download(bucket, tmp_path / str(generation)) == earlier
+            monkeypatch.setattr(bucket, "upload", upload)
+        assert uploader.flush(0) == ""
+        earlier = download(bucket, tmp_path / "copy")
+        assert earlier == {Path(name).name: content}
+    assert len(bucket.list()) == 1 + 2 * 3
+
+
 @pytest.mark.parametrize("step", [1, 2], ids=["same step", "next step"])
 @pytest.mark.parametrize("uploads", [0, 1, 2])
 def test_an_interrupted_upload_leaves_the_earlier_checkpoint(url, tmp_path, step, uploads):

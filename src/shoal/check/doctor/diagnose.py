@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from pathlib import Path
 
-from shoal._support import journal
+from shoal._support.history import read_series
 from shoal.check.doctor.findings import Check, worst
 from shoal.check.doctor.machine import Machine, directory_checks, inspect_machine, machine_checks
 from shoal.check.doctor.run_config import Config, configuration
@@ -51,7 +51,7 @@ def read_run(run: Path) -> tuple[Config, Config]:
             f"{run} is not a run directory: {what}. Pass a directory written by `shoal run`."
         )
     events = run / "events.jsonl"
-    rows = journal.read(events) if events.exists() else []
+    rows = read_series(events) if events.exists() else []
     config = configuration(_read_object(run / "run.json"), rows)
     return config, _read_object(run / "control.json")
 

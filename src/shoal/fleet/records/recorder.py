@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal import __version__
-from shoal._support.journal import Journal
+from shoal._support.history import BoundedJournal
 from shoal.distributed.base import Change, World
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.state.progress import TrainingProgress
@@ -37,7 +37,7 @@ class RunRecorder:
     def __init__(self, world: World, *, name: str, run_dir: Path | None, owns_events: bool) -> None:
         self._world, self._name, self.run_dir, self._owns_events = world, name, run_dir, owns_events
         # Opened on first use, so that an early error leaves no files.
-        self._journals: dict[str, Journal] = {}
+        self._journals: dict[str, BoundedJournal] = {}
         self._failed_journals: set[str] = set()
         self._checked_batches: set[int] = set()
         self._checked_workers: set[int] = set()
@@ -162,6 +162,10 @@ class RunRecorder:
             "loss": step.loss,
             **common,
         }
+        plans = (*step.deferred, plan)
+        row["own_samples"] = sum(end - start for p in plans for start, end in p.micro_batches)
+        if samples is not None:
+            row["local"] = True
         self._estimated_samples = {} if samples is None else {progress.cursor: samples}
         total = self.seconds_by_phase.get("compute", 0.0)
         if self._phase == "compute":  # local steps stay in this phase until a round
@@ -235,7 +239,7 @@ class RunRecorder:
         try:
             if name not in self._journals:
                 (self.run_dir / name).parent.mkdir(parents=True, exist_ok=True)
-                self._journals[name] = Journal(self.run_dir / name)
+                self._journals[name] = BoundedJournal(self.run_dir / name)
             self._journals[name].append(row)
         except OSError as error:
             if name not in self._failed_journals:

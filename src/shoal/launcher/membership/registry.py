@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from shoal._support.limits import require_open_files
+from shoal._support.thinning import count_merged
 from shoal.distributed.elastic.timeouts import MAX_POLL_SECONDS, ElasticTimeouts, fleet_scale
 from shoal.errors import UsageError
 from shoal.launcher.membership import grouping
@@ -151,10 +152,12 @@ class RowInbox:
         with self._lock:
             expected = self._next.get(name, 0)
             expected = first if expected is None else expected
-            for index, row in enumerate(rows, start=first):
-                if index == expected:
+            for row in rows:
+                end = first + count_merged(row)
+                if first <= expected < end:
                     self._rows.append((name, row))
-                    expected += 1
+                    expected = end
+                first = end
             self._next[name] = expected
             return expected
 

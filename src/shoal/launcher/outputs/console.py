@@ -19,6 +19,7 @@ from typing import TextIO
 
 from shoal._support.console import escape_controls, strip_styles
 from shoal._support.fs import read_tail
+from shoal._support.history import LOG_FACTOR, read_limit_bytes, thin_log
 from shoal.launcher.rundir import log_file
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker.worker_main import WARNING_PREFIX
@@ -86,6 +87,19 @@ class _Log:
         self._offset = max(self._offset, self._mark)
         self._mark = self._size
 
+    def thin(self, limit_bytes: float) -> None:
+        """Shrink the log if :meth:`has_grown` has seen it above the limit."""
+        if self._size <= limit_bytes:
+            return
+        with contextlib.suppress(OSError):
+            removed = thin_log(self.path, int(limit_bytes))
+            self._size = max(0, self._size - removed)
+            # A position before the part that is kept whole moves to its start.
+            whole = max(0, self._size - int(limit_bytes) // 4)
+            self._offset = max(whole, self._offset - removed)
+            self._mark = max(whole, self._mark - removed)
+            self._scanned = max(whole, self._scanned - removed)
+
     def skip_all(self) -> None:
         self.has_grown()
         self._offset = max(self._offset, self._size)
@@ -108,6 +122,7 @@ class RunConsole:
         self._stream = stream
         self._run_dir = run_dir
         self._shows_all = shows_all
+        self._log_limit_bytes = LOG_FACTOR * read_limit_bytes()
         self._logs: dict[str, _Log] = {}
         self._labels: Mapping[str, str] = {}
         self._shown: str | None = None
@@ -228,6 +243,7 @@ class RunConsole:
                 self.debugged[name] = time.monotonic()
             elif name != self._shown and not self._shows_all:
                 log.skip_old_output()
+            log.thin(self._log_limit_bytes)
 
     def _show_warnings(self, name: str) -> None:
         """Show the warnings that only a hidden worker has."""

@@ -21,6 +21,8 @@ from itertools import pairwise
 from statistics import fmean, linear_regression, median
 from typing import Any, NamedTuple
 
+from shoal._support.thinning import count_merged, get_first, get_noise_row
+
 Row = Mapping[str, Any]
 
 FEWEST_MEASUREMENTS = 16
@@ -57,12 +59,12 @@ def summarize_noise(rows: Iterable[Row], chain: Sequence[Row]) -> dict[str, Any]
 
     Args:
         rows: The metrics rows of all workers.
-        chain: One row for each committed step.
+        chain: One row for each committed step, or for several.
     """
     measured: dict[object, list[Row]] = {}
     for row in rows:
         if "noise" in row:
-            measured.setdefault(row["row"], []).append(row)
+            measured.setdefault(get_noise_row(row), []).append(row)
     measurements = _combine_workers(chain, measured) if measured else []
     if len(measurements) < FEWEST_MEASUREMENTS:
         return None
@@ -100,10 +102,12 @@ def _combine_workers(
     E[squares] = s |G|^2 + c v        E[mean_square] = |G|^2 + v
     """
     measurements: list[_Measurement] = []
-    previous = chain[0]["step"] - 1 if chain else 0
+    previous = get_first(chain[0], "step") - 1 if chain else 0
     for index, row in enumerate(chain):
         # A step that was repeated after a restart has the same id, so each rank counts once.
-        parts = list({own["rank"]: own["noise"] for own in measured.get(row["row"], ())}.values())
+        parts = list(
+            {own["rank"]: own["noise"] for own in measured.get(get_noise_row(row), ())}.values()
+        )
         if not parts or (mean_square := parts[0]["mean_square"]) <= 0:
             continue
         correction = 0.0
@@ -125,14 +129,21 @@ def _combine_workers(
 
 def _measure_descent(chain: Sequence[Row], index: int) -> float:
     """Return a lower bound of the loss's fall per step around ``chain[index]``."""
-    reach = min(max(index // 4, _SLOPE_STEPS[0]), _SLOPE_STEPS[1])
-    values = (row.get("loss") for row in chain[max(index - reach, 0) : index + reach])
-    losses = [loss for loss in values if isinstance(loss, float) and math.isfinite(loss)]
+    widest = _SLOPE_STEPS[1] // count_merged(chain[index])
+    reach = max(min(index // 4, widest), _SLOPE_STEPS[0])
+    steps: list[float] = []
+    losses: list[float] = []
+    passed = 0
+    for row in chain[max(index - reach, 0) : index + reach]:
+        if isinstance(loss := row.get("loss"), float) and math.isfinite(loss):
+            steps.append(passed + count_merged(row) / 2)
+            losses.append(loss)
+            passed += count_merged(row)
     if (count := len(losses)) < 3:
         return 0.0
-    slope, start = linear_regression(range(count), losses)
-    residual = math.hypot(*(loss - start - slope * i for i, loss in enumerate(losses)))
-    error = residual * math.sqrt(12 / ((count - 2) * (count**3 - count)))
+    slope, start = linear_regression(steps, losses)
+    residual = math.dist(losses, [start + slope * step for step in steps])
+    error = residual / math.dist(steps, [fmean(steps)] * count) / math.sqrt(count - 2)
     return max(0.0, -slope - 2 * error)
 
 
@@ -194,12 +205,16 @@ def _time_steps(
     def is_alike(row: Row) -> bool:
         return (row["workers"], row["global_batch"]) == (last["workers"], last["global_batch"])
 
-    times = [b["time"] - a["time"] for a, b in pairwise(chain) if is_alike(a) and is_alike(b)]
+    times = [
+        (b["time"] - a["time"]) / count_merged(b)
+        for a, b in pairwise(chain)
+        if is_alike(a) and is_alike(b)
+    ]
     limit = _PAUSE_FACTOR * median(times or [0])
     seconds = max(0.0, fmean([time for time in times if time <= limit] or [0]))
     if last["workers"] == 1:
         return seconds, seconds
-    rows = [own for row in chain if is_alike(row) for own in measured.get(row["row"], ())]
+    rows = [own for row in chain if is_alike(row) for own in measured.get(get_noise_row(row), ())]
     # These are moving averages, which remember the slow first steps for a while.
     return seconds, min(
         seconds, median(r["noise"]["compute_seconds"] for r in rows[len(rows) // 2 :])

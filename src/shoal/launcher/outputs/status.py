@@ -30,7 +30,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     live = _ask_supervisor(run_dir)
     uploads = _read_uploads(run_dir)
     checkpoint = uploads["checkpoint"]
-    summary = build_summary(run_dir, RESUMABLE)
+    summary = build_summary(run_dir, RESUMABLE, has_advice=False)
     events = rundir.read_events(run_dir)
     attempts = [event for event in events if event.get("kind") == "attempt_end"]
     status: dict[str, Any] = {

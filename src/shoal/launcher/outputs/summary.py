@@ -7,30 +7,48 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import dropwhile, pairwise, takewhile
 from pathlib import Path
-from typing import Any
+from statistics import median
+from typing import Any, NamedTuple
 
-from shoal._support.journal import read
+from shoal._support.history import read_series
+from shoal._support.thinning import count_merged, get_first
 from shoal.data.coverage import Coverage
 from shoal.distributed.control.metric_names import name_metric
 from shoal.launcher.membership.registry import get_number
 from shoal.launcher.membership.restart_policy import RESUMABLE
+from shoal.launcher.outputs.lineage import (
+    committed_rows,
+    count_steps,
+    count_unlogged_samples,
+    count_unlogged_steps,
+    sample_coverage,
+)
+from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
 from shoal.launcher.rundir import read_events
 
-Row = Mapping[str, object]
+Row = Mapping[str, Any]
 MEMBERSHIP_KINDS = ("join", "leave", "kill")
 # After these, all workers load a checkpoint or start another model. A start that has adopted workers is none.
 NEW_STARTS = ("start", "fleet_lost", "next_fleet")
 
 
-def list_reports(rows: Iterable[Mapping[str, Any]]) -> Iterator[tuple[int, str, float]]:
-    """Yield the step, metric and value of the ``evaluate`` events and logged rows among ``rows``."""
+def list_reports(
+    rows: Iterable[Mapping[str, Any]], statistic: str = ""
+) -> Iterator[tuple[int, str, float]]:
+    """Yield the step, metric and value of the ``evaluate`` events and logged rows among ``rows``.
+
+    A merged row gives its last value, or its ``statistic``: min, max or mean.
+    """
     for row in rows:
         is_evaluation = row.get("kind") == "evaluate"
         values = row["scores"] if is_evaluation else {} if "kind" in row else row["values"]
+        if values and statistic in row:
+            values = row[statistic]
         for key, value in values.items():
             yield row["step"], name_metric(key, row.get("name")), float(value)
 
@@ -46,11 +64,11 @@ def check_goal(
         threshold = float(text)
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    logged = [row for path in sorted(run_dir.glob("logged/*.jsonl")) for row in read(path)]
+    logged = [row for path in sorted(run_dir.glob("logged/*.jsonl")) for row in read_series(path)]
     reports = list(list_reports([*events, *logged]))
     # As in a trial, a step's last value counts. What follows the loop is often the test set's.
     end = max((i for i, e in enumerate(events) if e.get("kind") == "finish"), default=len(events))
-    ordered = list_reports([*events[end:], *events[:end], *logged])
+    ordered = list_reports([*events[end:], *events[:end], *logged], "min" if sign == "<" else "max")
     values = sorted({s: v for s, name, v in ordered if name.lower() == metric.lower()}.items())
     direction = 1 if sign == "<" else -1
     step = next((s for s, value in values if direction * value < direction * threshold), None)
@@ -70,9 +88,10 @@ def check_goal(
 
 def _predict_steps(advice: Mapping[str, Any], steps: Sequence[Mapping[str, Any]]) -> int:
     """A step at global batch B does 1 / S(B) of the work, so resizes change the prediction."""
-    batches = [row["global_batch"] for row in steps] or [advice["workers"] * advice["local_batch"]]
-    done = sum(1 / max(1.0, advice["min_steps"] + advice["min_samples"] / b) for b in batches)
-    return round(len(batches) / done)
+    batches = [(row["global_batch"], count_merged(row)) for row in steps]
+    batches = batches or [(advice["workers"] * advice["local_batch"], 1)]
+    done = sum(n / max(1.0, advice["min_steps"] + advice["min_samples"] / b) for b, n in batches)
+    return round(sum(n for _, n in batches) / done)
 
 
 def format_goal(result: Mapping[str, Any]) -> str:
@@ -92,7 +111,7 @@ def format_goal(result: Mapping[str, Any]) -> str:
 
 
 def build_summary(
-    run_dir: Path, exit_code: int, unwritten: Iterable[Row] = ()
+    run_dir: Path, exit_code: int, unwritten: Iterable[Row] = (), *, has_advice: bool = True
 ) -> dict[str, object]:
     """Summarize a run across all its launches.
 
@@ -100,6 +119,7 @@ def build_summary(
 
     Args:
         unwritten: Events that could not be written to ``events.jsonl``.
+        has_advice: Whether to add ``goal`` and ``noise_scale``.
 
     Raises:
         OSError: A file cannot be read.
@@ -107,14 +127,14 @@ def build_summary(
     """
     events = [*read_events(run_dir), *map(dict, unwritten)]
     starts = [event for event in _select(events, *NEW_STARTS) if not event.get("adopted")]
-    by_worker = {path.stem: read(path) for path in sorted(run_dir.glob("metrics/*.jsonl"))}
-    metrics = [row for rows in by_worker.values() for row in rows]
+    metrics, ids = merge_workers(read_metrics(run_dir))
     since = max((get_number(event, "time", 0) for event in starts), default=0.0)
-    chain = committed_rows(metrics, since=since)
+    fleet_times = [get_number(event, "time", 0) for event in _select(events, "next_fleet")]
+    chain = committed_rows(metrics, since=since, fleet_times=fleet_times)
     expected = _expected_samples(events)
     used, repeated, missed = sample_coverage(chain, expected)
     account = _sample_totals(events, since)
-    groups = _summarize_groups(events, by_worker, since, expected)
+    groups = _summarize_groups(events, metrics, ids, since, expected)
     if account and groups:  # the workers' totals are those of one group's part
         expected = account["planned"] or account["used"] + account["discarded"]
     if account and expected is not None:
@@ -122,16 +142,16 @@ def build_summary(
         for group in groups:
             # The parts can differ in size, and another group may have trained the rest of this one's.
             group["samples_missed"] = min(missed, int(get_number(group, "samples_missed", 0)))
-    unlogged_steps, unlogged_samples = _count_unlogged(chain)
+    unlogged_samples = count_unlogged_samples(chain)
     last = chain[-1] if chain else {}
     changes = _select(events, *MEMBERSHIP_KINDS)
-    goal = check_goal(run_dir, events, chain)
-    noise = summarize_noise(metrics, chain)
+    goal = check_goal(run_dir, events, chain) if has_advice else None
+    noise = summarize_noise(metrics, chain) if has_advice else None
     attempts = [_without(event, "kind") for event in _select(events, "attempt_end")]
     return {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
-        "steps": last.get("step", 0) if account else unlogged_steps + len(chain),
+        "steps": last.get("step", 0) if account else count_steps(chain),
         "samples_expected": expected,
         "samples_used": used,
         "samples_repeated": repeated,
@@ -164,6 +184,35 @@ def _without(row: Row, omitted: str) -> dict[str, object]:
     return {key: value for key, value in row.items() if key != omitted}
 
 
+class _Span(NamedTuple):
+    """The time in which some ``steps`` were made, and its longest pause, which followed ``step``."""
+
+    start: float
+    end: float
+    steps: int
+    pause_seconds: float
+    step: int
+
+    def count_within(self, times: Sequence[float]) -> int:
+        return max(0, bisect_right(times, self.end) - bisect_right(times, self.start))
+
+
+def _list_spans(chain: Sequence[Row]) -> Iterator[_Span]:
+    """Divide a lineage's time at its rows. Steps whose rows were lost count as usual ones."""
+    between = [get_first(row, "time") - earlier.get("time", 0) for earlier, row in pairwise(chain)]
+    usual_seconds = median(between or [0])
+    for index, row in enumerate(chain):
+        time = row.get("time", 0)
+        if "longest_pause" in row:
+            yield _Span(row["first_time"], time, row["merged"] - 1, *row["longest_pause"])
+        if index < len(between):
+            unlogged = count_unlogged_steps(row, chain[index + 1])
+            pause_seconds = max(0.0, between[index] - unlogged * usual_seconds)
+            yield _Span(
+                time, time + between[index], unlogged + 1, pause_seconds, row.get("step", 0)
+            )
+
+
 def _summarize_pauses(events: Sequence[Row], chain: Sequence[Row]) -> dict[str, object]:
     """Return the run's ``takeovers`` with their pauses, and its ``goodput``.
 
@@ -174,22 +223,20 @@ def _summarize_pauses(events: Sequence[Row], chain: Sequence[Row]) -> dict[str, 
     Args:
         chain: The metrics rows of the committed steps, oldest first.
     """
-    times = [get_number(row, "time", 0) for row in chain]
-    takeovers = [get_number(e, "time", 0) for e in _select(events, "takeover")]
-    starts = [get_number(e, "time", 0) for e in _select(events, "start")]
+    takeovers = sorted(get_number(e, "time", 0) for e in _select(events, "takeover"))
+    starts = sorted(get_number(e, "time", 0) for e in _select(events, "start"))
     changes = _select(events, *MEMBERSHIP_KINDS)
     found = []
     total = 0.0
     paused = 0.0
-    for row, (before, after) in zip(chain, pairwise(times), strict=False):
-        if any(before < at <= after for at in takeovers):
-            found.append(
-                {"step": row["step"], "seconds_without_progress": round(after - before, 3)}
-            )
-            paused += after - before
-        elif any(before < at <= after for at in starts):
-            continue
-        total += after - before
+    for span in _list_spans(chain):
+        total += span.end - span.start
+        if count := min(span.count_within(takeovers), span.steps):
+            seconds = round(span.pause_seconds / count, 3)
+            found += [{"step": span.step, "seconds_without_progress": seconds}] * count
+            paused += span.pause_seconds
+        elif span.count_within(starts):
+            total -= span.pause_seconds
     # Several changes can be reported for one step, each with the same pause.
     by_step = {e.get("step"): get_number(e, "seconds_without_progress", 0) for e in changes}
     taken_over = {takeover["step"] for takeover in found}
@@ -200,7 +247,8 @@ def _summarize_pauses(events: Sequence[Row], chain: Sequence[Row]) -> dict[str, 
 
 def _summarize_groups(
     events: Sequence[Row],
-    metrics: Mapping[str, list[dict[str, object]]],
+    rows: Sequence[Row],
+    ids: Mapping[str, list[str]],
     since: float,
     expected: int | None,
 ) -> list[dict[str, object]]:
@@ -214,10 +262,9 @@ def _summarize_groups(
         if isinstance(group := event.get("group"), int):
             workers.setdefault(group, []).append(str(event["worker"]))
     emptied = _select(events, "group_empty")
-    rows = [row for own in metrics.values() for row in own]
     summaries: list[dict[str, object]] = []
     for group, names in sorted(workers.items()):
-        ends = {row["row"] for name in names for row in metrics.get(name, [])}
+        ends = {row_id for name in names for row_id in ids.get(name, [])}
         lost = [get_number(event, "time", 0) for event in emptied if event.get("group") == group]
         chain = committed_rows(rows, since=max([since, *lost]), ends=ends)
         used, repeated, missed = sample_coverage(chain, expected)
@@ -225,7 +272,7 @@ def _summarize_groups(
             {
                 "group": group,
                 "workers": names,
-                "steps": _count_unlogged(chain)[0] + len(chain),
+                "steps": count_steps(chain),
                 "samples_used": used,
                 "samples_repeated": repeated,
                 "samples_missed": missed,
@@ -282,60 +329,3 @@ def _sample_totals(events: list[dict[str, object]], since: float) -> dict[str, i
     if current:
         totals["used"] = Coverage.union(Coverage.decode(str(r["coverage"])) for r in current).size
     return totals
-
-
-def committed_rows(
-    rows: Iterable[Row], since: float = 0.0, ends: Container[object] | None = None
-) -> list[Row]:
-    """Return the lineage of the newest state: one metrics row per step, oldest first.
-
-    Every participant writes a row for a step, with the same id. Workers that were lost or healed
-    also leave rows that did not lead to the final state. Following ``parent_row`` back from the row
-    with the most commits (then the latest time) excludes those.
-
-    Args:
-        since: Unix time of the last restart. Later rows take precedence as the starting point,
-            because a restart discards steps after the checkpoint.
-        ends: If given, only rows with these ids can be the starting point.
-    """
-    rows = list(rows)
-    by_id = {row["row"]: row for row in reversed(rows)}
-    candidates = (row for row in rows if ends is None or row["row"] in ends)
-    newest = max(candidates, key=lambda row: _rank(row, since), default=None)
-    chain: list[Row] = []
-    while newest is not None:
-        chain.append(newest)
-        del by_id[newest["row"]]  # so that a cycle ends
-        newest = by_id.get(newest.get("parent_row"))
-    chain.reverse()
-    return chain
-
-
-def sample_coverage(chain: Sequence[Row], n_total: int | None) -> tuple[int, int, int]:
-    """Count the sample positions that a lineage used, repeated and missed.
-
-    A row covers positions ``[from, to)``, counted across epochs. If the planned total ``n_total``
-    is None, only gaps before the last position count as missed.
-    """
-    used = trained = end = _count_unlogged(chain)[1]
-    for first, last in sorted((_position(row, "from"), _position(row, "to")) for row in chain):
-        trained += last - first
-        used += max(0, last - max(first, end))
-        end = max(end, last)
-    return used, trained - used, max(0, (end if n_total is None else n_total) - used)
-
-
-def _count_unlogged(chain: Sequence[Row]) -> tuple[int, int]:
-    """Count the steps and samples up to a row that was lost with a machine or to a full disk."""
-    if not chain or not chain[0].get("parent_row"):
-        return 0, 0
-    return int(get_number(chain[0], "step", 1)) - 1, _position(chain[0], "from")
-
-
-def _rank(row: Row, since: float) -> tuple[bool, float, float]:
-    time = get_number(row, "time", 0)
-    return time >= since, get_number(row, "commits", 0), time
-
-
-def _position(row: Row, key: str) -> int:
-    return int(get_number(row, key, 0))

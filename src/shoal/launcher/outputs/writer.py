@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from shoal._support.fs import atomic_write
-from shoal._support.journal import Journal
+from shoal._support.history import BoundedJournal
 from shoal.errors import UsageError
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.registry import WorkerRecord
@@ -61,7 +61,7 @@ class RunOutputs:
         self._warned: set[str] = set()
         self.print = console.print
         path = self._run_dir / "events.jsonl"
-        self._journal = BufferedJournal(path, self.print)
+        self._journal = BufferedJournal(path, self.print, check=check_lease)
         with explain_os_error(f"{path} cannot be written", "Choose another --run-dir."):
             self._journal.open()
             self._journal_start = path.stat().st_size
@@ -110,6 +110,15 @@ class RunOutputs:
                 path = self._run_dir / "metrics" / f"{name}.jsonl"
                 self._metrics[name] = BufferedJournal(path, self.print)
             self._metrics[name].append(row)
+
+    def close_metrics(self, is_alive: Callable[[str], bool]) -> None:
+        """Close the forwarded metrics of the workers that have exited."""
+        for name, journal in list(self._metrics.items()):
+            if not is_alive(name) and not journal.unwritten:
+                self._metrics.pop(name).close()
+
+    def has_open_metrics(self, name: str) -> bool:
+        return name in self._metrics
 
     def show(self, status: RunStatus, local: Sequence[WorkerRecord]) -> None:
         """Show the ``local`` workers' new output, and the status."""
@@ -174,7 +183,7 @@ class RunOutputs:
                 return remove_created(self.created)
             if self._journal_start == 0:
                 self._journal.path.unlink()
-            else:
+            elif not self._journal.open().was_thinned:
                 os.truncate(self._journal.path, self._journal_start)
             for log in self._logs.values():
                 log.unlink(missing_ok=True)
@@ -186,21 +195,27 @@ class BufferedJournal:
     """A journal that buffers rows in memory while the disk is full or unavailable.
 
     Each append retries the buffered rows in order. Rows beyond ``max_rows`` are dropped.
+    ``check`` is that of :class:`BoundedJournal`.
     """
 
     def __init__(
-        self, path: Path, print_line: Callable[[str], None], max_rows: int = MAX_BUFFERED_ROWS
+        self,
+        path: Path,
+        print_line: Callable[[str], None],
+        max_rows: int = MAX_BUFFERED_ROWS,
+        check: Callable[[], None] = lambda: None,
     ) -> None:
         self.path = path
         self.unwritten: list[Mapping[str, object]] = []
         self._print, self._max_rows = print_line, max_rows
-        self._journal: Journal | None = None
+        self._check = check
+        self._journal: BoundedJournal | None = None
         self._lost = 0
         self._has_failed = False
 
-    def open(self) -> Journal:
+    def open(self) -> BoundedJournal:
         """Open the file now instead of on the first append. May raise ``OSError``."""
-        self._journal = self._journal or Journal(self.path)
+        self._journal = self._journal or BoundedJournal(self.path, self._check)
         return self._journal
 
     def append(self, row: Mapping[str, object]) -> None:

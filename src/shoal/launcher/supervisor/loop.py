@@ -8,7 +8,7 @@ import os
 import platform
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -26,11 +26,14 @@ from shoal.launcher.membership.mode import Attempt, Mode
 from shoal.launcher.membership.registry import FleetTiming, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import FAILURE, RESUMABLE, SUCCESS, USER_ERROR
 from shoal.launcher.outputs.display import RunStatusTracker
+from shoal.launcher.outputs.metrics import THIN_SECONDS, FormerMetricsThinner
 from shoal.launcher.outputs.writer import RunOutputs
 from shoal.launcher.storage.lease import (
     RUNNING_FRACTION,
     HeldLease,
+    LeaseLost,
     LeaseRecord,
+    Repeater,
     RunStorage,
     StoredLease,
 )
@@ -147,7 +150,8 @@ class Supervisor:
         hands_over = None
         try:
             self._prepare(workers)
-            self._supervise()
+            with self._thinning_metrics():
+                self._supervise()
             code = self._finish(on_finish)
             hands_over = self.registry.state.is_handing_over
             return code
@@ -238,6 +242,24 @@ class Supervisor:
         if is_late or self.machine.signals.drain() or self.machine.notices.poll() == []:
             raise ResumableStop(f"{problem} Continue with --resume.")
 
+    @contextlib.contextmanager
+    def _thinning_metrics(self) -> Iterator[None]:
+        """Thin former workers' metrics from a thread, since an earlier release's can take minutes."""
+
+        def is_written(name: str) -> bool:
+            return self.registry.is_alive(name) or self._keeper.outputs.has_open_metrics(name)
+
+        def thin() -> None:
+            with contextlib.suppress(LeaseLost):
+                thinner.thin()
+
+        thinner = FormerMetricsThinner(self.config.run_dir, is_written, self._lease.check)
+        thread = Repeater(thin, lambda: THIN_SECONDS)
+        try:
+            yield
+        finally:
+            thread.close(wait=False)
+
     def _supervise(self) -> None:
         config = self.config
         registry = self.registry
@@ -293,6 +315,7 @@ class Supervisor:
             keeper.outputs.record("next_fleet", number=self.registry.state.fleet)
         keeper.collect_exits(now)
         keeper.update_devices(self._handlers.set_aside)
+        keeper.outputs.close_metrics(self.registry.is_alive)
         self._fetch_checkpoints()
         keeper.update_quorums()
         self._handle_notice()

@@ -18,11 +18,13 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
+from unittest import mock
 
 import numpy as np
 import torch
 
 from shoal._support.fs import write_json
+from shoal._support.history import LIMIT_VARIABLE
 from shoal._support.journal import read
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.errors import DivergedError, ResumableStop, ShoalError
@@ -182,6 +184,8 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
         log = logging.getLogger("shoal")  # It warns of the workers that one pass leaves idle.
         stack.callback(log.setLevel, log.level)
         log.setLevel(logging.ERROR)
+        # The spike is measured on the loss of single steps.
+        stack.enter_context(mock.patch.dict(os.environ, {LIMIT_VARIABLE: "inf"}))
         try:
             train(
                 recipe,

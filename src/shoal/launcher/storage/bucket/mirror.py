@@ -7,6 +7,8 @@ and frozen weights are uploaded once.
 
 shoal's journals and logs are stored in parts of ``PART_BYTES`` (``NAME``, ``NAME.1``, ...), so an
 append rewrites only the last part. Other files, which a script may rewrite, are stored whole.
+Generation G of a thinned file has the parts ``NAME.G-0``, ``NAME.G-1``, ... Its first part is written last,
+so an upload that dies leaves the previous generation in force.
 
 The script's files never delay or stop a checkpoint: they have their own thread, which pauses for
 the last one. A file is deleted only after all that existed by then were uploaded, since they may replace it.
@@ -31,6 +33,8 @@ from urllib.parse import quote
 
 from shoal._support.bucket import EXTERNAL_FILES, OBSOLETE_KEYS, Bucket, BucketOutage, StoredObject
 from shoal._support.fs import atomic_path, write_json
+from shoal._support.history import read_generation
+from shoal._support.journal import has_writer
 from shoal.errors import UsageError
 from shoal.launcher.rundir import CONTROL_FILE, MANIFEST, UPLOADS_FILE, is_complete
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
@@ -48,12 +52,13 @@ _METRICS = r"metrics/[^/]+\.jsonl"
 _JOURNAL = rf"events\.jsonl|{_METRICS}|logged/[^/]+\.jsonl"
 _LOG = r"logs/[^/]+\.log"
 _APPENDED = re.compile(f"{_JOURNAL}|{_LOG}")
+_THINNED_PART = re.compile(rf"({_APPENDED.pattern})\.(\d+)-(\d+)")
 _CHECKPOINTS = r"([\w-]+/)*checkpoints/((group|fleet)-\d+/)*"
 _STEP = r"step-\d{12}"
 # shoal's checkpoints, a journal's later parts, hidden files, and what only the launchers use.
 # A checkpoint of torch.distributed.checkpoint needs its hidden `.metadata`.
 _NOT_A_FILE = re.compile(
-    rf"{_CHECKPOINTS}({_STEP}/.*|files/[0-9a-f]{{64}})|({_APPENDED.pattern})\.\d+"
+    rf"{_CHECKPOINTS}({_STEP}/.*|files/[0-9a-f]{{64}})|({_APPENDED.pattern})\.(\d+-)?\d+"
     r"|(.*/)?(\.(?!metadata\Z).*|/.*)?"
     rf"|{LEASE_KEY}|{CONTROL_FILE}|{UPLOADS_FILE}|{HEARTBEAT_KEY.pattern}|probes/[0-9a-f]{{16}}",
     re.DOTALL,
@@ -99,16 +104,25 @@ def download_files(
     select: Callable[[str], bool] = is_input,
 ) -> None:
     """Download the run's files. One that is newer here is kept, because its upload may have failed."""
+    generations = _find_generations(objects)
 
     def download(name: str) -> None:
         path = directory / name
-        keys = _list_parts(name, objects)
-        if stamp := _read_stamp(path):
-            is_whole = stamp[0] >= sum(objects[key].size_bytes for key in keys)
-            if is_whole if _APPENDED.fullmatch(name) else stamp[1] / 1e9 > objects[name].time:
+        generation = generations.get(name, 0)
+        keys = _list_parts(name, generation, objects)
+        stamp = _read_stamp(path)
+        kept = 0
+        if stamp and _APPENDED.fullmatch(name):
+            own = _read_own_generation(path)
+            if (own, stamp[0]) >= (generation, sum(objects[key].size_bytes for key in keys)):
                 return
-        # Metrics are large, and have one history. So the whole parts that are here are kept.
-        kept = stamp[0] // PART_BYTES if stamp and re.fullmatch(_METRICS, name) else 0
+            if re.fullmatch(_METRICS, name):
+                if has_writer(path):
+                    return  # The bucket has a supervisor's copy of this file.
+                # Metrics are large, and have one history. So the whole parts that are here are kept.
+                kept = stamp[0] // PART_BYTES if own == generation else 0
+        elif stamp and stamp[1] / 1e9 > objects[name].time:
+            return
         earlier = objects[name].time - 1  # so that the copy does not count as newer
         # The script may have deleted the object by now. It sees the file only when that is complete.
         with contextlib.suppress(FileNotFoundError):
@@ -128,14 +142,28 @@ def download_files(
             list(pool.map(download, names))
 
 
-def _name_part(name: str, number: int) -> str:
+def _name_part(name: str, generation: int, number: int) -> str:
+    if generation:
+        return f"{name}.{generation}-{number}"
     return f"{name}.{number}" if number else name
 
 
-def _list_parts(name: str, objects: Mapping[str, StoredObject]) -> list[str]:
-    keys = [name]
+def _find_generations(objects: Iterable[str]) -> dict[str, int]:
+    """Return the newest complete generation of each thinned file."""
+    matches = filter(None, map(_THINNED_PART.fullmatch, objects))
+    return dict(sorted((match[1], int(match[2])) for match in matches if match[3] == "0"))
+
+
+def _read_own_generation(path: Path) -> int:
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+        return read_generation(file)
+    return 0
+
+
+def _list_parts(name: str, generation: int, objects: Mapping[str, StoredObject]) -> list[str]:
+    keys = [_name_part(name, generation, 0)]
     while _APPENDED.fullmatch(name) and objects[keys[-1]].size_bytes == PART_BYTES:
-        if (key := _name_part(name, len(keys))) not in objects:
+        if (key := _name_part(name, generation, len(keys))) not in objects:
             break
         keys.append(key)
     return keys
@@ -258,6 +286,7 @@ class RunUploader:
         # The size and modification time of each file when it equaled its object, and when that was.
         self._sent: dict[str, tuple[int, int]] = {}
         self._sent_at: dict[str, float] = {}
+        self._sent_generations: dict[str, int] = {}
         self._note_uploaded(objects)
         self._sent_manifests: dict[str, bytes] = {}
         self._sent_frozen: set[str] = set()
@@ -358,9 +387,18 @@ class RunUploader:
     def _note_uploaded(
         self, objects: Mapping[str, StoredObject], select: Callable[[str], bool] = bool
     ) -> None:
+        generations = _find_generations(objects)
         for name in filter(select, objects.keys() & self._list_names()):
+            generation = self._sent_generations[name] = generations.get(name, 0)
+            if (
+                _APPENDED.fullmatch(name)
+                and _read_own_generation(self.directory / name) != generation
+            ):
+                continue
             size_bytes, modified_ns = stamp = _read_stamp(self.directory / name) or (-1, -1)
-            stored_bytes = sum(objects[key].size_bytes for key in _list_parts(name, objects))
+            stored_bytes = sum(
+                objects[key].size_bytes for key in _list_parts(name, generation, objects)
+            )
             is_older = _APPENDED.fullmatch(name) or modified_ns / 1e9 <= objects[name].time
             if size_bytes == stored_bytes and is_older:
                 self._sent[name] = stamp
@@ -417,16 +455,41 @@ class RunUploader:
             return
         self.check_lease()
         if _APPENDED.fullmatch(name):
-            first = self._sent.get(name, (0, 0))[0] // PART_BYTES
-            with path.open("rb") as file:
-                for part in range(first, stamp[0] // PART_BYTES + 1):
-                    file.seek(part * PART_BYTES)
-                    self.bucket.upload(_name_part(name, part), file.read(PART_BYTES))
+            stamp = self._upload_parts(name)
         else:
             with _PausingFile(path, threading.Lock() if is_record(name) else self._urgent) as file:
                 self.bucket.upload(_name_key(name), file)
         self._sent[name] = stamp
         self._sent_at[name] = time.time() + 1  # The store's times can be rounded to seconds.
+
+    def _upload_parts(self, name: str) -> tuple[int, int]:
+        """Upload the new parts of a journal or log, and return the stamp of what was read."""
+        with (self.directory / name).open("rb") as file:
+            generation = read_generation(file)
+            status = os.fstat(file.fileno())
+            is_new = generation != self._sent_generations.get(name, 0)
+            first = 0 if is_new else self._sent.get(name, (0, 0))[0] // PART_BYTES
+            parts = range(first, status.st_size // PART_BYTES + 1)
+            if is_new:
+                self._prepare_generation(name, generation)
+            for part in reversed(parts) if is_new else parts:
+                file.seek(part * PART_BYTES)
+                self.bucket.upload(_name_part(name, generation, part), file.read(PART_BYTES))
+        self._sent_generations[name] = generation
+        return status.st_size, status.st_mtime_ns
+
+    def _prepare_generation(self, name: str, generation: int) -> None:
+        """Delete all parts but those of the previous generation, which somebody may be reading."""
+        objects = self.bucket.list(name.rpartition("/")[0] or None)
+        if name not in objects:
+            self.bucket.upload(name, b"")  # Readers find a file by this key.
+            objects = self.bucket.list(name.rpartition("/")[0] or None)
+        stored = _find_generations(objects).get(name, 0)
+        # A later generation is another machine's copy, and would hide this one.
+        kept = _list_parts(name, stored, objects) if stored <= generation else []
+        for key in sorted(objects.keys() - kept):
+            if re.fullmatch(rf"{re.escape(name)}\.(\d+-)?\d+", key):
+                self.bucket.delete(key)
 
     def _upload_checkpoints(self) -> None:
         for key, manifest in self._find_new_checkpoints().items():
