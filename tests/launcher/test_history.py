@@ -1,8 +1,10 @@
 """A long run's files stay small, and give the results of the whole ones."""
 
+import gc
 import io
 import math
 import shutil
+import weakref
 
 import numpy as np
 import pytest
@@ -12,10 +14,10 @@ import shoal
 from shoal._support import history, thinning
 from shoal._support.history import BoundedJournal
 from shoal._support.journal import read
-from shoal.errors import UsageError
+from shoal.errors import ExchangeFailed, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.agent import MetricsForwarder
-from shoal.launcher.membership.registry import RowInbox
+from shoal.launcher.membership.registry import KEPT_EXITS, RowInbox, WorkerRegistry
 from shoal.launcher.outputs import console, metrics
 from shoal.launcher.outputs.summary import build_summary, check_goal
 from shoal.report.run import load_run
@@ -195,3 +197,47 @@ def test_a_fleet_bounds_its_own_metrics(tmp_path, is_local):
     summary = build_summary(tmp_path, 0)
     assert (summary["steps"], summary["samples_used"], summary["samples_repeated"]) == (400, 700, 0)
     assert [(each.steps, each.samples) for each in load_run(tmp_path).workers] == [(400, 700)]
+
+
+def test_the_supervisor_forgets_old_exits_but_not_their_join_requests():
+    registry = WorkerRegistry(start=2)
+    survivor = registry.add().name
+    for commits in range(1, 2 * KEPT_EXITS + 1):
+        name = registry.add().name
+        registry.on_announce(name, 1)
+        for each in (survivor, name):
+            registry.on_progress(each, {"commits": commits}, 0.0)
+        registry.record_exit(name, -9)
+    assert len(registry.members()) == KEPT_EXITS + 3
+    assert registry.state_for(survivor)["joins"] == 2 * KEPT_EXITS
+
+
+def test_a_failed_step_is_freed_without_a_collection():
+    class Failure(ExchangeFailed):
+        def __init__(self):
+            failures.add(self)
+
+    class FailingWorld(shoal.VirtualWorld):
+        has_failed = False
+
+        def all_reduce(self, *args, **kwargs):
+            work = super().all_reduce(*args, **kwargs)
+            return work if self.has_failed else self
+
+        def wait(self):
+            self.has_failed = True
+            raise Failure
+
+    failures = weakref.WeakSet()
+    model = torch.nn.Linear(1, 1)
+    world = FailingWorld(2)
+    fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.01), world=world)
+    gc.disable()
+    try:
+        for (x,) in fleet.batches((torch.ones(8, 1),), local_batch=2):
+            fleet.backward(model(x).mean())
+            fleet.step()
+        assert world.has_failed and not failures
+    finally:
+        gc.enable()
+        fleet.close()

@@ -59,6 +59,12 @@ class QuorumRule:
     def leave(self, name: str) -> None:
         self._attends[name] = False
 
+    def forget(self, worker: str) -> None:
+        """Drop the participants of a worker that will never be live again."""
+        for name in [name for name in self._attends if worker_of(name) == worker]:
+            del self._attends[name]
+            self._overdue.discard(name)
+
     def ask(self, name: str, now: float, members: Sequence[str] = ()) -> None:
         """Record a request. ``members`` are those of the participant's last membership, if it had one."""
         self.withdraw(name)

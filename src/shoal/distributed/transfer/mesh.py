@@ -97,6 +97,7 @@ class SocketMesh:
 
     def close(self) -> None:
         """Disconnect. Idempotent."""
+        self._is_broken = lambda: True  # The group's method would keep both in a reference cycle.
         for connection in self._sockets.values():
             connection.close()
 

@@ -406,7 +406,12 @@ class GradientReducer:
                 failure = error
         self._step.works = []
         if failure is not None:
-            raise failure
+            try:
+                raise failure
+            finally:
+                # The traceback has this frame. That cycle would keep the step's tensors and the lost
+                # group's shared memory until a full collection, which a training loop rarely causes.
+                del failure
 
     def reduce_unbucketed(self, usage: Sequence[float]) -> None:
         """Sum the gradients outside the buckets, given the summed ``usage`` of all workers."""

@@ -126,6 +126,14 @@ class QuorumService:
             for quorum in self._waiters:
                 self._form(quorum)
 
+    def forget(self, worker: str) -> None:
+        """Drop what is known about a worker that has exited."""
+        with self.lock:
+            self.heard_at.pop(worker, None)
+            self.admitted -= {name for name in self.admitted if worker_of(name) == worker}
+            for rule in self._rules.values():
+                rule.forget(worker)
+
     def restart(self) -> None:
         """Forget everything and end all requests, as a change of supervisor does."""
         with self.lock:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -34,6 +35,7 @@ MAX_REPORT_SECONDS = 8.0
 # A fleet must stay smaller for this long before its timeouts shrink.
 SHRINK_DELAY_SECONDS = 30.0
 NO_LIMIT = 1_000_000
+KEPT_EXITS = 128
 # After a takeover, quorums wait this long for an adopted worker's agent to find the new supervisor.
 ADOPTION_SECONDS = 2.0
 _INHERITED = (
@@ -307,6 +309,7 @@ class WorkerRegistry:
         self._all_arrived = threading.Condition(lock)
         self._passed_barrier_at = -math.inf
         self._members: dict[str, WorkerRecord] = {}
+        self._forgotten_joins: Counter[int | None] = Counter()  # by group
         self._next_index = 0
         self._version = 0
         self.store = CoordinationStore(clock)
@@ -457,11 +460,23 @@ class WorkerRegistry:
             self.machine_groups[host] = member.group
             self._next_index += 1
             self._members[member.name] = member
+            self._forget_exits()
             self.notify()
             return member
 
+    def _forget_exits(self) -> None:
+        """Drop the oldest records of workers that failed or were dismissed, and that training has passed."""
+        commits = max(m.commits for m in self._members.values())
+        passed = [m for m in self._members.values() if not m.alive and m.commits < commits]
+        passed.sort(key=lambda member: member.exited_at or 0.0)
+        for member in passed[:-KEPT_EXITS]:
+            if member.code != 0 or member.leave_requested_at is not None:
+                del self._members[member.name]
+                self._forgotten_joins[member.group] += member.join_requests
+                self.quorums.forget(member.name)
+
     def members(self) -> list[WorkerRecord]:
-        """Return all workers, including those that have exited, oldest first."""
+        """Return all workers, including those that have exited lately, oldest first."""
         with self._changed:
             return list(self._members.values())
 
@@ -761,6 +776,7 @@ class WorkerRegistry:
                 member.reported_at = None
                 member.at_barrier = False
                 member.join_requests = 0
+            self._forgotten_joins.clear()
             self._barriers[0].reset(len(self.active()), self.clock())
             self.notify()
 
@@ -871,7 +887,7 @@ class WorkerRegistry:
             is_awaited = is_awaited or (is_restarting and not self._is_open(group or 0))
             return {
                 "version": self._version,
-                "joins": sum(m.join_requests for m in others),
+                "joins": self._forgotten_joins[group] + sum(m.join_requests for m in others),
                 "trained": is_awaited or any(self.is_trained(m) for m in others),
                 "trained_workers": sum(m.is_training for m in others),
                 "leave": member is None or member.leave_requested_at is not None,
