@@ -54,7 +54,9 @@ def history_rows(out: Path, *, times: int) -> list[Row]:
 def _write_week(run: Path) -> None:
     """The week begins now, so that its steps remain the newest ones after the resume."""
     began = time.time()
-    recent = int(0.88 * DEFAULT_LIMIT_BYTES) // len(encode(_make_row(STEPS, STEPS, 0, began)))
+    recent = int(0.88 * DEFAULT_LIMIT_BYTES) // len(
+        encode(_make_row(STEPS - 1, STEPS - 1, 0, began))
+    )
     old = STEPS - recent
     intervals = [(first, min(first + GRAIN - 1, old)) for first in range(1, old + 1, GRAIN)]
     intervals += [(step, step) for step in range(old + 1, STEPS + 1)]

@@ -65,7 +65,7 @@ _LEGEND: dict[str, Any] = {"frameon": False, "fontsize": 8, "labelcolor": MUTED,
 _LEGEND |= {"handlelength": 1.6, "columnspacing": 1.2, "borderaxespad": 0, "handletextpad": 0.5}
 _SMALL_LEGEND = _LEGEND | {"fontsize": 7, "handlelength": 1.1, "columnspacing": 0.8}
 DRAWN_POINTS = 1500
-_MAX_OVERLAPPING_EVENTS = 100
+_MAX_MARKERS = 100
 
 
 @dataclass(frozen=True)
@@ -147,11 +147,11 @@ def _label_samples(axes: Axes, run: RunData, ticks: int) -> None:
 def _mark_events(axes: Axes, run: RunData) -> None:
     """Draw a line and marker per event, skipping checkpoints that would overlap.
 
-    Among many events, those of the other kinds are skipped likewise.
+    Among many events, those of the other kinds are skipped likewise, and lines would hide the plot.
     """
     low, high = axes.get_xlim()
     marked_at: dict[str, float] = {}
-    is_crowded = sum(row["kind"] != "checkpoint" for row in run.events) > _MAX_OVERLAPPING_EVENTS
+    is_crowded = sum(row["kind"] != "checkpoint" for row in run.events) > _MAX_MARKERS
     for place, row in enumerate(run.events):
         at = to_float(row["at"])
         is_tick = row["kind"] == "checkpoint"
@@ -166,7 +166,7 @@ def _mark_events(axes: Axes, run: RunData) -> None:
             line = {"lw": 0.9, "alpha": 0.6}
             marker = {"ms": 4.5, "mew": 0.8, "zorder": 4}
         gid = f"event-{place}-{axes.get_gid()}"
-        if mark.line:
+        if mark.line and not is_crowded:
             axes.axvline(at, color=mark.color, ls=mark.line, zorder=1.5, gid=gid, **line)
         marker |= {"transform": axes.get_xaxis_transform(), "clip_on": False, "color": mark.color}
         axes.plot([at], [0 if is_tick else 1], mark.marker, gid=f"{gid}-marker", **marker)
@@ -272,7 +272,8 @@ def _draw_evaluations(axes: Axes, run: RunData, *, losses: bool) -> None:
     for place, (name, points) in enumerate(lines.items()):
         shape = "osD^"[place % 4] + ("-", "--", "-.", ":")[place // 4 % 4]
         label = f"{escape_label(name)}, last {format_number(points[-1][1], 3)}"
-        axes.plot(*zip(*points, strict=True), shape, color=colors[place % 4], label=label, **_SCORE)
+        style: dict[str, Any] = _SCORE | {"markevery": math.ceil(len(points) / _MAX_MARKERS)}
+        axes.plot(*zip(*points, strict=True), shape, color=colors[place % 4], label=label, **style)
 
 
 def _draw_throughput(axes: Axes, run: RunData) -> None:
