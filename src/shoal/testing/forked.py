@@ -18,6 +18,7 @@ import multiprocessing
 import os
 import sys
 import traceback
+import weakref
 from collections.abc import Sequence
 from typing import NoReturn
 
@@ -41,6 +42,9 @@ def main(arguments: Sequence[str]) -> NoReturn:
 def _run_workers() -> NoReturn:
     import torch
 
+    # Unregistering torch's operators at each worker's exit would take a tenth of a short run's CPU time.
+    for finalizer in list(vars(weakref.finalize)["_registry"]):
+        finalizer.atexit = False
     serve()
     multiprocessing.current_process().daemon = False  # A worker may start loader processes.
     torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
