@@ -433,9 +433,11 @@ class FleetKeeper:
 
     def _record_starts(self) -> None:
         """Record the workers that no longer wait for the fork server, and so have their pid."""
+        is_waiting = False  # Forks finish in any order, but the events keep that of the names.
         for member in list(self._unrecorded):
             process = self.local.processes.get(member.name)
-            if process is None or process.pid is not None:
+            is_waiting |= process is not None and process.pid is None
+            if process is None or not is_waiting:
                 self._unrecorded.remove(member)
                 member.pid = process and process.pid
                 self.outputs.record(
