@@ -128,8 +128,11 @@ def survivor_rows(out: Path, *, kills: int) -> list[Row]:
                 if launcher.poll() is not None:
                     raise RuntimeError(f"The run exited. See {out / 'log'}.")
                 time.sleep(0.1)
-            survivor = next(row["pid"] for row in events.rows() if row["kind"] == "worker_started")
-            return [_read_megabytes(pid, "VmRSS") for pid in (survivor, launcher.pid)]
+            pids = {e["worker"]: e["pid"] for e in events.rows() if e["kind"] == "worker_started"}
+            sizes = [_read_megabytes(pid, "VmRSS") for pid in (pids["w0"], launcher.pid)]
+            if not all(sizes):
+                raise RuntimeError(f"The survivor exited. See {run}/logs.")
+            return sizes
 
         before = measure_after(WARM_UP_KILLS)
         after = measure_after(WARM_UP_KILLS + kills)
