@@ -20,6 +20,7 @@ from collections.abc import Iterator
 from types import FrameType, GeneratorType
 from typing import Any
 
+from shoal._support.heap import list_instances
 from shoal._support.patches import Patch
 from shoal.fleet.script.caller import find_caller
 
@@ -171,10 +172,10 @@ class BatchCounter:
     def _list_counting(self) -> list[Any]:
         # This object is older than the loop, so gc.freeze() cannot have hidden the loop without it.
         kinds = {enumerate, zip, BatchCounter}
-        found = _list_instances(kinds)
+        found = list_instances(kinds)
         if self not in found:
             gc.unfreeze()
-            found = _list_instances(kinds)
+            found = list_instances(kinds)
             gc.freeze()
         return [
             each
@@ -220,13 +221,6 @@ def _list_sources(iterator: Any) -> Iterator[Any]:
     """Yield what a built-in iterator holds, directly or in a tuple."""
     for part in gc.get_referents(iterator):
         yield from part if type(part) is tuple else (part,)
-
-
-def _list_instances(kinds: set[type]) -> list[Any]:
-    # Filter in C, so that no other thread runs while this list holds its unfinished tuples.
-    ids = {*map(id, kinds)}  # A metaclass may define how classes are hashed.
-    objects = gc.get_objects()
-    return list(itertools.compress(objects, map(ids.__contains__, map(id, map(type, objects)))))
 
 
 def _find_count(numbered: enumerate[Any]) -> ctypes.c_ssize_t | None:

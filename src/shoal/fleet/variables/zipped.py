@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import gc
-from itertools import compress, repeat
-from operator import is_
+from itertools import repeat
 from types import GeneratorType
 from typing import Any
 
+from shoal._support.heap import list_instances
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import Kind
 
@@ -21,10 +21,7 @@ def is_zipped(*, is_thorough: bool) -> bool:
         is_thorough: whether to look at all objects. The ``zip`` has just been created, so it is nearly
             always among the few that the garbage collector considers young.
     """
-    # Filter in C, so that no other thread runs while this list holds its unfinished tuples.
-    found = gc.get_objects() if is_thorough else gc.get_objects(0) + gc.get_objects(1)
-    found = list(compress(found, map(is_, map(type, found), repeat(zip))))
-    for each in found:
+    for each in list_instances({zip}, (None,) if is_thorough else (0, 1)):
         sources = next((held for held in gc.get_referents(each) if type(held) is tuple), ())
         others = [source for source in sources if not _is_waiting(source, _MAX_WRAPPERS)]
         if len(others) < len(sources) and any(type(other) is not repeat for other in others):

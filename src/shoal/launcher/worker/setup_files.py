@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import gc
 import io
 import json
 import logging
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from shoal._support.fs import atomic_path
+from shoal._support.heap import list_instances
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.worker import file_events
@@ -249,11 +249,11 @@ def _find_writers(file: os.stat_result) -> list[int]:
 
 def _flush(descriptors: set[int]) -> None:
     """Write out the buffers of these descriptors, or a header would follow the earlier rows."""
-    for candidate in gc.get_objects() if descriptors else ():
-        if type(candidate) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with contextlib.suppress(OSError, ValueError):  # It is closed, or is no file.
-                if candidate.fileno() in descriptors:
-                    candidate.flush()
+    kinds = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+    for file in list_instances(kinds) if descriptors else ():
+        with contextlib.suppress(OSError, ValueError):  # It is closed, or is no file.
+            if file.fileno() in descriptors:
+                file.flush()
 
 
 def _continue_log(kept: Path, descriptors: list[int]) -> None:

@@ -19,6 +19,7 @@ import traceback
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
+from shoal._support.heap import list_instances, list_types
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent, obey_only_parents_sigterm
 from shoal._support.setup_end import end_setup
@@ -196,14 +197,12 @@ def run_as_main(script: str) -> None:
 
 def skip_final_collections() -> None:
     """Flush the files that the collections would have closed, and exempt all objects from them."""
-    objects = gc.get_objects()
-    for candidate in objects:
-        if type(candidate) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            # The disk may be full, or the file closed or read-only.
-            with contextlib.suppress(OSError, ValueError):
-                candidate.flush()
+    for file in list_instances((io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)):
+        # The disk may be full, or the file closed or read-only.
+        with contextlib.suppress(OSError, ValueError):
+            file.flush()
     # nanobind, which torch 2.16 uses, would print every uncollected object as a leak.
-    if not any(kind.__name__ == "nb_func" for kind in set(map(type, objects))):
+    if not any(kind.__name__ == "nb_func" for kind in set(list_types())):
         gc.freeze()
         _FINAL_COLLECTION.track(gc.unfreeze)
 
