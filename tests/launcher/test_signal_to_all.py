@@ -8,12 +8,29 @@ from shoal.testing import forked
 from shoal.testing.processes import WorkerProcesses
 
 SCRIPT = """
-import os, subprocess, torch, shoal
+import os, subprocess, time, torch, shoal
 from torch.utils.data import DataLoader
 
 model = torch.nn.Linear(1, 1)
 fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.01))
 data = [torch.zeros(1)] * 10_000
+
+def end_children(_):
+    decoder = subprocess.Popen(["sleep", "20"])
+    decoder.terminate()
+    if not (pid := os.fork()):
+        time.sleep(20)
+        os._exit(0)
+    os.kill(pid, 15)
+    return [decoder.wait(), os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])]
+
+decoding = iter(DataLoader([0], num_workers=1, collate_fn=end_children, multiprocessing_context="fork"))
+assert next(decoding) == [-15, -15]
+(loader,) = decoding._workers
+loader.terminate()
+loader.join(20)
+assert loader.exitcode == 0
+
 validation = iter(DataLoader(data, num_workers=1, multiprocessing_context="fork"))
 for x in fleet.batches(DataLoader(data, num_workers=1)):
     if fleet.step_count == 3:

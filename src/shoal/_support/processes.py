@@ -33,26 +33,6 @@ def die_with_parent(parent: int | None = None) -> None:
         os._exit(1)
 
 
-def obey_only_parents_sigterm() -> None:
-    """Ignore SIGTERM unless the parent sends it. Call this in a fork, before it starts threads. Linux only.
-
-    A scheduler signals every process of a job, and a worker needs its loader processes until it has left.
-    The parent ends them with the same signal, and a Python handler cannot see the sender.
-    """
-    if not hasattr(signal, "sigwaitinfo"):
-        return
-    if signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]):
-        return  # This is the second call.
-    parent = os.getppid()
-
-    def wait() -> None:
-        while signal.sigwaitinfo([signal.SIGTERM]).si_pid != parent and os.getppid() == parent:
-            pass
-        os._exit(0)
-
-    threading.Thread(target=wait, name="shoal-sigterm", daemon=True).start()
-
-
 def is_running(pid: int) -> bool:
     """Return whether a process with this positive pid exists."""
     try:

@@ -21,10 +21,10 @@ from typing import Any
 import numpy as np
 from torch.utils.data import get_worker_info
 
+from shoal._support.loader_signals import obey_only_parents_sigterm
 from shoal._support.processes import (
     die_with_parent,
     internet_sockets,
-    obey_only_parents_sigterm,
     release_descriptors,
 )
 from shoal.data.order import Indices, Order

@@ -20,6 +20,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from shoal._support.loader_signals import patch_terminate
 from shoal._support.torch_internals import c10d, default_store
 from shoal.distributed.base import (
     Membership,
@@ -181,6 +182,7 @@ class StaticWorld(UnsupervisedWorld):
 
     def leave_on_sigterm(self) -> None:
         """Treat the first SIGTERM as a leave request, unless the script handles that signal."""
+        patch_terminate()
         is_main = threading.current_thread() is threading.main_thread()
         if not is_main or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
             return

@@ -19,9 +19,10 @@ import traceback
 from types import ModuleType, TracebackType
 from typing import TYPE_CHECKING, Any
 
+from shoal._support import loader_signals
 from shoal._support.heap import list_instances, list_types
 from shoal._support.patches import Patch
-from shoal._support.processes import die_with_parent, obey_only_parents_sigterm
+from shoal._support.processes import die_with_parent
 from shoal._support.setup_end import end_setup
 from shoal._support.start_seeds import read_start_seed
 from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
@@ -117,9 +118,12 @@ def protect_loader_processes(module: Any) -> None:
         return
 
     def protect_and_set_handlers() -> None:
-        obey_only_parents_sigterm()
+        loader_signals.block_sigterm()  # until torch's handler for it is replaced
         set_handlers()
+        loader_signals.obey_only_parents_sigterm()
+        loader_signals.unblock_sigterm()
 
+    loader_signals.patch_terminate()
     _LOADER_SIGNALS.set(module, "_set_worker_signal_handlers", protect_and_set_handlers)
 
 
