@@ -75,7 +75,7 @@ def test_thinning_changes_no_total(tmp_path, monkeypatch, thinner):
     else:
         shutil.copytree(whole, thinned)
     if thinner == "reader":
-        monkeypatch.setattr(metrics, "MAX_WHOLE_BYTES", 0)
+        monkeypatch.setattr(metrics, "MAX_WHOLE_JOURNALS", 0)
     if thinner == "supervisor":
         metrics.FormerMetricsThinner(thinned, "w0".__eq__, lambda: None).thin()
         assert len(read(thinned / "metrics/w0.jsonl")) == 300
@@ -115,6 +115,25 @@ def test_logged_values_keep_their_mean_and_extremes_and_rare_ones_stay(tmp_path)
     advice = {"goal": "train/loss<0.5", "predicted_steps": 1}
     goal = check_goal(tmp_path, [{"kind": "start", "overrides": advice}], [])
     assert goal["best"] == 0.1 and goal["previous_step"] < 700 <= goal["step"]
+
+
+@pytest.mark.parametrize("first_steps", [3, 101])
+def test_logged_values_of_two_fleets_stay_apart(first_steps):
+    rows = [{"step": step, "values": {"loss": 0}} for step in range(first_steps)]
+    for start in (0, 200, 400):
+        rows += [{"step": start + step, "values": {"loss": 1}} for step in range(200)]
+        rows = thinning.thin_series(rows)
+    assert len(rows) < 64 and all(row.get("min") == row.get("max") for row in rows)
+
+
+def test_readers_keep_everything_without_a_limit(tmp_path, monkeypatch):
+    monkeypatch.setenv("SHOAL_HISTORY_MB", "inf")
+    for module in (history, metrics):
+        monkeypatch.setattr(module, "DEFAULT_LIMIT_BYTES", 1)
+    write(tmp_path / "metrics/w0.jsonl", make_steps(1, 200))
+    write(tmp_path / "events.jsonl", [{"kind": "round"}] * 200)
+    assert len(dict(metrics.read_metrics(tmp_path))["w0"]) == 200
+    assert len(rundir.read_events(tmp_path)) == 200
 
 
 def test_only_periodic_events_are_merged(tmp_path):

@@ -61,7 +61,7 @@ def read_thinned(path: Path, thin: Thinner, recent_rows: int = 1) -> list[Row]:
 
 def read_series(path: Path) -> list[dict[str, Any]]:
     """Read events or logged values, and thin them if their writer has not."""
-    if path.stat().st_size <= 2 * DEFAULT_LIMIT_BYTES:
+    if path.stat().st_size <= 2 * max(DEFAULT_LIMIT_BYTES, read_limit_bytes()):
         return read(path)
     return [dict(row) for row in read_thinned(path, thin_series, RECENT_ROWS)]
 

@@ -111,16 +111,24 @@ def thin_series(rows: Sequence[Row]) -> list[Row]:
     latest: dict[Hashable, int] = {}
     for index, (name, row) in enumerate(zip(series, rows, strict=True)):
         kept[index] = row
+        if index and _goes_back(rows[index - 1], row.get("step", 0)):
+            latest.clear()
         # Keeping these apart preserves each one's share of the rounds.
         key = (name, str(row.get("leader")), str(row.get("group")))
         if name is not None and key in latest:
             earlier = kept[latest[key]]
-            if count_merged(earlier) + count_merged(row) <= _choose_grain(lengths[name]):
+            fits = count_merged(earlier) + count_merged(row) <= _choose_grain(lengths[name])
+            if fits and not _goes_back(earlier, get_first(row, "step")):
                 kept[index] = _merge_values(kept.pop(latest[key]), row)
         latest[key] = index
         if row.get("kind") in ("finish", "next_fleet"):
             latest.clear()  # What follows is of another data set or model.
     return list(kept.values())
+
+
+def _goes_back(earlier: Row, step: int) -> bool:
+    """Among logged values, only the step shows that the next fleet has begun."""
+    return "kind" not in earlier and step < earlier.get("step", 0)
 
 
 def _get_values(row: Row) -> Mapping[str, float]:

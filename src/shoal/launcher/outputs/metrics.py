@@ -16,15 +16,16 @@ from shoal._support.thinning import Row, count_merged, thin_steps
 from shoal.errors import UsageError
 from shoal.launcher.membership.registry import get_number
 
-MAX_WHOLE_BYTES = 10 * DEFAULT_LIMIT_BYTES
-"""Beyond this total, as in a large fleet or an earlier release's run, metrics are thinned as they are read."""
+MAX_WHOLE_JOURNALS = 10
+"""Beyond the size of this many full journals, as in a large fleet, metrics are thinned as they are read."""
 THIN_SECONDS = 60.0
 
 
 def read_metrics(run_dir: Path, *, may_thin: bool = True) -> Iterator[tuple[str, Sequence[Row]]]:
     """Yield each worker's name and rows."""
     paths = _list_files(run_dir)
-    if may_thin and _count_bytes(paths) > MAX_WHOLE_BYTES:
+    journal_bytes = max(DEFAULT_LIMIT_BYTES, read_limit_bytes())
+    if may_thin and _count_bytes(paths) > MAX_WHOLE_JOURNALS * journal_bytes:
         thin = partial(thin_steps, run_steps=_find_last_step(paths))
         return ((path.stem, read_thinned(path, thin)) for path in paths)
     return ((path.stem, read(path)) for path in paths)
