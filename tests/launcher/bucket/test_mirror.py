@@ -17,7 +17,8 @@ from shoal.errors import UsageError
 from shoal.fleet.state import bucket_files
 from shoal.launcher.storage.bucket import mirror
 from shoal.launcher.storage.bucket.copy import fetch_study, name_directory, open_run
-from shoal.launcher.storage.lease import LeaseLost
+from shoal.launcher.storage.bucket.lease import BucketLease, check_holder
+from shoal.launcher.storage.lease import LeaseLost, LeaseRecord
 from shoal.launcher.worker.setup_files import SetupGuard
 
 HOUR = 3600.0
@@ -125,6 +126,26 @@ def test_an_interrupted_upload_leaves_the_earlier_checkpoint(url, tmp_path, step
     with contextlib.suppress(LeaseLost):
         assert uploader.flush(0) == "killed"
     assert download(bucket, tmp_path / "copy") == {"state": b"old", "weights": b"old weights"}
+
+
+def test_a_takeover_stops_uploads_before_the_holders_next_renewal(url, tmp_path, monkeypatch):
+    monkeypatch.setattr(mirror, "PART_BYTES", 8)
+    bucket = Bucket(url)
+    lease = BucketLease(Bucket(url))
+    lease.acquire(LeaseRecord(launch="old", seconds=1000), lease.read())
+    uploader = create_uploader(bucket, tmp_path, lambda: check_holder(bucket, "old"))
+
+    def upload_during_takeover(key, content):
+        lease.acquire(LeaseRecord(seconds=1000), lease.read())
+        Bucket.upload(bucket, key, content)
+
+    bucket.upload = upload_during_takeover
+    (tmp_path / "events.jsonl").write_bytes(b"1" * 30)
+    write_checkpoint(tmp_path, 1)
+    for _ in range(2):
+        with contextlib.suppress(LeaseLost):
+            uploader.flush(0)
+    assert set(bucket.list()) == {"lease.json", "events.jsonl"}
 
 
 def test_two_survivors_upload_the_first_checkpoint_at_once(url, tmp_path, monkeypatch):

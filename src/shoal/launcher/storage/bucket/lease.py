@@ -81,7 +81,7 @@ class BucketLease:
             self._version = self._bucket.replace(LEASE_KEY, content, found[1].version)
 
     def is_revoked(self, launch: str) -> bool:
-        return False
+        return False  # The launcher writes only its own copy, and uploads call check_holder.
 
     def renew_agent(self, launch: str, agent: str) -> None:
         self._bucket.write(f"{AGENTS}/{launch}/{agent}", secrets.token_bytes(8))

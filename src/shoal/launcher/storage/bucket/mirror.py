@@ -473,6 +473,8 @@ class RunUploader:
             if is_new:
                 self._prepare_generation(name, generation)
             for part in reversed(parts) if is_new else parts:
+                if is_new or part != first:  # Other requests have followed the caller's check.
+                    self.check_lease()
                 file.seek(part * PART_BYTES)
                 self.bucket.upload(_name_part(name, generation, part), file.read(PART_BYTES))
         self._sent_generations[name] = generation
@@ -553,6 +555,7 @@ class RunUploader:
         keys = sorted(manifests)
         if len(keys) <= KEPT_CHECKPOINTS:
             return  # no manifest is old enough to tell a dead upload from another survivor's
+        self.check_lease()
         kept = keys[-KEPT_CHECKPOINTS:]
         for key in keys[:-KEPT_CHECKPOINTS]:
             self.bucket.delete(key)
