@@ -3,14 +3,20 @@
 import os
 import platform
 import signal
+from types import SimpleNamespace
 
 import pytest
 
 from shoal.cli import main
 from shoal.errors import UsageError
+from shoal.launcher import agent
 from shoal.launcher.membership.devices import DeviceHealth, SetAsideTable
 from shoal.launcher.rundir import find_control
-from tests.launcher.supervised import WORKER
+from shoal.launcher.supervisor.server import ControlHandlers
+from shoal.launcher.worker.worker_main import DIVERGED
+from tests.launcher import supervised
+from tests.launcher.supervised import TRAIN, WORKER
+from tests.launcher.test_group_failures import GroupScenario
 
 # A worker on the broken device reports the fleet's growing counts, as a joiner does, and then fails.
 SCRIPT = (
@@ -41,7 +47,7 @@ def test_failures_back_off_and_end_however_far_apart_they_are():
 
 def test_only_new_progress_clears_the_count():
     devices = DeviceHealth()
-    reached = [(), (), (0, 50), (0, 50), (0, 40), (1, 20)]
+    reached = [(), (), (0, 1, 50), (0, 1, 50), (0, 1, 40), (1, 1, 20)]
     assert [fail(devices, now, one) - now for now, one in enumerate(reached)] == [
         0,
         0.5,
@@ -50,6 +56,95 @@ def test_only_new_progress_clears_the_count():
         0.5,
         0,
     ]
+
+
+def test_progress_after_a_rollback_clears_the_count_but_a_recurring_crash_does_not():
+    devices = DeviceHealth()
+    fail(devices, 0, (0, 1, 9000))
+    assert all(fail(devices, n, (0, n, n + 90)) == n for n in range(100, 900, 100))
+    due = [fail(devices, 1000 * n, (0, 500, 700 + 20 * n)) for n in range(1, 5)]
+    assert due == [1000, 2000.5, 3001, None]
+
+
+class OneDevice:
+    """A device of the first or a joined machine, in a run whose other workers keep training."""
+
+    def __init__(self, directory, host):
+        self.scene = GroupScenario(directory, max_restarts=3)
+        self.devices = self.scene.exits.devices
+        self.remote = agent._WorkerExits(self.scene.exits.config, self.devices)
+        self.host = host
+        self.now = 1
+
+    def is_replaced(self, code, *, steps=None, seconds=10):
+        """Run one worker. Without ``steps``, it never gets the fleet's state."""
+        registry = self.scene.registry
+        member = registry.add(self.host)
+        name = member.name
+        self.now += seconds
+        assert self.devices.assign(name, [], self.now) == 0
+        self.remote.started_at[name] = member.started_at = self.now
+        for step in () if steps is None else (self.now, self.now + steps):
+            registry.on_progress(name, {"step": step, "commits": step}, 0.0)
+        self.scene.train("w0", self.now)
+        self.now += 1
+        if not self.host:
+            self.scene.exits.on_local_exit(registry.record_exit(name, code), code, self.now)
+            return ("respawn", name) in self.scene.out.rows
+        if code == 1:
+            self.remote.count_failure(name, code, [{}])
+        reply = ControlHandlers(registry, dict, dict).on_exited(name, code)
+        return self.remote.take_restart(name, code, reply, is_stopping=False)
+
+
+@pytest.fixture(params=["", "far"], ids=["first", "joined"])
+def device(request, tmp_path, monkeypatch):
+    device = OneDevice(tmp_path, request.param)
+    monkeypatch.setattr(agent, "time", SimpleNamespace(monotonic=lambda: device.now))
+    return device
+
+
+@pytest.mark.parametrize("code", [1, -signal.SIGKILL])
+def test_a_joiner_that_fails_before_its_first_step_gets_the_devices_restarts(device, code):
+    assert [device.is_replaced(code, steps=0) for _ in range(4)] == [True, True, True, False]
+    assert device.devices.set_aside
+
+
+def test_a_graceful_leave_clears_the_count(device):
+    for _ in range(2):
+        assert all(device.is_replaced(1) for _ in range(3))
+        device.is_replaced(0, steps=5)
+
+
+@pytest.mark.parametrize("code", [75, DIVERGED])
+def test_timeouts_and_divergence_expire_and_set_no_device_aside(device, code):
+    assert all(device.is_replaced(code, seconds=1000) for _ in range(6))
+    assert [device.is_replaced(code) for _ in range(3)] == [True, True, False]
+    assert not device.devices.set_aside
+
+
+# In this launcher, SIGKILL does not reach w1. The kernel ends that worker with its parent.
+UNKILLABLE = """
+from shoal.launcher.forking import client
+client.KILL_SECONDS = 0.5
+send = client.ChildProcess._signal
+def send_to_others(process, *arguments):
+    if process.environment["SHOAL_WORKER"] != "w1":
+        send(process, *arguments)
+client.ChildProcess._signal = send_to_others
+"""
+
+
+@pytest.mark.processes
+def test_a_worker_that_survives_sigkill_is_left_behind(run, monkeypatch):
+    monkeypatch.setattr(supervised, "PRELUDE", supervised.PRELUDE + UNKILLABLE)
+    one = run(TRAIN, "--workers=2", "--hang-seconds=2")
+    one.until_at_work("w0", "w1")
+    os.kill(one.pids()["w1"], signal.SIGSTOP)
+    assert "survived SIGKILL" in one.until_events("device_set_aside", 1)[0]["reason"]
+    one.finish()
+    assert one.wait() == 0
+    assert len(one.events("worker_started")) == 2
 
 
 def test_a_device_in_its_backoff_takes_no_other_replacement():
@@ -88,6 +183,9 @@ def test_a_broken_device_is_set_aside_shown_and_released(run, tmp_path, capsys, 
     name = f"{platform.node()}:0"
     assert main(["status", str(one.run_dir)]) == 0
     assert f"Device {name} is set aside: 3 workers in a row" in capsys.readouterr().out
+    if prefix == "w":
+        assert main(["resize", str(one.run_dir), "3"]) == 2
+        assert "shoal release" in capsys.readouterr().err
 
     placed = {row["worker"]: row["device"] for row in one.events("placed")}
     os.kill(one.control("status")["members"][2]["pid"], signal.SIGKILL)

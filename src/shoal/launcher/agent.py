@@ -43,6 +43,7 @@ from shoal.launcher.membership.restart_policy import (
     SUCCESS,
     USER_ERROR,
     RepeatedErrorDetector,
+    RestartPolicy,
 )
 from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
@@ -180,9 +181,8 @@ class _WorkerExits:
         self.started_at: dict[str, float] = {}
         self.codes: dict[str, int] = {}
         self.unreported: dict[str, int] = {}
-        self.final_errors: dict[str, str] = {}  # those that make a replacement pointless
+        self.repeated_tracebacks: dict[str, str] = {}
         self.cancelled: set[str] = set()  # terminated before they connected
-        self.reached: dict[str, list[float]] = {}  # their progress, as the supervisor saw it
         self.hung: set[str] = set()  # killed on the supervisor's order
         self.restarting: set[str] = set()  # replaced together, once all have exited
         self.postponed = 0  # replacements that wait for the end of an outage or a backoff
@@ -191,12 +191,17 @@ class _WorkerExits:
         self._config = config
         self._devices = devices
         self._repeated_errors = RepeatedErrorDetector()
+        # For the exits that say nothing about a device, in the script's current fleet.
+        self._policy = RestartPolicy(config.max_restarts)
+        self._fleet = 0
+        self._counted_at = -math.inf
+        self._due: float | None = None
 
     def record(self, name: str, code: int) -> None:
         self.codes[name] = self.unreported[name] = code
 
     def count_failure(self, name: str, code: int, rows: list[dict[str, Any]]) -> None:
-        """Allow no restart after an error that repeats while the run makes no progress.
+        """Note an error that repeats while the run makes no progress.
 
         Args:
             rows: The last report of each of the run's workers.
@@ -208,27 +213,39 @@ class _WorkerExits:
         if code > 0 and self._repeated_errors.is_repeated(
             traceback, samples=samples, step=step, **times
         ):
-            self.final_errors[name] = traceback
+            self.repeated_tracebacks[name] = traceback
 
-    def take_restart(self, name: str, code: int, *, rejoin: bool, is_stopping: bool) -> bool:
-        """Return whether a reported exit gets one of the restarts. A failure that gets none is the agent's."""
+    def take_restart(
+        self, name: str, code: int, reply: dict[str, Any], *, is_stopping: bool
+    ) -> bool:
+        """Return whether a reported exit gets one of the restarts. A failure that gets none is the agent's.
+
+        Args:
+            reply: The supervisor's reply to the report. Empty if it does not know the worker.
+        """
         log = rundir.log_file(self._config.run_dir, name)
+        reached = reply.get("reached", ())
+        if code in (SUCCESS, RESUMABLE) and reached:
+            self._devices.clear_failures(name)
         if name in self.cancelled or name in self.restarting:
             return False
         error = describe_failure(log, code, has_hung=name in self.hung)
-        if name in self.final_errors:
-            self.own_code, self.message = FAILURE, self.final_errors[name]
+        traceback = self.repeated_tracebacks.pop(name, None)
+        if traceback is not None and not reply.get("can_continue"):
+            self.own_code, self.message = FAILURE, traceback
             self._devices.exclude(name, error)
-        elif code in (SUCCESS, RESUMABLE) or is_stopping:
+        elif code == SUCCESS or is_stopping:
             return False
-        elif code == DIVERGED and not rejoin:
+        elif code == RESUMABLE:
+            return reply.get("retry", False) and self._take_machine_restart(name, reply)
+        elif code == DIVERGED:
+            if reply.get("rejoin") and self._take_machine_restart(name, reply):
+                return True
             self.own_code, self.message = FAILURE, last_line(log)
         elif code == USER_ERROR:
             self.own_code, self.message = USER_ERROR, last_line(log)
             self._devices.exclude(name, self.message)
         else:
-            # Divergence can recur however far the run advances, so it always counts.
-            reached = () if code == DIVERGED else self.reached.get(name, ())
             due = self._devices.schedule_restart(
                 name,
                 time.monotonic(),
@@ -240,6 +257,20 @@ class _WorkerExits:
                 return True
             self.own_code, self.message = FAILURE, last_traceback(log)
         return False
+
+    def _take_machine_restart(self, name: str, reply: dict[str, Any]) -> bool:
+        """Count a divergence or a joiner's timeout, once for all workers that ran at that time."""
+        if reply["fleet"] != self._fleet:  # The count of commits starts again.
+            self._fleet = reply["fleet"]
+            self._policy = RestartPolicy(self._config.max_restarts)
+        if self.started_at[name] >= self._counted_at:
+            self._counted_at = time.monotonic()
+            self._due = self._policy.schedule_restart(
+                self._counted_at, took_part=False, fleet_commits=reply["fleet_commits"]
+            )
+        if self._due is not None:
+            self._devices.delay(name, self._due)
+        return self._due is not None
 
     def forget_failure(self) -> None:
         """Let the run's result be the agent's, although one of its devices has failed."""
@@ -708,6 +739,7 @@ class NodeAgent:
             console.finish(name, is_ending=self.is_stopping or code == SUCCESS)
             if self.link.mode is Mode.RESTART:
                 continue  # The supervisor finds the cause, and counts the restarts.
+            self._machine.workers.exclude_occupied_device(name)
             if code > 0 and not has_succeeded:
                 console.print_traceback(name)
             if not has_succeeded and not (self.is_stopping and code == -signal.SIGTERM):
@@ -719,16 +751,17 @@ class NodeAgent:
             self.link.forward_metrics(name)
             if self.has_given_up or (self._is_leaving and code == RESUMABLE):
                 continue  # Its checkpoint is stored first, since the supervisor then resumes from it.
-            rejoin = self._report_exit(name, code)
-            if rejoin is None:
+            reply = self._report_exit(name, code)
+            if reply is None:
                 return
             del self._exits.unreported[name]
-            if self._exits.take_restart(name, code, rejoin=rejoin, is_stopping=self.is_stopping):
+            if self._exits.take_restart(name, code, reply, is_stopping=self.is_stopping):
                 self._exits.postponed += 1
             elif code == SUCCESS and self._devices.set_aside:
                 self._exits.forget_failure()
             self._announce_set_aside(name)
-            if rejoin and code != DIVERGED and not self.is_stopping:
+            is_moved = reply.get("rejoin") and code != DIVERGED
+            if is_moved and not (self.is_stopping or self._devices.find_exclusion(name)):
                 self._replace_worker()
         if self._exits.restarting and not (self.processes or self._exits.unreported):
             count = len(self._exits.restarting)
@@ -746,22 +779,21 @@ class NodeAgent:
                 with contextlib.suppress(OSError, RequestRejected):
                     self._call("orders", self._describe(), 0.0)
 
-    def _report_exit(self, name: str, code: int) -> bool | None:
-        """Report an exit. Return whether the supervisor wants a replacement, or None if it is silent."""
-        body = {"name": name, "code": code, "error": self._exits.final_errors.get(name, "")}
+    def _report_exit(self, name: str, code: int) -> dict[str, Any] | None:
+        """Report an exit. Return the supervisor's reply, or None if it is silent."""
+        body = {"name": name, "code": code, "error": self._exits.repeated_tracebacks.get(name, "")}
         # A standby learns the result from the lease.
         agent = "" if self.is_standby else self.link.agent_id
         try:
             reply = self._call("exited", body | {"host": platform.node(), "agent": agent})
         except RequestRejected:
-            return False  # An earlier supervisor started it, and this one has not adopted it.
+            return {}  # An earlier supervisor started it, and this one has not adopted it.
         except OSError:
             return None
         self.link.awaits_result |= reply["has_completed"]
-        self._exits.reached[name] = reply["reached"]
         if reply["restart"]:
             self._exits.restarting.add(name)
-        return reply["rejoin"]
+        return reply
 
     def _replace_worker(self, count: int = 1) -> None:
         try:

@@ -119,6 +119,7 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
         self._variables: dict[str, str] = {}
         self.processes: dict[str, ChildProcess] = {}
         self.devices = DeviceHealth()
+        self._unkillable: set[str] = set()
 
     def set_endpoint(
         self, config: LaunchConfig, endpoint: Endpoint, *, may_change: bool = False
@@ -168,13 +169,26 @@ class LocalWorkerGroup(WorkerGroup[ChildProcess]):
             if code is not None:
                 self._process_manager.forget(process)
                 del self.processes[name]
+                if process.has_survived_kill:
+                    self._unkillable.add(name)
+                    self._process_manager.print_line(
+                        f"{name} (pid {process.pid}) survived SIGKILL, and is left behind."
+                    )
                 yield name, code
+
+    def exclude_occupied_device(self, name: str) -> None:
+        """Set aside the device of a reaped worker whose process still exists."""
+        if name in self._unkillable:
+            self._unkillable.remove(name)
+            self.devices.exclude(name, f"{name} has survived SIGKILL, so its driver may hang.")
 
     def discard(self, names: Iterable[str] | None = None) -> None:
         """Kill workers, by default all, and forget them without reporting their exits."""
-        for name in list(self.processes if names is None else names):
+        names = list(self.processes if names is None else names)
+        for name in names:
+            self.processes[name].kill()
+        for name in names:
             process = self.processes.pop(name)
-            process.kill()
             process.wait()
             self._process_manager.forget(process)
 

@@ -41,6 +41,8 @@ from shoal.distributed.control.quorum import name_group_quorum
 from shoal.errors import ResumableStop, UsageError
 
 REPORT_SECONDS = 0.25  # minimum interval between changed reports
+# Reported at once, so that a worker that is killed soon after its join is known to have trained.
+_URGENT_OWN_STEPS = (1, 8)
 HEARTBEAT_SECONDS = 0.5  # interval at which an unchanged report is repeated
 WATCH_SECONDS = 10.0  # duration of a long poll
 START_SECONDS = 60.0  # time for a reply from a supervisor that is starting many workers
@@ -97,6 +99,7 @@ class _Outbox:
         self.events: deque[str] = deque()
         self.join_requests = 0
         self.has_commits = False
+        self.urgent_steps: set[int] = set()
         self._posted: tuple[object, float] = (None, -math.inf)
         self._posted_events = 0
         self._posted_join_requests = 0
@@ -255,9 +258,13 @@ class HttpSupervisorClient:
         self._sender.close()
 
     def _is_urgent(self, row: Mapping[str, Any]) -> bool:
-        """Return whether a report is the first commit or triggers a scripted event."""
+        """Return whether a report is the first commit, an early step, or triggers a scripted event."""
         if not self._outbox.has_commits and row.get("commits", 0) > 0:
             self._outbox.has_commits = True
+            self._outbox.urgent_steps = {row.get("step", 0) + own for own in _URGENT_OWN_STEPS}
+            return True
+        if row.get("step") in self._outbox.urgent_steps:
+            self._outbox.urgent_steps.discard(row["step"])
             return True
         marks = (("step", self._state.mark_step), ("samples", self._state.mark_samples))
         return any(mark is not None and row.get(key, -1) >= mark for key, mark in marks)

@@ -6,6 +6,7 @@ Whenever forking fails, the same command is started in a new interpreter instead
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import pickle
 import select
@@ -13,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO, ClassVar, NoReturn
 
@@ -22,6 +24,8 @@ from shoal.launcher.forking.server import RESTART_MARK, RUN_FILES_VARIABLE, SERV
 
 # "0" turns forking off.
 FORK_VARIABLE = "SHOAL_FORK"
+# A process in a hung driver call survives SIGKILL. A healthy one may need a while to free its memory.
+KILL_SECONDS = 60.0
 
 # This process adopts orphans only while it waits for a fork, because it reaps no others.
 _waiting: set[ChildProcess] = set()
@@ -35,14 +39,8 @@ class _Child:
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
-        return self._reap(os.WNOHANG)
-
-    def wait(self) -> int | None:
-        return self._reap(0)
-
-    def _reap(self, flags: int) -> int | None:
         if self.returncode is None:
-            pid, status = os.waitpid(self.pid, flags)
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
             self.returncode = os.waitstatus_to_exitcode(status) if pid else None
         return self.returncode
 
@@ -72,6 +70,7 @@ class ChildProcess:
         pid: None while it waits for the fork server. :meth:`poll` then starts it, and a signal ends it.
         on_start: Receives the pid.
         terminal: It is closed after the exit.
+        has_survived_kill: It still existed ``KILL_SECONDS`` after SIGKILL, and counts as killed.
     """
 
     def __init__(
@@ -81,6 +80,8 @@ class ChildProcess:
         self.pid: int | None = None
         self.on_start: Callable[[int], object] = lambda _pid: None
         self.terminal: LoggedTerminal | None = None
+        self.has_survived_kill = False
+        self._give_up_at = math.inf
         self.command = list(command)
         self.environment = dict(environment)
         self.stdin = stdin
@@ -160,15 +161,19 @@ class ChildProcess:
         """
         if self._process is None:
             self.try_start()
-        elif self._code is None and _has_exited(self._process):
+        elif self._code is None and (
+            _has_exited(self._process) or time.monotonic() >= self._give_up_at
+        ):
             self.kill()
             self.wait()
         return self._code
 
     def wait(self) -> None:
-        """Wait until a process that was killed has exited and its log is complete."""
-        if self._process is not None:
-            self._code = self._process.wait()
+        """Wait until a process that was killed has exited or is given up, and its log is complete."""
+        if self._process is not None and self._code is None:
+            code = _wait_until(self._process, self._give_up_at)
+            self.has_survived_kill = code is None
+            self._code = -signal.SIGKILL if code is None else code
         if self.terminal is not None:
             self.terminal.close()
 
@@ -178,6 +183,7 @@ class ChildProcess:
 
     def kill(self) -> None:
         """Send SIGKILL to the whole process group."""
+        self._give_up_at = min(self._give_up_at, time.monotonic() + KILL_SECONDS)
         self._signal(os.killpg, signal.SIGKILL)
 
     def _signal(self, send: Callable[[int, int], None], signum: int) -> None:
@@ -218,7 +224,13 @@ def _kill(process: subprocess.Popen[bytes] | _Child) -> None:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)
         os.kill(process.pid, signal.SIGKILL)  # It may not lead its group yet.
-        process.wait()
+        _wait_until(process, time.monotonic() + KILL_SECONDS)
+
+
+def _wait_until(process: subprocess.Popen[bytes] | _Child, deadline: float) -> int | None:
+    while (code := process.poll()) is None and time.monotonic() < deadline:
+        time.sleep(0.002)
+    return code
 
 
 class ForkServer:

@@ -34,6 +34,7 @@ class DeviceHealth:
         self._devices: dict[str, int] = {}
         self._failures: Counter[int] = Counter()
         self._furthest: dict[int, tuple[float, ...]] = {}
+        self._latest: dict[int, tuple[float, ...]] = {}
         self._ready_at: dict[int, float] = {}
 
     def __contains__(self, name: str) -> bool:
@@ -57,8 +58,9 @@ class DeviceHealth:
             reached: See :func:`~shoal.launcher.membership.restart_policy.measure_progress`.
         """
         device = self._devices[name]
-        if tuple(reached) > self._furthest.get(device, ()):
-            self._furthest[device] = tuple(reached)
+        if device in self.set_aside:
+            return None
+        if reached and self._record_progress(device, *reached):
             self._failures[device] = 0
             return now if max_restarts else None
         count = self._failures[device] = self._failures[device] + 1
@@ -68,6 +70,32 @@ class DeviceHealth:
         if max_restarts:  # A single failure says nothing about the device.
             self.exclude(name, f"{count} workers in a row failed on it. The last one: {error}")
         return None
+
+    def _record_progress(self, device: int, fleet: float, first: float, last: float) -> bool:
+        """Return whether a failed worker did more than repeat the steps of those before it.
+
+        After a rollback, it is enough that it began where the previous one had failed. A crash that recurs
+        at one step never does that, since each attempt begins at a checkpoint before it.
+        """
+        furthest = self._furthest.get(device, ())
+        has_continued = first < last and (fleet, first) >= self._latest.get(device, ())
+        self._latest[device] = fleet, last
+        self._furthest[device] = max(furthest, (fleet, last))
+        return has_continued or (fleet, last) > furthest
+
+    def clear_failures(self, name: str) -> None:
+        """Record that a worker has trained, and exited without a failure."""
+        if name in self._devices:
+            self._failures[self._devices[name]] = 0
+
+    def delay(self, name: str, until: float) -> None:
+        """Keep a worker's device free until then, without counting a failure."""
+        self._ready_at[self._devices[name]] = until
+
+    def find_exclusion(self, name: str) -> str:
+        """Return why a worker's device is set aside, or "" if it is not."""
+        row = self.set_aside.get(self._devices.get(name, -1))
+        return row["reason"] if row else ""
 
     def exclude(self, name: str, reason: str) -> None:
         """Set aside the device of a worker that is not replaced, so that no other replacement gets it."""

@@ -60,6 +60,7 @@ class WorkerRecord:
     row: dict[str, object] = field(default_factory=dict)
     phase_started_at: float = 0.0
     first_step: float = 0.0  # the step count at its first report with the fleet's state
+    first_commits: float = 0.0  # the commits in that report
     advanced_at: float = 0.0  # when its step count last changed
     agent_polled_at: float = 0.0  # when its node agent last listed it as running
     heartbeat_at: float = math.inf  # its launcher's last one. The supervisor's children need none.
@@ -294,6 +295,7 @@ class WorkerRegistry:
         self.gather_seconds = gather_seconds
         self.machines_seconds = machines_seconds
         self.patience_seconds = patience_seconds
+        self.usable_devices: int | None = None  # on this machine, while some are set aside
         self.local_capacity = local_capacity
         self.machine_groups: dict[str, int | None] = (
             {} if machine_groups is None else machine_groups
@@ -667,6 +669,7 @@ class WorkerRegistry:
                 self.state.ever_committed = True
                 if not committed_before:
                     member.first_step = get_number(row, "step", 0)
+                    member.first_commits = member.commits
                     self.notify()
             if self.timing.report_triggers != (None, None):
                 self.wake()
@@ -805,6 +808,12 @@ class WorkerRegistry:
                 )
             remote = self.remote_workers
             before = self.target_local + remote
+            if self.usable_devices is not None and workers > remote + self.usable_devices:
+                raise UsageError(
+                    f"Cannot resize to {workers} workers: a device of the supervisor's machine is set "
+                    f"aside, which leaves room for {remote + self.usable_devices}. `shoal status` says "
+                    "why, and `shoal release` uses it again."
+                )
             if workers >= before:
                 require_open_files(workers)
                 self.target_local += workers - before

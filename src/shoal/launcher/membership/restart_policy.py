@@ -33,15 +33,17 @@ def compute_delay(failures: int) -> float:
 
 
 def measure_progress(member: WorkerRecord) -> tuple[float, ...]:
-    """Return the fleet number and the commits that a failed worker reached, or nothing if it did not train.
+    """Return a worker's fleet number and its first and last commits, or nothing if it did not train.
 
-    A joiner inherits the fleet's counts. So one that crashes or hangs must have made steps of its own.
+    A joiner inherits the fleet's counts. So it must have made a step of its own, or several if it has
+    crashed or hung.
     """
     own_steps = get_number(member.row, "step", 0) - member.first_step
     is_suspect = member.killed == "hang" or _is_own_fault(member.code or 0)
-    if member.commits <= 0 or (is_suspect and own_steps < MIN_PROGRESS_STEPS):
+    needed_steps = MIN_PROGRESS_STEPS if is_suspect else 1
+    if member.commits <= 0 or own_steps < needed_steps:
         return ()
-    return member.fleet, member.commits
+    return member.fleet, member.first_commits, member.commits
 
 
 class RestartPolicy:

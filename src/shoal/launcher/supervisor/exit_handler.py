@@ -262,6 +262,8 @@ class ExitHandler:
         error = last_line(log) if decision.is_crash and code > 0 else ""
         self.record_exit(member, decision.reason, error=error)
         self._succeeded += code == SUCCESS
+        if code in (SUCCESS, RESUMABLE) and measure_progress(member):
+            self.devices.clear_failures(member.name)
         # If the primary was lost with its supervisor after the last step, a replacement writes the results.
         if decision.reason == "finished" and not registry.has_idled_since_adoption(member):
             registry.grow(-1)
@@ -447,7 +449,8 @@ class ExitHandler:
         reached = measure_progress(member)
         others_train = sum(m.is_training for m in self.registry.alive()) >= self.config.minimum
         device_due: float | None = now
-        if member.name in self.devices:
+        # An outage or a timeout says nothing about the device.
+        if member.name in self.devices and member.code != RESUMABLE:
             log = self.outputs.log_path(member.name)
             error = describe_failure(log, member.code or 0, has_hung=member.killed == "hang")
             device_due = self.devices.schedule_restart(
@@ -481,6 +484,7 @@ class ExitHandler:
             by_exception=decision.is_crash, ever_committed=registry.state.ever_committed
         )
         self._max_commits = max([self._max_commits, *(m.commits for m in registry.members())])
+        exclusion = self.devices.find_exclusion(member.name)  # whatever its count of failures
         due = self._schedule_restart(member, decision, now)
         if due is not None and not give_up:
             self._restart_times.append(due)
@@ -492,7 +496,8 @@ class ExitHandler:
             and registry.state.ever_committed
             and len(registry.active()) >= config.minimum
         ):
-            self.outputs.note(f"{member.name} is not replaced: too many failures (--max-restarts).")
+            reason = exclusion or "too many failures (--max-restarts)."
+            self.outputs.note(f"{member.name} is not replaced: {reason}")
         elif decision.is_crash:
             traceback = last_traceback(self.outputs.log_path(member.name))
             self.fail(FAILURE, traceback or f"{member.name} exited with code {member.code}.")
@@ -500,8 +505,12 @@ class ExitHandler:
             code = FAILURE if decision.reason == "diverged" else RESUMABLE
             self.fail(code, last_line(self.outputs.log_path(member.name)))
         else:
-            why = why or (
-                f"Workers were killed more often than --max-restarts {config.max_restarts} allows. "
-                f"The system may have killed them for lack of memory. {_MEMORY_ADVICE}"
+            why = (
+                why
+                or exclusion
+                or (
+                    f"Workers were killed more often than --max-restarts {config.max_restarts} allows. "
+                    f"The system may have killed them for lack of memory. {_MEMORY_ADVICE}"
+                )
             )
             self.fail(RESUMABLE if registry.state.ever_committed else FAILURE, why)

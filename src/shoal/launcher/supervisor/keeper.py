@@ -174,6 +174,11 @@ class FleetKeeper:
         if count := devices.release(table.update("", platform.node(), devices.set_aside.values())):
             room = registry.maximum - registry.remote_workers - registry.target_local
             registry.grow(max(0, min(count, room)))
+        # A worker beyond the slots in use so far would get a LOCAL_RANK that may have no GPU.
+        usable = max(0, self._local_slots - len(devices.set_aside))
+        registry.usable_devices = usable if devices.set_aside else None
+        if devices.set_aside and registry.target_local > usable:
+            registry.grow(usable - registry.target_local)
 
     def adjust(self, now: float) -> None:
         """End the workers that have to go, and then start the missing ones."""
@@ -279,6 +284,7 @@ class FleetKeeper:
             if self.restarts.is_active:
                 self.restarts.on_exit(member)
             else:
+                self.local.exclude_occupied_device(name)
                 self.exits.on_local_exit(member, code, now)
             self._reserve_workers()  # its node may have been excluded
         self._handle_remote_exits()
@@ -416,7 +422,8 @@ class FleetKeeper:
             return
         # A leaving worker keeps its LOCAL_RANK, and so its GPU, until it exits.
         set_aside = len(self.local.devices.set_aside)
-        self._local_slots = max(self._local_slots, self.registry.target_local + set_aside)
+        if not set_aside:
+            self._local_slots = max(self._local_slots, self.registry.target_local)
         usable = self._local_slots - set_aside - self.local.devices.count_waiting(now)
         free = min(usable, self.registry.local_capacity) - len(self.workers.processes)
         for _ in range(min(free, self.count_missing() - self.exits.pending_restarts(now))):

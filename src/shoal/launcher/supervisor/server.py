@@ -18,7 +18,7 @@ from shoal.errors import UsageError
 from shoal.launcher.membership.devices import SetAsideTable
 from shoal.launcher.membership.mode import Mode, ModeService
 from shoal.launcher.membership.registry import WorkerRegistry
-from shoal.launcher.membership.restart_policy import measure_progress
+from shoal.launcher.membership.restart_policy import RESUMABLE, measure_progress
 from shoal.launcher.membership.setup_exchange import SetupExchange
 from shoal.launcher.worker.worker_main import DIVERGED
 
@@ -197,7 +197,9 @@ class ControlHandlers:
         member = self.registry.get(name)
         if member is None or not member.host or host not in ("", member.host):
             raise UsageError("Only exits of remote workers can be reported.")
-        if error:
+        training = sum(m.is_training for m in self.registry.alive() if m is not member)
+        can_continue = training >= max(1, self.registry.minimum)
+        if error and not can_continue:
             self.registry.events.put(name, {"kind": "repeated_error", "error": error})
         if self.modes.mode is Mode.RESTART and not self.registry.state.is_ending:
             has_failed = code != 0 and member.leave_requested_at is None
@@ -214,11 +216,17 @@ class ControlHandlers:
         rejoin = member.rebalancing or (
             code == DIVERGED and self.registry.another_group_trains(member)
         )
+        is_joiner = training > 0 and member.commits <= 0
+        is_wanted = member.leave_requested_at is None and not self.registry.state.is_ending
         return {
             "rejoin": rejoin and not self.registry.state.stopping,
             "restart": member.will_return,
             "has_completed": has_completed,
             "reached": measure_progress(member),
+            "can_continue": can_continue,
+            "retry": code == RESUMABLE and is_joiner and is_wanted,
+            "fleet": self.registry.state.fleet,
+            "fleet_commits": max(m.commits for m in self.registry.members()),
         }
 
     def on_confirm_result(self, agent: str) -> None:

@@ -117,8 +117,9 @@ class ProcessManager:
 
     def close(self) -> None:
         """Kill the remaining children and stop the guard."""
-        for process in list(self._children):
+        for process in self._children:
             process.kill()
+        for process in list(self._children):
             process.wait()
             self.forget(process)
         self._server.close()
