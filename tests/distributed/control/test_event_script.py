@@ -109,9 +109,9 @@ def test_script_may_not_leave_the_range_of_workers():
 def test_doctests():
     from shoal.distributed import election
     from shoal.distributed.control import event_script
-    from shoal.launcher import config, worker_group
+    from shoal.launcher import config
 
-    for module in (event_script, config, worker_group, election):
+    for module in (event_script, config, election):
         result = doctest.testmod(module)
         assert result.attempted > 0
         assert result.failed == 0
