@@ -183,9 +183,6 @@ def test_a_broken_device_is_set_aside_shown_and_released(run, tmp_path, capsys, 
     name = f"{platform.node()}:0"
     assert main(["status", str(one.run_dir)]) == 0
     assert f"Device {name} is set aside: 3 workers in a row" in capsys.readouterr().out
-    if prefix == "w":
-        assert main(["resize", str(one.run_dir), "3"]) == 2
-        assert "shoal release" in capsys.readouterr().err
 
     placed = {row["worker"]: row["device"] for row in one.events("placed")}
     os.kill(one.control("status")["members"][2]["pid"], signal.SIGKILL)

@@ -325,6 +325,7 @@ def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
     assert one.wait() == 0
     summary = json.loads((one.run_dir / "summary.json").read_text())
     assert summary["workers"] == {"w0": 0, "w1": 2, "w2": 75, "w3": 0}
+    assert [event["device"] for event in one.events("device_released")] == [1]
     assert summary["restarts_of_survivors"] == 0
 
 

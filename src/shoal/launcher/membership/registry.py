@@ -295,7 +295,7 @@ class WorkerRegistry:
         self.gather_seconds = gather_seconds
         self.machines_seconds = machines_seconds
         self.patience_seconds = patience_seconds
-        self.usable_devices: int | None = None  # on this machine, while some are set aside
+        self.was_enlarged = False  # by the user, with a resize
         self.local_capacity = local_capacity
         self.machine_groups: dict[str, int | None] = (
             {} if machine_groups is None else machine_groups
@@ -808,14 +808,9 @@ class WorkerRegistry:
                 )
             remote = self.remote_workers
             before = self.target_local + remote
-            if self.usable_devices is not None and workers > remote + self.usable_devices:
-                raise UsageError(
-                    f"Cannot resize to {workers} workers: a device of the supervisor's machine is set "
-                    f"aside, which leaves room for {remote + self.usable_devices}. `shoal status` says "
-                    "why, and `shoal release` uses it again."
-                )
             if workers >= before:
                 require_open_files(workers)
+                self.was_enlarged |= workers > before
                 self.target_local += workers - before
             else:
                 # Cancel pending starts before asking running workers to leave.

@@ -176,9 +176,12 @@ class FleetKeeper:
             registry.grow(max(0, min(count, room)))
         # A worker beyond the slots in use so far would get a LOCAL_RANK that may have no GPU.
         usable = max(0, self._local_slots - len(devices.set_aside))
-        registry.usable_devices = usable if devices.set_aside else None
-        if devices.set_aside and registry.target_local > usable:
-            registry.grow(usable - registry.target_local)
+        missing = registry.target_local - usable
+        if devices.set_aside and missing > 0:
+            if registry.was_enlarged:
+                devices.release(sorted(devices.set_aside)[:missing])
+            else:
+                registry.grow(-missing)
 
     def adjust(self, now: float) -> None:
         """End the workers that have to go, and then start the missing ones."""
