@@ -69,7 +69,7 @@ def read_series(path: Path) -> list[dict[str, Any]]:
 def thin_journal(
     path: Path, thin: Thinner, recent_rows: int, check: Callable[[], None] = lambda: None
 ) -> None:
-    """Replace a journal that nobody appends to, atomically. ``check`` may raise to prevent that."""
+    """Replace a journal that has no writer, atomically. ``check`` may raise to prevent that."""
     with path.open("rb") as file:
         generation = read_generation(file)
     rows = read_thinned(path, thin, recent_rows)
