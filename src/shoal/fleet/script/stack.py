@@ -38,6 +38,8 @@ VARIABLES = Patch(
 _LIBRARY_DIRECTORIES = tuple(
     f"{directory}{os.sep}" for directory in (Path(os.__file__).parent, Path(__file__).parents[2])
 )
+# torch may be a build from source, outside site-packages.
+_LIBRARY_PACKAGES = sys.stdlib_module_names | {"torch"}
 # From Python 3.13 on, `f_locals` reads and writes a function's variables directly.
 _COPIES_LOCALS = sys.version_info < (3, 13)
 _MAX_ITEMS = 256
@@ -91,9 +93,7 @@ class ScriptStack:
     def _owns(self, namespace: Mapping[str, Any]) -> bool:
         package = _name_module(namespace).partition(".")[0]
         file = str(namespace.get("__file__"))
-        # torch may be a build from source, outside site-packages.
-        is_library = package == "torch" or package in sys.stdlib_module_names
-        if is_library or file.startswith(_LIBRARY_DIRECTORIES[1]):
+        if package in _LIBRARY_PACKAGES or file.startswith(_LIBRARY_DIRECTORIES[1]):
             return False
         is_installed = file.startswith(_LIBRARY_DIRECTORIES) or f"-packages{os.sep}" in file
         return package == self._package or not is_installed
@@ -154,6 +154,10 @@ class ScriptStack:
         known = _library_modules.setdefault(self._package, set())
         found: dict[str, dict[str, Any]] = {}
         for name in modules.keys() - known:
+            # The name decides first, because a forked worker copies the pages of what it examines.
+            if name.partition(".")[0] in _LIBRARY_PACKAGES:
+                known.add(name)
+                continue
             namespace = vars(modules[name]) if type(modules[name]) is ModuleType else {}
             if type(namespace.get("__file__")) is not str:
                 continue
