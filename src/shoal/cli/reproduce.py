@@ -158,12 +158,22 @@ def cifar10(
     as_json: JsonFlag = False,
     strict: StrictFlag = False,
     only: OnlyClaims = None,
+    seeds: Annotated[
+        list[int] | None,
+        typer.Option(
+            "--seed",
+            metavar="N",
+            help="Train only this seed of the --only experiments. Repeatable.",
+        ),
+    ] = None,
 ) -> None:
     """Claims of all three papers on CIFAR-10 at full width (many CPU-hours, resumable)."""
     from shoal.reproduce.context import ReproductionOptions
 
     # Each of its runs takes the whole machine.
-    options = ReproductionOptions(data=data, directory=directory, only=only or (), processes=1)
+    options = ReproductionOptions(
+        data=data, directory=directory, only=only or (), seeds=seeds or (), processes=1
+    )
     _run("cifar10", options, as_json=as_json, strict=strict)
 
 
@@ -223,7 +233,9 @@ def _show(result: ReproductionResult, directory: Path) -> None:
         console.print()
     console.print(result.paper.title, style="bold")
     for claim in result.claims:
-        console.print(f"{claim.id}: {claim.verdict}", style=_VERDICT_COLORS[claim.verdict])
+        console.print(
+            f"{claim.id}: {claim.describe_verdict()}", style=_VERDICT_COLORS[claim.verdict]
+        )
         print_item(claim.criterion, "  criterion: ")
         print_item(result.describe_value(claim) or "nothing", "  measured: ")
     console.print(f"report: {directory / 'report.html'}")

@@ -86,6 +86,7 @@ class ReproductionOptions:
     seed_base: int | None = None
     only: Sequence[str] = ()
     data: Path | None = None
+    seeds: Sequence[int] = ()
 
 
 class ExperimentContext:

@@ -116,6 +116,7 @@ def _write(context: ExperimentContext, seconds: dict[str, float]) -> None:
     if options.seed_base is not None:
         flags += f" --seed-base {options.seed_base}"
     flags += "".join(f" --only {shlex.quote(name)}" for name in options.only)
+    flags += "".join(f" --seed {seed}" for seed in options.seeds)
     packages = ("torch", "numpy", *paper.extras, "scikit-learn")
     context.result.environment = describe_environment(packages) | {
         "command": f"shoal reproduce {paper.name}{flags}",

@@ -12,6 +12,7 @@ states it in words, and is committed before the experiment runs.
 
 from __future__ import annotations
 
+import math
 import operator
 import pkgutil
 from collections.abc import Callable, Mapping, Sequence
@@ -59,7 +60,10 @@ class ClaimVerdict(StrEnum):
 
 @dataclass(frozen=True)
 class ClaimResult:
-    """A claim with its measured value and verdict. ``seeds`` is empty for exact calculations."""
+    """A claim with its measured value and verdict. ``seeds`` is empty for exact calculations.
+
+    ``reason`` says why a claim that is judged by an interval is not shown.
+    """
 
     id: str
     claim: str
@@ -67,6 +71,10 @@ class ClaimResult:
     value: Any = None
     verdict: ClaimVerdict = ClaimVerdict.NOT_RUN
     seeds: tuple[int, ...] = ()
+    reason: str = ""
+
+    def describe_verdict(self) -> str:
+        return f"{self.verdict}: {self.reason}" if self.reason else str(self.verdict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +86,8 @@ class Claim:
             :data:`Measurement`. Without one, the data is the measurement.
         bounds: The claim is shown if every quantity meets its bound. A ``*`` in a name matches
             several quantities. See :func:`meets` for the keys of a bound.
+        negligible: For a claim of an effect, the range of values that count as none. See
+            :func:`explain_interval`.
     """
 
     id: str
@@ -86,6 +96,7 @@ class Claim:
     bounds: Mapping[str, Settings]
     measure: str = ""
     arguments: Settings = field(default_factory=dict)
+    negligible: Sequence[float] = ()
 
     def judge(self, data: Any, seeds: Sequence[int] = (), is_valid: bool = True) -> ClaimResult:
         """Measure and judge. Unless ``is_valid``, the value is reported but shows nothing."""
@@ -98,7 +109,17 @@ class Claim:
             value = found.get("value", {k: v for k, v in found.items() if not k.startswith("_")})
             if self._holds(found) and is_valid:
                 verdict = ClaimVerdict.SHOWN
-        return ClaimResult(self.id, self.claim, self.criterion, value, verdict, tuple(seeds))
+        reason = "" if verdict is ClaimVerdict.SHOWN else self._explain(found, is_valid)
+        return ClaimResult(
+            self.id, self.claim, self.criterion, value, verdict, tuple(seeds), reason
+        )
+
+    def _explain(self, found: Measurement, is_valid: bool) -> str:
+        if "interval" not in self.bounds:
+            return ""
+        if not is_valid or not isinstance(found, Mapping):
+            return "no valid measurement"
+        return explain_interval(found["interval"], self.bounds["interval"], self.negligible)
 
     def not_run(self) -> ClaimResult:
         """Record that the claim was not tested."""
@@ -111,6 +132,27 @@ class Claim:
             assert matching, f"{self.id} bounds {pattern!r}, which was not measured"
             checks.append(meets(matching, bound))
         return all(checks)
+
+
+def explain_interval(
+    interval: Sequence[float], bound: Settings, negligible: Sequence[float]
+) -> str:
+    """Say why an interval does not show a claim. The first of these reasons that applies counts.
+
+    - contradicted: no value in the interval meets the bound.
+    - no such effect at this scale: the whole interval lies in the ``negligible`` range.
+    - too few seeds: there is no interval, or it leaves the claim open. More seeds may decide it
+      either way.
+    """
+    low, high = interval
+    if math.isnan(low) or math.isnan(high):
+        return "too few seeds"
+    nearest = min(max(bound.get("distance_from", low), low), high)
+    if not any(meets(value, bound) for value in (low, nearest, high)):
+        return "contradicted"
+    if negligible and negligible[0] <= low and high <= negligible[1]:
+        return "no such effect at this scale"
+    return "too few seeds"
 
 
 def meets(quantity: Any, bound: Settings) -> bool:

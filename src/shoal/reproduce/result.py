@@ -81,11 +81,14 @@ class ReproductionResult:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the contents of ``result.json``."""
+        claims = [asdict(claim) for claim in self.claims]
+        reasons = {claim["id"]: claim.pop("reason") for claim in claims}
         document = {
             "name": self.paper.name,
-            "claims": [asdict(claim) for claim in self.claims],
+            "claims": claims,
             "environment": self.environment,
             "not_run": self.not_run,
+            "not_shown": {id: reason for id, reason in reasons.items() if reason},
             "caveats": self.all_caveats,
             "choices": self.paper.choices,
             "tables": [

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -53,6 +55,36 @@ def estimate_interval(*samples: Sequence[float] | Array) -> list[float]:
     freedom = variance**2 / np.sum(errors**4 / (counts - 1)) if variance else 1
     half = student.ppf(0.975, freedom) * np.sqrt(variance)
     return [float(means.sum() - half), float(means.sum() + half)]
+
+
+def estimate_censored_shift(before: Array, after: Array) -> list[float]:
+    """Return a 95% interval for the shift between independent samples with censored values.
+
+    NaN marks a value that is only known to exceed the others of its sample, which needs at least
+    one. The interval inverts the exact Mann-Whitney test. Each end takes the censored values that
+    move it out furthest, so it may be infinite.
+    """
+    sizes = len(before), len(after)
+    counts = [_count_orders(*sizes, inversions) for inversions in range(math.prod(sizes) + 1)]
+    rejected = int(np.sum(np.cumsum(counts) <= 0.025 * sum(counts)))
+    if not rejected:
+        return [-math.inf, math.inf]
+
+    def find_lower_end(start: Array, end: Array) -> float:
+        highest = np.where(np.isnan(start), np.inf, start)
+        lowest = np.where(np.isnan(end), np.nanmax(end), end)
+        return float(np.sort(np.subtract.outer(lowest, highest), axis=None)[rejected - 1])
+
+    return [find_lower_end(before, after), -find_lower_end(after, before)]
+
+
+@cache
+def _count_orders(first: int, second: int, inversions: int) -> int:
+    """Count the orders of two samples of these sizes whose Mann-Whitney U is ``inversions``."""
+    if inversions < 0 or not first or not second:
+        return int(inversions == 0)
+    ending_in_first = _count_orders(first - 1, second, inversions - second)
+    return ending_in_first + _count_orders(first, second - 1, inversions)
 
 
 def format_mean_error(values: Sequence[float] | Array, digits: int = 2) -> str | None:

@@ -15,10 +15,11 @@ import numpy as np
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Measurement
 from shoal.reproduce.runs import Runs, collect
-from shoal.reproduce.statistics import Array, estimate_interval
+from shoal.reproduce.statistics import Array, estimate_censored_shift, estimate_interval
 
 LEVELS = (45.0, 40.0, 35.0)
 JUDGED_LINK = "1 Gbit/s"
+LATE_EVALUATIONS = 3
 COLLAPSED_ERROR = 80.0
 """A run has collapsed if it diverged or its error exceeds this. Guessing gives 90."""
 _COLLAPSED = "a run collapsed"
@@ -79,17 +80,50 @@ def measure_gap(runs: Runs, metric: str, method: str, baseline: str) -> Measurem
     return _describe_difference(collect(runs[method], metric) - collect(runs[baseline], metric))
 
 
+def measure_test_gap(runs: Runs, method: str, baseline: str) -> Measurement:
+    ours, theirs = (collect(runs[name], "test_error") for name in (method, baseline))
+    if max(*ours, *theirs) > COLLAPSED_ERROR:
+        return _COLLAPSED
+    return _describe_difference(ours - theirs)
+
+
+def average_late_errors(runs: Sequence[JobResult], model: str) -> Array:
+    """Average each run's last errors, because a single one is noisy at a constant learning rate."""
+    errors = np.full(len(runs), 100.0)
+    for index, run in enumerate(runs):
+        if run["ended"] == "finished":
+            errors[index] = np.mean(
+                [error for _, error in run["curves"][model][-LATE_EVALUATIONS:]]
+            )
+    return errors
+
+
+def measure_control(runs: Runs, model: str, baseline: str, baseline_model: str) -> Measurement:
+    """Only the mean of replicas without a pull may collapse, since the pull should prevent that."""
+    if not all(map(has_finished, [*runs["leader"], *runs["single"]])):
+        return _COLLAPSED
+    ours = average_late_errors(runs["leader"], model)
+    return _describe_difference(ours - average_late_errors(runs[baseline], baseline_model))
+
+
 def _describe_difference(paired: Array) -> Measurement:
     return {"difference": float(paired.mean()), "interval": estimate_interval(paired)}
 
 
 def measure_slope(runs: Runs, pair: Sequence[int]) -> Measurement:
-    """Measure the slope of log steps against log B between the searches at two indices."""
+    """Measure the slope of log steps against log B between the searches at two indices.
+
+    If a seed missed the goal, the mean is unknown. Medians and ranks then take its place.
+    """
     small, large = (runs["nesterov"][index] for index in pair)
     width = math.log(large["global_batch"] / small["global_batch"])
     start, end = (np.log(list_fresh_steps(search)) / width for search in (small, large))
-    if missed := np.isnan([*start, *end]).sum():
-        return f"no interval: {missed} of {len(start) + len(end)} fresh seeds missed the goal"
+    if missed := int(np.isnan([*start, *end]).sum()):
+        first, last = (np.median(np.where(np.isnan(own), np.inf, own)) for own in (start, end))
+        if math.isinf(first) or math.isinf(last):
+            return f"no median: {missed} of {len(start) + len(end)} fresh seeds missed the goal"
+        interval = estimate_censored_shift(start, end)
+        return {"slope": float(last - first), "interval": interval, "censored": missed}
     return {"slope": float(end.mean() - start.mean()), "interval": estimate_interval(end, -start)}
 
 
@@ -118,10 +152,11 @@ def measure_speedup(runs: Runs, baseline: str, model: str) -> Measurement:
 
     ours = np.log([time_to_level(run, "mean") for run in runs["leader"]])
     log_ratios = np.log([time_to_level(run, model) for run in runs[baseline]]) - ours
+    low, high = np.exp(estimate_interval(log_ratios)).tolist()
     return {
         "level": level,
         "speedup" if common else "speedup_at_least": math.exp(log_ratios.mean()),
-        "interval": np.exp(estimate_interval(log_ratios)).tolist(),
+        "interval": [low, high if common else math.inf],
     }
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +16,7 @@ from shoal.errors import UsageError
 from shoal.reproduce.cifar10 import training
 from shoal.reproduce.cifar10.criteria import (
     LEVELS,
+    average_late_errors,
     choose_rate,
     final_errors,
     has_finished,
@@ -21,8 +24,9 @@ from shoal.reproduce.cifar10.criteria import (
     list_fresh_steps,
     steps_to_error,
 )
+from shoal.reproduce.cifar10.precision import allows_bf16, choose_precision, describe_precisions
 from shoal.reproduce.context import ExperimentContext
-from shoal.reproduce.jobs import JobPool, JobResult, TrainingJob
+from shoal.reproduce.jobs import JobLimitError, JobPool, JobResult, ResultCache, TrainingJob
 from shoal.reproduce.paper import Settings, merge
 from shoal.reproduce.runs import Runs, RunTable, collect
 from shoal.reproduce.statistics import format_mean_error
@@ -32,6 +36,8 @@ _TRAINERS: Mapping[str, training.Trainer] = {
     "elastic": training.train_elastic,
     "dynamic": training.train_growing,
     "leader": training.train_simulated,
+    "control": training.train_control,
+    "budget": training.train_to_budget,
     "study": training.train_search,
 }
 
@@ -43,7 +49,15 @@ class _Scheduler:
         at_edge: The methods or searches whose learning rate is at the edge of those that were tried.
     """
 
-    def __init__(self, table: Settings, pool: JobPool, data: Path | None, work: Path) -> None:
+    def __init__(
+        self,
+        table: Settings,
+        pool: JobPool,
+        data: Path | None,
+        work: Path,
+        shared: Mapping[str, ResultCache],
+    ) -> None:
+        self._shared = shared
         self._table = table
         self._pool = pool
         self._work = work
@@ -65,7 +79,11 @@ class _Scheduler:
         tuned = {method: self._tune(method) for method in table.get("rates", {})}
         default = tuned.get("static") or self._settings["optimizer"].get("lr")
         rates = {method: tuned.get(method, default) for method in table["methods"]}
-        runs = self._open_table(RunTable.name).compare(rates, seeds)
+        trained = {method: lr for method, lr in rates.items() if method not in self._shared}
+        runs = self._open_table(RunTable.name).compare(trained, seeds)
+        for method, cache in self._shared.items():
+            stored = replace(self._open_table(RunTable.name), pool=JobPool(cache=cache, limit=0))
+            runs |= stored.compare({method: rates[method]}, seeds)
         return {
             method: [{**run, "step_seconds": seconds[method], "lr": rates[method]} for run in own]
             for method, own in runs.items()
@@ -84,7 +102,23 @@ class _Scheduler:
     def _train(self, name: str, overrides: Settings) -> JobResult:
         trainer = _TRAINERS[self._table["kind"]]
         work = self._work / name.replace(" ", "-")
-        return training.measure_cpu(trainer, self._table, merge(self._settings, overrides), work)
+        settings = merge(self._settings, overrides)
+        precision = choose_precision(self._table, self._read_seed(settings.get("seed")))
+        if allows_bf16(self._table):
+            settings = merge(settings, {"workload_parameters": {"precision": precision}})
+            # A run must not resume from a checkpoint of the other precision.
+            work = work.with_name(f"{work.name}-{precision}")
+        return {
+            "precision": precision,
+            **training.measure_cpu(trainer, self._table, settings, work),
+        }
+
+    def _read_seed(self, seed: int | None) -> Iterator[JobResult]:
+        """Yield the stored runs of a seed, also from the experiments that share theirs."""
+        for cache in filter(None, [self._pool.cache, *self._shared.values()]):
+            for path in cache.directory.glob(f"*-seed-{seed}.json"):
+                if run := cache.read(path.stem):
+                    yield run
 
     def _run_once(self, name: str, /, **overrides: Any) -> JobResult:
         job = TrainingJob(name=name, run=partial(self._train, name, overrides))
@@ -151,6 +185,29 @@ class _Scheduler:
         return best, [lr for lr in found.scores[method] if lr <= best or not is_open]
 
 
+def check_seeds(context: ExperimentContext) -> None:
+    """Raise ``UsageError`` unless the experiment can train the seeds of ``--seed``."""
+    known = _list_all_seeds(context.settings)
+    for seed in context.options.seeds:
+        if context.options.data is None:
+            raise UsageError("--seed selects the runs to train. Add --data, or remove it.")
+        if seed not in known:
+            raise UsageError(
+                f"{context.experiment.name} has no seed {seed}. Its seeds: "
+                f"{', '.join(map(str, known)) or 'none'}. Change --seed or --only."
+            )
+
+
+def _open_shared(context: ExperimentContext) -> dict[str, ResultCache]:
+    """Return the cache of each method whose runs belong to another experiment."""
+    tables = {experiment.name: experiment.settings for experiment in context.paper.experiments}
+    directory = context.options.directory
+    return {
+        method: ResultCache(directory=directory / owner, settings=select_recorded(tables[owner]))
+        for method, owner in context.settings.get("shared", {}).items()
+    }
+
+
 def run_experiment(context: ExperimentContext) -> None:
     """Run an experiment. Without ``--data``, only judge its stored runs."""
     name = context.experiment.name
@@ -162,28 +219,40 @@ def run_experiment(context: ExperimentContext) -> None:
     runs, at_edge = None, []
     seeds = table.get("seeds", [])
     all_seeds = _list_all_seeds(table)
+    may_be_incomplete = data is None
+    remaining = context.remaining
     with context.resumable_jobs(name, select_recorded(table), _count_runs(table)) as pool:
-        scheduler = _Scheduler(table, pool, data, directory / "work" / name)
+        scheduler = _Scheduler(table, pool, data, directory / "work" / name, _open_shared(context))
+        if context.options.seeds:
+            with suppress(JobLimitError):  # Shared runs may still be missing.
+                scheduler.collect(sorted(set(context.options.seeds)))
+            pool.remaining = 0
+            may_be_incomplete = True
         runs, at_edge = scheduler.collect(seeds), scheduler.at_edge
         if all_seeds != seeds:
             runs = scheduler.collect(all_seeds)
             seeds = all_seeds
+    context.remaining = remaining
     hours = sum(run["cpu_seconds"] for run in pool.finished.values()) / 3600
     context.raw[name] = {"cpu_hours": hours}
     if table["kind"] == "study" and pool.finished:
         _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
     status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
+    for method, owner in table.get("shared", {}).items():
+        status += f" It also needs the {method} runs of --only {owner}."
     if runs is not None:
+        context.raw[name]["precision"] = describe_precisions(table, runs)
         context.judge(runs, seeds=seeds, is_valid=not at_edge)
         if seeds != all_seeds:
             context.caveat("fewer_seeds", name=name, used=len(seeds), planned=len(all_seeds))
         for method in at_edge:
             context.caveat("untuned", name=name, method=method)
         tabulate(context, runs, hours, len(seeds))
-        plot(context, runs)
-    elif data is None:
+        if table["kind"] in context.paper.figures:
+            plot(context, runs)
+    elif may_be_incomplete:
         context.explain_not_run(f"{status} Pass --data to continue.")
-    if data is not None and (runs is None or seeds != all_seeds):
+    if not may_be_incomplete and (runs is None or seeds != all_seeds):
         context.unfinished = f"{name}: {status}"
 
 
@@ -200,7 +269,8 @@ def _count_runs(table: Settings) -> int:
     tuned = table.get("tuned", {})
     tuning = sum(len(r) for m, r in table.get("rates", {}).items() if m not in tuned)
     each = len(_list_all_seeds(table)) + len(table.get("links", ()))
-    return tuning + each * len(table.get("methods", ())) + len(table.get("searches", ())) or 1
+    methods = len(table.get("methods", ())) - len(table.get("shared", ()))
+    return tuning + each * methods + len(table.get("searches", ())) or 1
 
 
 def _write_steps(path: Path, searches: Sequence[JobResult]) -> None:
@@ -218,6 +288,12 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float, seed_count: i
     links = list(context.settings.get("links", ()))
     if kind == "leader":
         rows = list(_list_crossings(runs, links))
+    elif kind == "control":
+        rows = [
+            (method, model, own[0]["lr"], average_late_errors(own, model))
+            for method, own in runs.items()
+            for model in own[0]["curves"]
+        ]
     elif kind == "study":
         rows = [
             (
@@ -233,6 +309,7 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float, seed_count: i
         keys = [title.replace(" ", "_") for title in context.paper.tables[kind]["columns"][1:]]
         rows = [(method, *(_summarize(own, key) for key in keys)) for method, own in runs.items()]
     over = f" Mean (standard error) of {seed_count} seeds." if seed_count > 1 else ""
+    over += f" Precision: {describe_precisions(context.settings, runs)}."
     context.table(kind, rows, [f"s at {link}" for link in links], hours=hours, over=over)
 
 

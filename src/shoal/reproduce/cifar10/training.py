@@ -16,12 +16,14 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeAlias
 from unittest import mock
 
 import numpy as np
 import torch
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from shoal._support.fs import write_json
 from shoal._support.history import LIMIT_VARIABLE
@@ -32,17 +34,22 @@ from shoal.report.run import load_run
 from shoal.reproduce.batch_size.studies import analyze
 from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.jobs import JobResult
+from shoal.reproduce.models.training import take_steps
+from shoal.reproduce.models.workloads import pool_before_relu
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.result import describe_environment
 from shoal.study import recipes
+from shoal.study.engines.eager import seed_step
 from shoal.study.recipes.config import Recipe
 from shoal.study.recipes.training import open_workload, train
 from shoal.study.run import run_study
 from shoal.study.simulation.checkpoint import SimulationCheckpoint
 from shoal.study.simulation.config import parse_recipe
+from shoal.study.simulation.leases import SharedSampler
 from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import format_toml, spec_from
 from shoal.study.trials.records import CONFIRM, SearchKey
+from shoal.study.workloads.load import load_workload
 from shoal.study.workloads.workload import Workload
 
 Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
@@ -59,9 +66,15 @@ _PATIENT_OPTIONS = (
 )
 
 
-def build_bf16_workload(**parameters: Any) -> Workload:
-    """Build a recipe's workload whose forward pass is in bf16, in training and in evaluation."""
-    return replace(recipes.workload(**parameters), forward=_forward_in_bf16)
+def build_bf16_workload(precision: str = "bf16", **parameters: Any) -> Workload:
+    """Build a recipe's workload with forward passes in bf16 or float32, also in evaluation."""
+    workload = recipes.workload(**parameters)
+    forward = {"bf16": _forward_in_bf16, "float32": workload.forward}[precision]
+    return replace(workload, model=partial(_build_faster_model, workload.model), forward=forward)
+
+
+def _build_faster_model(build: Callable[[], torch.nn.Module]) -> torch.nn.Module:
+    return pool_before_relu(build())
 
 
 def _forward_in_bf16(model: Callable[..., torch.Tensor], batch: Any) -> tuple[torch.Tensor, Any]:
@@ -171,13 +184,19 @@ class _OnePass:
 
 
 def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
-    """Train a recipe on a fleet of virtual workers, which grows if the settings say ``grows``."""
+    """Train a recipe on a fleet of virtual workers, which is resized if the settings say ``grows``."""
     before, after = experiment["workers"]
     values = {key: value for key, value in settings.items() if key != "grows"}
     recipe = Recipe().override(values | {"local_batch": after * settings["local_batch"]})
-    join = VirtualEvent(
-        kind="join", workers=after - before, at_samples=experiment["grow_at_samples"]
-    )
+    marks = {
+        "join": experiment["grow_at_samples"],
+        "leave": experiment.get("shrink_at_samples", []),
+    }
+    events = [
+        VirtualEvent(kind=kind, workers=after - before, at_samples=int(samples))
+        for kind, own in marks.items()
+        for samples in np.atleast_1d(own)
+    ]
     run = work / "run"
     is_resumed = _resume_or_clear(run)
     with open_workload(recipe) as workload, ExitStack() as stack:
@@ -191,7 +210,7 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
                 recipe,
                 workload,
                 workload.build(settings["seed"]),
-                world=VirtualWorld(before, [join] * settings["grows"]),
+                world=VirtualWorld(before, events if settings["grows"] else []),
                 batch_policy=_OnePass(settings["local_batch"]),
                 device="cpu",
                 run_dir=run,
@@ -224,6 +243,56 @@ def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dic
         "seconds_per_step": record.virtual_seconds * setup.workers / record.steps,
         "idle_share": record.idle_share,
     }
+
+
+def train_control(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
+    """Simulate a cluster, or train one worker with a running average if there is ``average_decay``."""
+    if "average_decay" in settings:
+        return _train_with_average(settings)
+    return train_simulated(experiment, settings, work)
+
+
+def _train_with_average(settings: Settings) -> dict[str, Any]:
+    """Take the steps of one simulated worker, and average its weights after each of them."""
+    simulation = {key: value for key, value in settings.items() if key != "average_decay"}
+    (setup,) = parse_recipe(simulation).setups.values()
+    workload = setup.workload
+    model = workload.build(setup.seed).train()
+    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(settings["average_decay"]))
+    optimizer = setup.optimizer.spec.build(model.named_parameters())
+    block = setup.lease_steps * setup.local_batch
+    sampler = SharedSampler(
+        samples=workload.samples("train"), seed=setup.seed, block=block, lost=setup.lost
+    )
+    outputs = {"last": model, "average": average.module}
+    curves: dict[str, list[tuple[int, float]]] = {name: [] for name in outputs}
+    for step in range(1, setup.samples // setup.local_batch + 1):
+        rows, epochs = sampler.sample_with_epochs(0, setup.local_batch)
+        with seed_step(setup.seed, step - 1, torch.device("cpu"), 0):
+            workload.backward(
+                model, workload.batches("train", rows, seed=setup.seed, epochs=epochs)
+            )
+        optimizer.step()
+        average.update_parameters(model)
+        sampler.commit_round([0])
+        if step * setup.local_batch % setup.evaluation_samples == 0:
+            for name, output in outputs.items():
+                curves[name].append((step, _to_percent(workload.evaluate(output)[_ERROR])))
+    return {"curves": curves, "error": curves["last"][-1][1], "ended": "finished"}
+
+
+def train_to_budget(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
+    """Take ``steps`` steps with momentum and a cosine decay. ``error`` is the validation error."""
+    workload = load_workload(settings["workload"], settings["workload_parameters"])
+    seed = settings["seed"]
+    model = workload.build(seed)
+    batches = [settings["global_batch"]] * settings["steps"]
+    with seed_step(seed, 0, torch.device("cpu")):  # for dropout
+        losses = take_steps(workload, model, batches, seed=seed, **settings["optimizer"])
+        if not all(map(math.isfinite, losses)):
+            return {"error": 100.0, "test_error": 100.0}
+    val, test = (_to_percent(workload.evaluate(model, split)[_ERROR]) for split in ("val", "test"))
+    return {"error": val, "test_error": test}
 
 
 def train_search(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:

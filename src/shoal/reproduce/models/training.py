@@ -40,7 +40,7 @@ def check_data(context: ExperimentContext) -> None:
     _load(context.settings["training"])
 
 
-def _take_steps(
+def take_steps(
     workload: Workload, model: nn.Module, batches: list[int], lr: float, seed: int, **options: Any
 ) -> Iterator[float]:
     """Train with momentum and yield each step's loss. One pass per global batch synchronizes BatchNorm.
@@ -71,7 +71,7 @@ def train_elastic(size: Settings, method: Settings, lr: float, seed: int) -> Job
     batches = [small] * (quarter // small) + [large] * (3 * quarter // large)
     model = workload.build(seed)
     options = {"rule": method["rule"], "weight_decay": WEIGHT_DECAY}
-    losses = list(_take_steps(workload, model, batches, lr, seed, **options))
+    losses = list(take_steps(workload, model, batches, lr, seed, **options))
     return {
         "error": 100 * workload.evaluate(model, "test")[size["metric"]],
         "spike": float(spikes(np.array(losses)[:, None], np.array(batches))[0]),
@@ -107,7 +107,7 @@ def train_to_goal(size: Settings, method: Settings, lr: float, seed: int) -> Job
     model = workload.build(seed)
     due = len(batches) / 16
     value = nan
-    losses = _take_steps(workload, model, batches, lr, seed, decay=False, nesterov=True)
+    losses = take_steps(workload, model, batches, lr, seed, decay=False, nesterov=True)
     for step, loss in enumerate(losses, start=1):
         if not isfinite(loss):
             return {"steps": nan, "score": (nan, nan)}
@@ -124,7 +124,7 @@ def train_smoothed(size: Settings, method: Settings, lr: float, seed: int) -> Jo
     workload = _load(size).tuned({"label_smoothing": method["smoothing"]})
     model = workload.build(seed)
     batches = [method["batch"]] * (size["samples"] // method["batch"])
-    list(_take_steps(workload, model, batches, lr, seed, nesterov=True))
+    list(take_steps(workload, model, batches, lr, seed, nesterov=True))
     val, test = (workload.evaluate(model, split) for split in ("val", "test"))
     return {"error": 100 * test[ERROR], "score": (val[ERROR], val[LOSS])}
 

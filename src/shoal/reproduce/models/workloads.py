@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache, partial
+from itertools import pairwise
 from pydoc_data.topics import topics
 from typing import Any
 
@@ -44,6 +45,28 @@ def build_workload(model: str, width: int, side: int) -> Workload:
     }
     build = partial(factory, CLASSES, width, **options)
     return Workload(name=model, model=build, loss=cross_entropy, **splits)
+
+
+def build_simple_cnn(width: int, dropout: float) -> Workload:
+    """Build Simple CNN on Fashion-MNIST, with the whole validation split."""
+
+    def build() -> nn.Module:
+        model: Any = pool_before_relu(MODELS["simple_cnn"](CLASSES, width, dropout))
+        return model.to(memory_format=torch.channels_last)
+
+    task = image_task("fashion-mnist")
+    splits: dict[str, Any] = {"train": task.train, "val": task.validation, "test": task.test}
+    return Workload(name="simple_cnn", model=build, loss=cross_entropy, **splits)
+
+
+def pool_before_relu(model: nn.Module) -> nn.Module:
+    """Swap each ReLU with the max pooling after it. That saves time, and changes no result."""
+    if isinstance(model, nn.Sequential):
+        for index, (first, second) in enumerate(pairwise(list(model))):
+            if isinstance(first, nn.ReLU) and isinstance(second, nn.MaxPool2d):
+                model[index] = second
+                model[index + 1] = first
+    return model
 
 
 def _language_modeling(model: str, width: int, length: int) -> Workload:
