@@ -12,6 +12,8 @@ from shoal.cli import simulate
 from shoal.errors import UsageError
 from shoal.study.simulation import checkpoint
 from shoal.study.simulation.config import parse_recipe, read_recipe
+from shoal.sync import Leader
+from tests.study.simulation import tiny_simulation
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -71,7 +73,8 @@ def test_command_writes_a_self_contained_page(recipe, tmp_path):
     out = tmp_path / "out"
     status, output, log = invoke([str(recipe), "--out", str(out)])
     assert status == 0
-    assert "simulating fixed" in log
+    assert "simulating fixed: 100% of 1,200 samples" in log
+    assert "missed" not in log
     lines = output.strip().splitlines()
     assert [line.split(":")[0] for line in lines] == ["fixed", "averaged", "report"]
     assert all("(simulated)" in line for line in lines[:2])
@@ -84,6 +87,18 @@ def test_command_writes_a_self_contained_page(recipe, tmp_path):
         assert drawn.startswith("<svg") and "xmlns" in drawn[:400]
         assert len((out / "figures" / f"{figure}.csv").read_text().splitlines()) > 3
     assert "classification error ≤ 0.9" in page
+
+
+def test_progress_and_a_missed_target_are_reported(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(simulate.LiveDisplay, "due", True)
+    setup = tiny_simulation.setup(Leader(sync_every=48), target=("classification_error", -1.0))
+    record = simulate._simulate_with_progress("tiny", setup, tmp_path)
+    simulate._report_missed_target("tiny", record)
+    log = capsys.readouterr().err
+    lowest = min(row.scores["mean"]["classification_error"] for row in record.evaluations)
+    assert "simulating tiny: 50% of 1,536 samples" in log
+    assert "tiny missed its target of classification_error <= -1" in log
+    assert f"with the mean model, whose lowest was {lowest:.4g}." in log
 
 
 @pytest.mark.slow

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import math
 import signal
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from shoal._support.console import echo
+from shoal._support.console import LiveDisplay, echo
 from shoal._support.names import safe_filename
 from shoal.cli.options import JsonFlag
 
 if TYPE_CHECKING:
+    from shoal.study.simulation.config import SimulationConfig
     from shoal.study.simulation.record import SimulatedRun
 
 
@@ -54,7 +57,6 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     from shoal.study.pages.simulation import summarize_simulation, write_simulation
     from shoal.study.simulation.checkpoint import SimulationCheckpoint
     from shoal.study.simulation.config import read_recipe
-    from shoal.study.simulation.simulate import simulate as simulated
 
     recipe = read_recipe(path)
     directory = out if out is not None else Path("simulations") / safe_filename(recipe.name)
@@ -68,9 +70,9 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     torch.set_num_threads(1)  # the matrices are too small to benefit from threads
     try:
         for name, setup in recipe.setups.items():
-            echo(f"simulating {name} ...", err=True)
             with interrupt_on(signal.SIGTERM):
-                found[name] = simulated(setup, directory)
+                found[name] = _simulate_with_progress(name, setup, directory)
+            _report_missed_target(name, found[name])
             found[name].settings = dict(recipe.settings[name])
     except KeyboardInterrupt:
         raise ResumableStop("Stopped. The same command resumes from the last checkpoint.") from None
@@ -83,3 +85,32 @@ def _run(path: Path, out: Path | None) -> tuple[dict[str, object], list[str]]:
     document = {"name": recipe.name, "simulated": True, "report": str(report), "runs": runs}
     lines = [f"{name}: {summary}" for name, summary in summarize_simulation(found).items()]
     return document, [*lines, f"report: {report}"]
+
+
+def _simulate_with_progress(name: str, setup: SimulationConfig, directory: Path) -> SimulatedRun:
+    from shoal.study.simulation.simulate import simulate as simulated
+
+    def show(samples: int, *, force: bool = False) -> None:
+        percent = min(100 * samples // setup.samples, 100)  # The last round may exceed the budget.
+        display.update(f"simulating {name}: {percent}% of {setup.samples:,} samples", force=force)
+
+    with closing(LiveDisplay()) as display:
+        display.update(f"simulating {name} ...", force=True)
+        record = simulated(setup, directory, on_progress=show)
+        show(record.used, force=True)
+    return record
+
+
+def _report_missed_target(name: str, record: SimulatedRun) -> None:
+    """Name each evaluated model that never met the target, with its best value."""
+    if record.target is None:
+        return
+    metric, target = record.target
+    missed = f"{name} missed its target of {metric} <= {target:g}"
+    if not record.reached:
+        echo(f"{missed}: no model was evaluated.", err=True)
+    for model, cost in record.reached.items():
+        if cost.samples is None:
+            values = [e.scores[model][metric] for e in record.evaluations if model in e.scores]
+            lowest = min(filter(math.isfinite, values), default=math.nan)
+            echo(f"{missed} with the {model} model, whose lowest was {lowest:.4g}.", err=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
@@ -17,7 +18,12 @@ from shoal.sync.asynchronous import check_supports_async
 from shoal.sync.conflicts import check_features, list_features
 
 
-def simulate(setup: SimulationConfig, checkpoints: Path | str | None = None) -> SimulatedRun:
+def simulate(
+    setup: SimulationConfig,
+    checkpoints: Path | str | None = None,
+    *,
+    on_progress: Callable[[int], None] = lambda samples: None,
+) -> SimulatedRun:
     """Run a simulation. On one machine, the same configuration gives bit-identical results.
 
     Args:
@@ -25,16 +31,22 @@ def simulate(setup: SimulationConfig, checkpoints: Path | str | None = None) -> 
             it resumes. The file stays until you delete it. It is a pickle, so it must be trusted.
             A model with state besides its parameters and buffers gets a warning instead. Other
             state of your code is not saved, except for the datasets' random generators.
+        on_progress: Called after each sync point with the number of samples used so far.
 
     Raises:
         UsageError: The rule does not support the trigger, or the model cannot be stacked.
     """
     with seed_step(setup.seed, 0, torch.device("cpu")):  # for dropout on tensor data
-        if checkpoints is None:
-            return run_cluster(SimulatedCluster(setup))
-        checkpoint = SimulationCheckpoint(Path(checkpoints), setup)
-        scheduler = checkpoint.load() or create_scheduler(SimulatedCluster(setup))
-        return scheduler.run(checkpoint.save_if_due)
+        checkpoint = None if checkpoints is None else SimulationCheckpoint(Path(checkpoints), setup)
+
+        def after_sync(scheduler: Scheduler) -> None:
+            if checkpoint is not None:
+                checkpoint.save_if_due(scheduler)
+            on_progress(scheduler.cluster.leases.used)
+
+        resumed = None if checkpoint is None else checkpoint.load()
+        scheduler = resumed or create_scheduler(SimulatedCluster(setup))
+        return scheduler.run(after_sync)
 
 
 def run_cluster(cluster: SimulatedCluster) -> SimulatedRun:
