@@ -19,7 +19,7 @@ recipes: [NAME] --variant --json
 release: RUN [DEVICE] --json
 report: RUN --json
 reproduce batch-size: --quick --long --out --json --strict --long-searches
-reproduce cifar10: --data --out --json --strict --only
+reproduce cifar10: --data --out --json --strict --only --seed
 reproduce dynamic: --quick --long --out --json --strict --seed-base --long-cells --processes
 reproduce leader: --quick --long --out --json --strict --long-cells --processes --only
 reproduce loop: --out --json --strict --seed-base --processes

@@ -1,19 +1,24 @@
 """The CIFAR-10 experiments, reduced to a few steps on generated data."""
 
 import json
+import runpy
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
-from scipy.stats import ttest_ind
+from scipy.stats import mannwhitneyu, ttest_ind
 
 from shoal.errors import ResumableStop, UsageError
-from shoal.reproduce.cifar10 import criteria, training
+from shoal.reproduce.cifar10 import criteria, precision, training
 from shoal.reproduce.cifar10.run import _TRAINERS, select_recorded
+from shoal.reproduce.models import workloads
 from shoal.reproduce.paper import load_paper, merge
 from shoal.reproduce.result import describe_environment
+from shoal.reproduce.statistics import estimate_censored_shift
+from shoal.study.recipes.models import cnn7
 from shoal.study.recipes.smoke_data import write_smoke_data
 from tests.reproduce.support import run, select, shown
 
@@ -59,6 +64,16 @@ REDUCED = {
         },
     },
     "leader-4": LEADER,
+    "leader-control": merge(
+        SIMULATED,
+        {
+            "methods": {
+                "leader": SHORT_RULE,
+                "no-pull": SHORT_RULE,
+                "single": {"samples": 4, "evaluate_every_samples": 2},
+            }
+        },
+    ),
     "leader-16": merge(
         LEADER,
         {
@@ -93,6 +108,7 @@ def reproduce(tmp_path, monkeypatch):
     [
         "dynamic-resnet8",
         "leader-4",
+        "leader-control",
         pytest.param("leader-16", marks=pytest.mark.nightly),
         pytest.param("elastic", marks=[pytest.mark.nightly, pytest.mark.processes]),
         pytest.param("batch-size", marks=[pytest.mark.nightly, pytest.mark.processes]),
@@ -149,7 +165,9 @@ def test_a_rate_at_the_edge_of_its_grid_withholds_the_claims(reproduce, monkeypa
 @pytest.mark.slow
 def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, monkeypatch):
     data = write_smoke_data("cifar10", tmp_path) | {"holdout": 64, "width": 2}
-    table = TABLES["dynamic-resnet8"] | {"grow_at_samples": 256, "workers": [4, 8]}
+    table = TABLES["dynamic-resnet8"] | {"workers": [4, 8]}
+    table |= {"grow_at_samples": [256, 448], "shrink_at_samples": [384]}
+    data["precision"] = "float32"
     own = {"workload_parameters": data, "epochs": 2, "optimizer": {"lr": 0.01}, "seed": 0}
     settings = merge(table["settings"], own, {"grows": True})
     settings |= {
@@ -166,25 +184,20 @@ def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, m
     training.train_growing(table, settings, tmp_path)
     (path,) = (tmp_path / "run/metrics").iterdir()
     rows = [json.loads(line) for line in path.read_text().splitlines()]
-    assert [row["workers"] for row in rows] == [4] * 16 + [8] * 8
-    assert [row["lr"] for row in rows[16:]] == pytest.approx(
-        [0.01 * (1 + t / 16) for t in range(8)]
-    )
-    assert sizes == [16] * 16 * 7 + [32] * 8 * 7
+    workers = [4] * 16 + [8] * 4 + [4] * 4 + [8] * 2
+    assert [row["workers"] for row in rows] == workers
+    ramp = [0.01 * (1 + t / 16) for t in range(4)]
+    assert [row["lr"] for row in rows[16:]] == pytest.approx(ramp + [0.01] * 4 + ramp[:2])
+    assert sizes == [4 * count for count in workers for _ in range(7)]
 
 
 @pytest.mark.slow
-def test_the_stored_runs_are_those_of_the_current_settings(tmp_path):
-    out = shutil.copytree(STORED, tmp_path / "out", ignore=shutil.ignore_patterns("work"))
-    result = run(PAPER, out)
+def test_the_manual_follows_from_the_stored_runs():
+    script = runpy.run_path(str(STORED.parents[1] / "docs" / "verdicts.py"))
+    result = script["judge_stored_runs"]()
     assert all(len(line) <= 80 for table in result.tables for line in table.lines(80))
-    others = {claim.id: claim.verdict for claim in result.claims if claim.verdict != "shown"}
-    documented = (
-        *("dynamic-fcn-static", "dynamic-fcn-linear", "dynamic-ssd-linear"),
-        *("dynamic-resnet8-static", "leader-4-tie", "leader-4-downpour", "leader-16-center"),
-        *("batch-size-start", "batch-size-curve"),
-    )
-    assert others == dict.fromkeys(documented, "not shown")
+    page = script["PAGE"].read_text("utf-8")
+    assert script["update_rows"](page, result) == page, "Run python docs/verdicts.py."
 
 
 def test_every_stored_run_comes_from_the_command():
@@ -321,5 +334,116 @@ def test_batch_sizes_are_judged_on_the_fresh_seeds():
     assert claim.value["interval"] == pytest.approx(np.array(welch) / np.log(4))
     assert claim.verdict == "not shown"
     assert judge(small, small).verdict == "shown"
-    assert "1 of 9 fresh seeds missed" in judge(small, [*small, None]).value
-    assert judge(small, [*small, None]).verdict == judge(small, []).verdict == "not shown"
+    assert judge(small, [*small, None]).verdict == "shown"
+    assert judge([*small, None], small).reason == "too few seeds"
+    assert "2 of 7 fresh seeds missed" in judge(small, [447, None, None]).value
+    assert judge(small, []).verdict == "not shown"
+
+
+def test_the_censored_interval_inverts_the_rank_test_for_any_censored_values():
+    random = np.random.default_rng(0)
+    before, after = np.sort(random.normal(size=10)), np.sort(random.normal(size=5))
+    low, high = estimate_censored_shift(before, after)
+    shifts = (low - 1e-9, low + 1e-9, high - 1e-9, high + 1e-9)
+    rejected = [mannwhitneyu(after - s, before, method="exact").pvalue <= 0.05 for s in shifts]
+    assert rejected == [True, False, False, True]
+    before[-1] = after[-1] = np.nan
+    wider = estimate_censored_shift(before, after)
+    assert -np.inf < wider[0] <= low and wider[1] == np.inf
+
+
+@pytest.mark.parametrize(
+    ("id", "differences", "reason"),
+    [
+        ("dynamic-fcn-linear", [-2.0, -2.1, -2.2], ""),
+        ("dynamic-fcn-linear", [2.0, 2.1, 2.2], "contradicted"),
+        ("dynamic-fcn-linear", [-0.1, 0.0, 0.1], "no such effect at this scale"),
+        ("dynamic-fcn-linear", [-1.0, 0.0, 1.0], "too few seeds"),
+        ("dynamic-fcn-linear", [2.0], "too few seeds"),
+        ("dynamic-fcn-linear", [70.0], "no valid measurement"),
+        ("leader-4-tie", [-1.0, 0.0, 1.0], "too few seeds"),
+        ("leader-4-tie", [-2.0, -2.1, -2.2], "contradicted"),
+        ("leader-control-pull", [-2.0, -2.1, -2.2], ""),
+        ("budgets-long", [0.8, 0.9, 1.0], "contradicted"),
+    ],
+)
+def test_a_claim_that_is_not_shown_has_a_reason(id, differences, reason):
+    def run(error):
+        curves = {model: [(1, error)] for model in ("mean", "center")}
+        return {"curves": curves, "test_error": error, "ended": "finished"}
+
+    baselines = ("static", "linear", "easgd", "no-pull", "single", "small-long")
+    runs = {name: [run(20)] * len(differences) for name in baselines}
+    for name in ("dynamic", "leader", "large-long"):
+        runs[name] = [run(20 + difference) for difference in differences]
+    assert PAPER.claims[id].judge(runs).reason == reason
+
+
+@pytest.mark.slow
+def test_seeds_train_apart_and_share_their_baseline_and_precision(tmp_path, monkeypatch):
+    trained = []
+
+    def train(table, settings, work):
+        trained.append((settings["seed"], settings["workload_parameters"]["precision"]))
+        return {"curves": {"val": [(1, 20.0)]}, "test_error": 20.0, "spike": 0.0}
+
+    def run_seed(name, seed, is_native):
+        monkeypatch.setattr(precision, "has_native_bf16", lambda: is_native)
+        return run(paper, tmp_path, data=tmp_path, only=[name], seeds=[seed])
+
+    monkeypatch.setitem(_TRAINERS, "dynamic", train)
+    once, repeated = "dynamic-resnet8", "dynamic-resizing"
+    paper = select("cifar10", {n: {"seeds": [1, 2], "added_seeds": []} for n in (once, repeated)})
+    assert f"--only {once}" in run_seed(repeated, 1, False).not_run[f"{repeated}-static"]
+    run_seed(once, 1, True)
+    run_seed(once, 2, False)
+    result = run_seed(repeated, 2, True)
+    assert trained == [(1, "float32")] * 2 + [(1, "bf16")] * 3 + [(2, "float32")] * 5
+    assert result.raw[repeated]["precision"] == (
+        "float32 for linear and dynamic but bf16 for static in 1 of 2 seeds; float32 in 1 of 2 seeds"
+    )
+    with pytest.raises(UsageError, match="has no seed 3"):
+        run_seed(once, 3, True)
+
+
+@pytest.mark.slow
+def test_the_averaged_worker_takes_a_simulated_workers_steps(tmp_path, monkeypatch):
+    monkeypatch.setattr(training, "_ERROR", "cross_entropy_error")
+    data = write_smoke_data("cifar10", tmp_path) | {"width": 2, "precision": "float32"}
+    table = TABLES["leader-control"]
+    own = {"local_batch": 1, "samples": 128, "evaluate_every_samples": 64, "models": ["mean"]}
+    settings = merge(
+        table["settings"], table["methods"]["single"], own, {"workload_parameters": data}
+    )
+    curves = training.train_control(table, settings, tmp_path)["curves"]
+    del settings["average_decay"]
+    simulated = training.train_control(table, settings, tmp_path)["curves"]["mean"]
+    np.testing.assert_allclose(curves["last"], simulated, rtol=1e-4)
+    assert curves["average"] != curves["last"]
+
+
+@pytest.mark.slow
+def test_each_budget_is_tuned_and_judged(tmp_path, monkeypatch):
+    split = torch.ones(8, 1, 28, 28), torch.zeros(8, dtype=torch.int64)
+    task = SimpleNamespace(train=split, validation=split, test=split)
+    monkeypatch.setattr(workloads, "image_task", lambda name: task)
+    methods = {name: {"global_batch": 2, "steps": 8} for name in TABLES["budgets"]["methods"]}
+    paper = select("cifar10", {"budgets": {"methods": methods, "seeds": [1, 2]}})
+    monkeypatch.setattr(criteria, "COLLAPSED_ERROR", 100.0)
+    result = run(paper, tmp_path, data=tmp_path)
+    assert [claim.seeds for claim in result.claims] == [(1, 2)] * 3
+    assert all(any(tmp_path.glob(f"budgets/tuning-{name}-*")) for name in methods)
+    assert run(paper, tmp_path).to_dict()["claims"] == result.to_dict()["claims"]
+
+
+@pytest.mark.parametrize("in_bf16", [False, True])
+def test_pooling_first_changes_no_gradient(in_bf16):
+    model, x = cnn7(10, 4, dropout=0.0), torch.randn(2, 3, 28, 28)
+
+    def differentiate():
+        with torch.autocast("cpu", torch.bfloat16, enabled=in_bf16):
+            return torch.autograd.grad(model(x).square().sum(), list(model.parameters()))
+
+    expected = differentiate()
+    assert isinstance(workloads.pool_before_relu(model)[1], torch.nn.MaxPool2d)
+    assert all(map(torch.equal, differentiate(), expected))

@@ -17,13 +17,16 @@ def allows_bf16(table: Settings) -> bool:
 
 def get_precision(table: Settings, run: JobResult) -> str:
     """A run that records no precision used bf16 if its experiment allows that."""
+    if table["kind"] == "elastic":  # Its recipe decided, by the processor.
+        return run.get("precision", "not recorded")
     return run.get("precision", "bf16" if allows_bf16(table) else "float32")
 
 
 def choose_precision(table: Settings, paired: Iterable[JobResult]) -> str:
     """Use bf16 where it is native, unless a stored run of the same seed did not."""
     is_shared = all(get_precision(table, run) == "bf16" for run in paired)
-    return "bf16" if allows_bf16(table) and has_native_bf16() and is_shared else "float32"
+    is_wanted = allows_bf16(table) or table["kind"] == "elastic"  # by its recipe's cpu_bf16
+    return "bf16" if is_wanted and has_native_bf16() and is_shared else "float32"
 
 
 def describe_precisions(table: Settings, runs: Runs) -> str:
