@@ -110,6 +110,8 @@ non_persistent_names = _attribute("_non_persistent_buffers_set", nn.Module())
 forward_pre_hooks_of = _attribute("_forward_pre_hooks", nn.Module())
 input_metadata_of = _attribute("_input_metadata")
 pruned_name_of = _attribute("_tensor_name")
+local_tensor_of = _attribute("_local_tensor")
+spec_of = _attribute("_spec")
 inner_schedulers_of = _optional("_schedulers", ())
 milestones_of = _optional("_milestones", ())
 compiled_module_of = _optional("_orig_mod", None)
@@ -137,6 +139,56 @@ def name_of_group(group: object) -> str:
 def set_group_ranks(group: object, ranks: dict[int, int]) -> None:
     """Set the mapping from the default group's ranks to those in ``group``."""
     _attribute("_world")(torch.distributed.distributed_c10d).pg_group_ranks[group] = ranks
+
+
+def find_mesh_reader() -> tuple[Any, str]:
+    """Return the module of ``fully_shard``, and the name of the function that interprets its mesh."""
+    module = pkgutil.resolve_name("torch.distributed.fsdp._fully_shard._fully_shard")
+    if not hasattr(module, "_get_mesh_info"):
+        raise UsageError(
+            f"--replica-size does not work with the fully_shard of torch {torch.__version__}. Install "
+            "torch 2.13 or 2.14."
+        )
+    return module, "_get_mesh_info"
+
+
+def create_mesh(device_type: str, group: Any, name: str) -> Any:
+    """Return a mesh whose ranks are those of ``group``, not the default group's."""
+    from torch.distributed.device_mesh import DeviceMesh
+
+    ranks = list(range(group.size()))
+    mesh = DeviceMesh(
+        device_type, ranks, mesh_dim_names=(name,), _init_backend=False, _rank=group.rank()
+    )
+    mesh._dim_group_names = [group.group_name]
+    getattr(mesh, "_pg_registry", {})[group.group_name] = group
+    return mesh
+
+
+def count_root_ranks(mesh: Any) -> int:
+    """Return the size of the mesh that this one is a slice of, or else its own."""
+    return _attribute("_get_root_mesh")(mesh)().size()
+
+
+def _list_fsdp_groups(module: Any) -> list[Any]:
+    return _attribute("_fsdp_param_groups")(_attribute("_get_fsdp_state")(module)())
+
+
+def list_custom_divided(module: Any) -> list[Tensor]:
+    """Return the parameters to which ``set_gradient_divide_factor`` of an FSDP module applies."""
+    groups = (g for g in _list_fsdp_groups(module) if g.gradient_divide_factor is not None)
+    return [each.sharded_param for group in groups for each in group.fsdp_params]
+
+
+def list_unsharded_parameters(module: Any) -> list[nn.Parameter]:
+    """Return the tensors into which an FSDP module has ever gathered its parameters."""
+    managed = (each for group in _list_fsdp_groups(module) for each in group.fsdp_params)
+    return [each._unsharded_param for each in managed if hasattr(each, "_unsharded_param")]
+
+
+def premul_factor_of(operator: Any) -> float:
+    """Return the argument of ``ReduceOp.PREMUL_SUM``."""
+    return operator.__getstate__()[1]
 
 
 ZERO_BROADCAST_METHOD = "_sync_params"

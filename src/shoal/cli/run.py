@@ -92,6 +92,14 @@ def run(
             ),
         ),
     ] = "1",
+    replica_size: Annotated[
+        int,
+        typer.Option(
+            "--replica-size",
+            metavar="K",
+            help="Shard an FSDP2 model over K workers. Any K workers with different shards are a replica.",
+        ),
+    ] = LaunchConfig.replica_size,
     groups: Annotated[
         int | None,
         typer.Option(
@@ -653,6 +661,7 @@ def run(
         start=start,
         minimum=minimum,
         maximum=maximum,
+        replica_size=replica_size,
         groups=groups,
         group_by=group_by,
         rebalance=rebalance,

@@ -35,6 +35,9 @@ class FakeRendezvous:
         self.stays = 0
         self.connects: Callable[[], Any] = lambda: None
 
+    def loses_shard(self, leavers: frozenset[str]) -> bool:
+        return False
+
     def _pending(self, names: Sequence[str]) -> PendingMembership:
         members = cast(Any, dict.fromkeys(names))
         return PendingMembership(

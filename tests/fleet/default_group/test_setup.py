@@ -19,6 +19,7 @@ class Run:
     """The part of a ``WorkerRegistry`` that the exchange reads. All workers are past their set-up."""
 
     minimum = 1
+    replica_size = 1
     remote_workers = 0
     stopping = finished = False
 
@@ -35,7 +36,7 @@ class Run:
 
     def get(self, name):
         return SimpleNamespace(
-            name=name, host="", group=None, alive=self.is_alive(name), at_barrier=True
+            name=name, host="", group=None, shard=0, alive=self.is_alive(name), at_barrier=True
         )
 
     def active(self):

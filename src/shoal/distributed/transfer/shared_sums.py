@@ -20,8 +20,8 @@ import mmap
 import os
 import secrets
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Protocol
 
@@ -68,21 +68,57 @@ class SharedMemorySums:
         self._pending.append(tensor.detach().view(-1))
         return partial(self._run, limit_seconds)
 
+    def all_gather(self, output: Tensor, tensor: Tensor, limit_seconds: float) -> None:
+        """Concatenate the members' contiguous tensors in ``output``, or raise RuntimeError."""
+        own = tensor.view(-1)
+        rows = output.view(self._workers, -1)
+        barrier = self._make_barrier("gather", own, limit_seconds)
+        size = CHUNK_BYTES // own.itemsize
+        with self._closing_on_error():
+            for start in range(0, len(own), size):
+                chunk = own[start : start + size]
+                parts = self._start_round(chunk)
+                parts[self._rank].copy_(chunk)
+                barrier()
+                rows[:, start : start + size].copy_(parts)
+
+    def reduce_scatter(self, output: Tensor, tensor: Tensor, limit_seconds: float) -> None:
+        """Sum this member's part of all contiguous tensors into ``output``, or raise RuntimeError."""
+        total = output.view(-1)
+        rows = tensor.view(self._workers, -1)
+        barrier = self._make_barrier("scatter", total, limit_seconds)
+        size = CHUNK_BYTES // total.itemsize // self._workers
+        with self._closing_on_error():
+            for start in range(0, len(total), size):
+                chunk = rows[:, start : start + size]
+                parts = self._start_round(chunk).view(self._workers, *chunk.shape)
+                parts[self._rank].copy_(chunk)
+                barrier()
+                _add_up(parts[:, self._rank].unbind(), total[start : start + size])
+
     def close(self) -> None:
         """Disconnect. Idempotent."""
         self._memory = None
         self._mesh.close()
 
     def _run(self, limit_seconds: float) -> None:
-        try:
+        with self._closing_on_error():
             while self._pending:
                 flat = self._pending[0]
-                label = f"{flat.dtype} {len(flat)}".encode().ljust(32)
-                barrier = partial(self._barrier, label, limit_seconds)
+                barrier = self._make_barrier("sum", flat, limit_seconds)
                 size = CHUNK_BYTES // flat.itemsize
                 for start in range(0, len(flat), size):
                     self._sum(flat[start : start + size], barrier)
                 self._pending.popleft()
+
+    def _make_barrier(self, kind: str, flat: Tensor, limit_seconds: float) -> Callable[[], None]:
+        label = f"{kind} {flat.dtype} {len(flat)}".encode().ljust(48)
+        return partial(self._barrier, label, limit_seconds)
+
+    @contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        try:
+            yield
         except BaseException as error:
             self.close()
             if isinstance(error, OSError):
@@ -111,7 +147,7 @@ class SharedMemorySums:
         return torch.frombuffer(
             self._memory,
             dtype=chunk.dtype,
-            count=self._workers * len(chunk),
+            count=self._workers * chunk.numel(),
             offset=self._rounds % 2 * self._workers * CHUNK_BYTES,
         ).view(self._workers, -1)
 

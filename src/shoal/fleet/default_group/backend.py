@@ -78,7 +78,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     def barrier(self, opts: Any = None) -> Any:
         self._gather_bytes("barrier()", b"")
-        return _completed([])
+        return complete([])
 
     def monitored_barrier(self, *args: Any, **kwargs: Any) -> None:
         self.barrier()
@@ -86,7 +86,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     def allreduce(self, tensors: Any, opts: Any = None) -> Any:
         for tensor in [tensors] if isinstance(tensors, Tensor) else tensors:
             _write(tensor, self._reduce("all_reduce", tensor, opts))
-        return _completed(tensors)
+        return complete(tensors)
 
     allreduce_coalesced = allreduce
 
@@ -95,19 +95,19 @@ class ElasticDefaultGroup(dist.ProcessGroup):
             total = self._reduce("reduce", tensor, opts)
             if self._rank == opts.rootRank:
                 _write(tensor, total)
-        return _completed(tensors)
+        return complete(tensors)
 
     def broadcast(self, tensors: Any, opts: Any) -> Any:
         for tensor in tensors:
             call = f"broadcast({_describe(tensor)}, src={opts.rootRank})"
             if data := self._broadcast(call, opts.rootRank, lambda t=tensor: _to_bytes(t)):
                 _write(tensor, _from_bytes(data, tensor))
-        return _completed(tensors)
+        return complete(tensors)
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         for slots, tensor in zip(outputs, inputs, strict=True):
             self._fill(slots, self._gather("all_gather", tensor))
-        return _completed(outputs)
+        return complete(outputs)
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
         parts = self._gather("all_gather_into_tensor", tensor)
@@ -115,18 +115,18 @@ class ElasticDefaultGroup(dist.ProcessGroup):
             slots = torch.empty_like(output, memory_format=torch.contiguous_format).view(-1)
             self._fill(slots.split(max(1, tensor.numel())), parts)
             _write(output, slots)
-        return _completed([output])
+        return complete([output])
 
     def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         for output, tensor in zip(outputs, inputs, strict=True):
             self.all_gather_single(output, tensor)
-        return _completed(outputs)
+        return complete(outputs)
 
     def gather(self, outputs: Any, inputs: Any, opts: Any) -> Any:
         parts = self._gather("gather", inputs[0])
         if outputs and outputs[0]:
             self._fill(outputs[0], parts)
-        return _completed(outputs)
+        return complete(outputs)
 
     def scatter(self, outputs: Any, inputs: Any, opts: Any) -> Any:
         call = f"scatter({_describe(outputs[0])}, src={opts.rootRank})"
@@ -134,33 +134,33 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         if data := self._broadcast(call, opts.rootRank, lambda: b"".join(map(_to_bytes, pieces))):
             rows = _from_bytes(data, outputs[0]).view(-1, outputs[0].numel())
             _write(outputs[0], rows[self._rank])
-        return _completed(outputs)
+        return complete(outputs)
 
     def reduce_scatter(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         for output, pieces in zip(outputs, inputs, strict=True):
             self.reduce_scatter_single(output, torch.cat([p.flatten() for p in pieces]), opts)
-        return _completed(outputs)
+        return complete(outputs)
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
         total = self._reduce("reduce_scatter", tensor, opts)
         _write(output, total.view(-1, output.numel())[self._rank])
-        return _completed([output])
+        return complete([output])
 
     def reduce_scatter_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         for output, tensor in zip(outputs, inputs, strict=True):
             self.reduce_scatter_single(output, tensor, opts)
-        return _completed(outputs)
+        return complete(outputs)
 
     def alltoall(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
         self._fill(outputs, self._all_to_all(inputs))
-        return _completed(outputs)
+        return complete(outputs)
 
     def all_to_all_single(
         self, output: Tensor, tensor: Tensor, _sizes: Any, input_sizes: Any, opts: Any = None
     ) -> Any:
         equal = len(tensor) // self.peers().position()[1]
         _write(output, torch.cat(self._all_to_all(tensor.split(list(input_sizes) or equal))))
-        return _completed([output])
+        return complete([output])
 
     # The names of these methods before torch 2.13, which its C++ code still calls.
     _allgather_base = all_gather_single
@@ -213,8 +213,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         return b""
 
     def _reduce(self, name: str, tensor: Tensor, opts: Any) -> Tensor:
-        op = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
-        op_name = getattr(op, "op", op).name
+        op_name = name_operator(opts)
         if op_name not in _OPERATORS:
             raise UsageError(f"Cannot reduce with {op_name}. Use one of {', '.join(_OPERATORS)}.")
         call, peers = f"{name}({_describe(tensor)}, {op_name})", self.peers()
@@ -250,7 +249,14 @@ class ElasticDefaultGroup(dist.ProcessGroup):
             _write(slot, part)
 
 
-def _completed(result: Any) -> Any:
+def name_operator(opts: Any) -> str:
+    """Return the name of a reduction's operator, such as ``"SUM"``."""
+    op = getattr(opts, "reduceOp", opts) or dist.ReduceOp.SUM
+    return getattr(op, "op", op).name
+
+
+def complete(result: Any) -> Any:
+    """Return the ``Work`` of a collective that has ended."""
     future: torch.futures.Future[Any] = torch.futures.Future()
     future.set_result(result)
     return create_work_from_future(future)

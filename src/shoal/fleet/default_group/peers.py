@@ -240,19 +240,31 @@ class FleetPeers:
             if self.session.is_alone_in_failed_step:
                 self._warn_if_partial(call, 1)
             return [payload] * expected
-        message = GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
-        labelled = run_rounds(self._strategy, call, lambda _: message)
-        try:
-            parts = _remove_labels(labelled or [message.payload], self._strategy.membership.names)
-        except UsageError as error:
-            self.session.fail(call, error)
-            raise
+        parts = self._run_round(call, payload, lambda: None) or [payload]
         if len(parts) < expected:
             warn_about_missing(call, len(parts), expected)
         else:
             self._warn_if_partial(call, len(parts))
         # Keep sum / get_world_size() a mean.
         return parts + parts[:1] * (self.position()[1] - len(parts))
+
+    def run_exchange(self, call: str, collective: Callable[[], None]) -> bool:
+        """Between steps, repeat ``collective`` until its exchange succeeds. Return False without peers."""
+        return not self.session.is_detached and bool(self._run_round(call, b"", collective))
+
+    def _run_round(self, call: str, payload: bytes, before: Callable[[], None]) -> list[bytes]:
+        """Return the payloads, or none if the other workers are past this call."""
+
+        def contribute(_: int) -> GatherMessage:
+            before()
+            return GatherMessage(MessageKind.VALUE, payload=_label(call, payload))
+
+        labelled = run_rounds(self._strategy, call, contribute)
+        try:
+            return _remove_labels(labelled or [], self._strategy.membership.names)
+        except UsageError as error:
+            self.session.fail(call, error)
+            raise
 
     def _warn_if_partial(self, call: str, present: int) -> None:
         combines_values = call.startswith(("all_", "reduce", "gather", "an average"))

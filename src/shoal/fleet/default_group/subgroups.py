@@ -89,6 +89,13 @@ def create_subgroup(
         subset: Peers = _SubsetPeers(ranks, own_rank)
         group = ElasticDefaultGroup(lambda: subset, lambda _what: None)
         mapping = {rank: index for index, rank in enumerate(sorted(ranks))}
+    return register_group(group, mapping, new_group)
+
+
+def register_group(
+    group: ElasticDefaultGroup, mapping: dict[int, int], new_group: Callable[..., Any]
+) -> Any:
+    """Make a group known to torch, with the ``mapping`` from the default group's ranks to its own."""
     if _BACKEND not in dist.Backend.backend_list:
         dist.Backend.register_backend(_BACKEND, lambda *_: _pending.pop(), devices=["cpu", "cuda"])
     _pending.append(group)

@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 
@@ -116,6 +117,7 @@ class Part:
 
     def load_if_different(self, state: Any) -> None:
         """Load a state unless it is the present one. Loading twice changes some objects, as in Megatron."""
+        state = dtensors.unpack(state)
         if not states_equal(self.save(), state):
             self.load(state)
 

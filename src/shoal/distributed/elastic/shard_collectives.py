@@ -1,0 +1,128 @@
+"""The collectives that a sharded run adds to an exchange. :mod:`.replicas` has the terms.
+
+A worker can take part in an exchange without using the model, as when it announces a leave or a stop. Its
+replica would wait for its forward pass. A replica's first collective in every exchange is therefore the
+*opening*, in which any of its workers can cancel the others.
+
+Every exchange ends with the *vote*. All three groups of a membership fail together, so a worker that has seen
+any failure never votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from shoal.distributed.base import Work
+from shoal.distributed.elastic.process_group import ElasticProcessGroup, Wait
+from shoal.distributed.elastic.rendezvous import Rendezvous
+from shoal.errors import ExchangeFailed, ShoalError
+
+Operation = Callable[[ElasticProcessGroup, float], Wait]
+"""Starts a collective, given the group of all members and the time limit."""
+
+
+class Exchange(Protocol):
+    """The world's open exchange."""
+
+    def start_collective(self, operation: Operation, tensor: Tensor) -> Work: ...
+
+    def all_reduce(self, tensor: Tensor) -> Work: ...
+
+    def fail_exchange(self, reason: str) -> None: ...
+
+
+class ShardCollectives:
+    """One worker's end.
+
+    A replica's ``Work`` means less than other work: after its ``wait``, the caller's current stream may use
+    the result. The host need not have waited, and only a successful :meth:`vote` shows that it was right.
+
+    Attributes:
+        shard: The shard that this worker holds.
+        is_cancelled: Whether a worker of the replica does not use the model in this exchange.
+    """
+
+    def __init__(self, exchange: Exchange, rendezvous: Rendezvous) -> None:
+        self._exchange = exchange
+        self._rendezvous = rendezvous
+        self.shard = rendezvous.shard
+        self.replica_size = rendezvous.replica_size
+        self.is_opened = False
+        self.is_cancelled = False
+
+    def end_exchange(self) -> None:
+        self.is_opened = False
+        self.is_cancelled = False
+
+    def open(self, *, is_step: bool, cancel: bool = False) -> None:
+        """Take part in the opening, once per exchange, or raise ``ExchangeFailed``."""
+        if self.is_opened:
+            return
+        self.is_opened = True
+        # The size tells the world's guard that one worker evaluates while another trains.
+        flag = torch.full((1 if is_step else 2,), int(cancel), device="cpu")
+        self.sum_in_replica(flag).wait()
+        self.is_cancelled = bool(flag[0])
+
+    def all_gather(self, output: Tensor, tensor: Tensor) -> Work:
+        """Start to concatenate the replica's tensors in ``output``, of which ``tensor`` may be a part."""
+        return self._exchange.start_collective(
+            lambda group, seconds: _replica_of(group).all_gather(output, tensor, seconds), tensor
+        )
+
+    def reduce_scatter(self, output: Tensor, tensor: Tensor) -> Work:
+        """Start to sum this worker's part of the replica's tensors into ``output``."""
+        return self._exchange.start_collective(
+            lambda group, seconds: _replica_of(group).reduce_scatter(output, tensor, seconds),
+            tensor,
+        )
+
+    def sum_in_replica(self, tensor: Tensor) -> Work:
+        """Start an in-place sum over the replica."""
+        return self._exchange.start_collective(
+            lambda group, seconds: _replica_of(group).all_reduce(tensor, seconds), tensor
+        )
+
+    def sum_among_holders(self, tensor: Tensor) -> Work:
+        """Start an in-place sum over the holders of this worker's shard."""
+
+        def start(group: ElasticProcessGroup, seconds: float) -> Wait:
+            if group.holders is None:
+                return lambda: None
+            return group.holders.all_reduce(tensor, seconds)
+
+        return self._exchange.start_collective(start, tensor)
+
+    def fail(self, reason: str) -> None:
+        """Fail the exchange for all members."""
+        self._exchange.fail_exchange(reason)
+
+    def vote(self) -> None:
+        """Return if every survivor commits this exchange, and raise ``ExchangeFailed`` if none does.
+
+        Call it only when the commit needs no other worker any more.
+        """
+        rendezvous = self._rendezvous
+        assert rendezvous.holder is not None and rendezvous.membership is not None
+        history = int(rendezvous.holder.position().lineage[:8], 16)
+        total = torch.tensor([history], device="cpu")
+        self._exchange.start_collective(ElasticProcessGroup.confirm_subgroups, total).wait()
+        try:
+            self._exchange.all_reduce(total).wait()
+        except ExchangeFailed:
+            if not rendezvous.resolve_doubt():
+                raise
+            return
+        if int(total) != history * rendezvous.membership.workers:
+            raise ShoalError(
+                "The shards of the model have different histories. Resume the run from its checkpoint."
+            )
+
+
+def _replica_of(group: ElasticProcessGroup) -> ElasticProcessGroup:
+    assert group.replica is not None, "a sharded replica has at least two workers"
+    return group.replica

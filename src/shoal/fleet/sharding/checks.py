@@ -1,0 +1,50 @@
+"""Check that a model's sharding matches the run's ``--replica-size``."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from shoal._support.dtensors import is_sharded, replica_meshes
+from shoal.errors import UsageError
+from shoal.fleet.step.sharded import list_fsdp_modules
+
+
+def check_sharding(model: nn.Module, replica_size: int) -> None:
+    """Raise ``UsageError`` unless the model is sharded over ``replica_size`` workers, or with 1 not at all."""
+    kinds = {kind.__name__ for module in model.modules() for kind in type(module).__mro__}
+    if "FullyShardedDataParallel" in kinds:
+        raise UsageError(
+            "The model is sharded with FullyShardedDataParallel (FSDP1), which shoal cannot train "
+            "elastically. Use torch.distributed.fsdp.fully_shard and `shoal run --replica-size K`, or run "
+            "the script unedited."
+        )
+    if "FSDPModule" not in kinds:
+        if any(map(is_sharded, model.parameters())):
+            raise UsageError(
+                "The model is sharded with DTensors of its own, as under tensor parallelism, which shoal "
+                "cannot train elastically. Use only fully_shard, or run the script unedited."
+            )
+        if replica_size > 1:
+            raise UsageError(
+                f"The run has --replica-size {replica_size}, but the model is not sharded. Call "
+                "torch.distributed.fsdp.fully_shard on it before shoal.init, or use --replica-size 1."
+            )
+        return
+    if replica_size == 1:
+        raise UsageError(
+            "The model is sharded with FSDP. Start the script with `shoal run --replica-size K`, where K "
+            "is the number of workers that share one copy of the model, at least 2."
+        )
+    if not replica_meshes:
+        raise UsageError(
+            "The model was sharded over torch's own process group. Call shoal.init_process_group() "
+            "before fully_shard."
+        )
+    for module in list_fsdp_modules(model):
+        module.reshard()
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and not is_sharded(parameter):
+            raise UsageError(
+                f"fully_shard does not cover the trained parameter {name}. Call it on the whole model "
+                "too, and list only frozen parameters in ignored_params."
+            )

@@ -1,0 +1,80 @@
+"""An ordinary FSDP2 script. MODE lists its variants, and `probe` only observes it and injects faults."""
+
+import os
+
+import lm
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint import state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler
+
+import probe
+import shoal
+
+EPOCHS = int(os.environ.get("EPOCHS", "2"))
+MODE = os.environ.get("MODE", "").split(",")
+
+shoal.init_process_group()
+dist.init_process_group("gloo")
+if "hsdp" in MODE:
+    shape = (dist.get_world_size() // 2, 2)
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
+else:
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+if "unsharded" in MODE:
+    model = lm.initial()
+else:
+    with torch.device("meta"):
+        model = lm.Model()
+    for module in (*model.blocks, model):
+        fully_shard(module, mesh=mesh)
+    model.to_empty(device="cpu")
+    dcp.load(model.state_dict(), checkpoint_id="initial")
+optimizer, scheduler = lm.optimize(model)
+data = lm.data()
+sampler = DistributedSampler(data)
+loader = DataLoader(data, 4, sampler=sampler)
+
+
+def score(model, batch):
+    tokens = batch[0]
+    return {"loss": (lm.loss_of(model, tokens) * len(tokens), len(tokens))}
+
+
+fleet = shoal.init(model, optimizer, batch_policy=os.environ.get("POLICY", "proportional"))
+probe.attach(fleet, model, optimizer)
+for epoch in fleet.epochs(EPOCHS):
+    sampler.set_epoch(epoch)
+    for tokens, index in fleet.batches(loader):
+        probe.batch(index)
+        loss = lm.loss_of(model, tokens)
+        if "explicit" in MODE:
+            fleet.backward(loss)
+            fleet.clip_grad_norm_(lm.MAX_NORM)
+            if fleet.step():
+                scheduler.step()
+        else:
+            loss.backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), lm.MAX_NORM)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        probe.after_step()
+    if "evaluate" in MODE:
+        probe.score(fleet.evaluate(data, score, local_batch=20)["loss"])
+    if "validate" in MODE:
+        with torch.no_grad():
+            probe.score(float(lm.loss_of(model, data[:][0])))
+
+probe.finish()
+if "save" in MODE:
+    weights, moments = state_dict.get_state_dict(model, optimizer)
+    dcp.save({"model": weights, "optimizer": moments}, checkpoint_id="saved")
+    options = state_dict.StateDictOptions(full_state_dict=True, cpu_offload=True)
+    whole = state_dict.get_model_state_dict(model, options=options)
+    if dist.get_rank() == 0:
+        torch.save(whole, "whole.pt")
+dist.destroy_process_group()
