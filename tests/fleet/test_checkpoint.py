@@ -47,7 +47,7 @@ def tree(step: float = 0.0) -> dict[str, Any]:
 
 
 def test_a_survivor_checkpoints_if_the_first_writer_stalls(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(module, "_CLAIM_SECONDS", 0.01)
+    monkeypatch.setattr(module, "CLAIM_SECONDS", 0.01)
     first, second = (Checkpointer(tmp_path, every_seconds=60) for _ in range(2))
 
     def stall_and_fail():
@@ -239,7 +239,7 @@ def test_a_kill_while_writing_keeps_the_previous_checkpoint(
     target = {
         "split": "flatten_state",
         "save": "file_sha256",
-        "manifest": "_sync",
+        "manifest": "sync_path",
         "rename": "os.replace",
     }[stage]
     where = module.os if "." in target else module

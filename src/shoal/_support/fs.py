@@ -58,6 +58,17 @@ def write_json(
     return atomic_write(path, text + "\n", fsync=fsync, mode=mode)
 
 
+def sync_path(path: Path) -> None:
+    """Wait until a file's content, or a directory's list of names, is on the disk."""
+    if os.name == "nt" and path.is_dir():
+        return  # Windows cannot open a directory.
+    descriptor = os.open(path, os.O_RDONLY if path.is_dir() else os.O_RDWR)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def read_tail(path: Path, max_bytes: int = 1 << 16) -> str:
     """Return the end of a text file without its colors, or ``""`` if it cannot be read."""
     try:

@@ -214,6 +214,11 @@ def set_option(options: Any, name: str, value: object) -> None:
     setattr(options, name, value)
 
 
+def describe_dcp_chunk(file: str, start: int, length_bytes: int) -> Any:
+    """Return the entry of a DCP checkpoint's ``storage_data`` that locates one chunk."""
+    return _find("torch.distributed.checkpoint.filesystem._StorageInfo")(file, start, length_bytes)
+
+
 def find_nccl_backend() -> Any:
     """Return the class that ``init_process_group("nccl")`` would create.
 

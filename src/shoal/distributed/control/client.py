@@ -112,6 +112,7 @@ class JsonClient:
     """
 
     _listener = ""
+    _compresses = True
 
     def __init__(self, address: str, token: str, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         self.address = address
@@ -182,7 +183,7 @@ class JsonClient:
             self.close()
         if self._connection is None:
             self._connection = Connection(
-                self.address, self._token, seconds, self._check, self._listener, compresses=True
+                self.address, self._token, seconds, self._check, self._listener, self._compresses
             )
             self.own_address = self._connection.socket.getsockname()[0]
         self._connection.idle_seconds = seconds

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, TypeVar
 
 from shoal._support.patches import Patch
 from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE, ControlClient
@@ -36,6 +36,7 @@ SIGNALS = Patch(
     purpose="A preempted worker leaves after its step, and one that loses the supervisor writes a checkpoint.",
 )
 
+_T = TypeVar("_T")
 _is_supervisor_lost = False
 
 
@@ -73,16 +74,21 @@ def check_lease() -> None:
 def call_supervisor(
     client: ControlClient, route: str, body: Mapping[str, object], wait_seconds: float
 ) -> dict[str, Any]:
-    """Make a call that may be repeated, and repeat it through an outage or a takeover.
+    """Make a call that may be repeated, as :func:`repeat_through_outage` does."""
+    return repeat_through_outage(
+        lambda: client.call(route, body, wait_seconds=wait_seconds, while_waiting=check_supervisor)
+    )
+
+
+def repeat_through_outage(request: Callable[[], _T]) -> _T:
+    """Repeat a request to the supervisor through an outage or a takeover.
 
     An agent's worker tries until the agent gives up, and a supervisor's own for the run's patience.
     """
     deadline = math.inf
     while True:
         try:
-            return client.call(
-                route, body, wait_seconds=wait_seconds, while_waiting=check_supervisor
-            )
+            return request()
         except OSError:
             if SUPERVISOR_FILE_VARIABLE not in os.environ:
                 patience_seconds = float(os.environ.get(PATIENCE_VARIABLE, 0))

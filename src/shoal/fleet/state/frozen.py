@@ -18,9 +18,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal._support.dtensors import is_sharded, local_part
 from shoal._support.trees import list_tensors, read_bytes, tensor_sha256
-from shoal.distributed.transfer.serialization import allocate_tensors, copy_to_host
-from shoal.fleet.state.staging import StagingBuffers, StagingFile, open_staging_file
+from shoal.distributed.transfer.serialization import copy_to_host
+from shoal.fleet.state.staging import StagingBuffers, StagingFile
 
 MIN_BYTES = 2**16
 """Smaller parameters are not worth a file each."""
@@ -32,9 +33,15 @@ def list_frozen(model: nn.Module, registered_as: str = "") -> list[str]:
     return [
         f"{registered_as}..{name}" if registered_as else name
         for name, value in model.state_dict(keep_vars=True).items()
-        if type(value) is nn.Parameter and not value.requires_grad
-        if value.layout == torch.strided and value.nbytes >= MIN_BYTES
+        if _is_plain_parameter(value) and not value.requires_grad
+        if value.layout == torch.strided and local_part(value).nbytes >= MIN_BYTES
     ]
+
+
+def _is_plain_parameter(value: object) -> bool:
+    if is_sharded(value):
+        return isinstance(value, nn.Parameter) and type(local_part(value)) is Tensor
+    return type(value) is nn.Parameter
 
 
 def read_frozen(tree: Mapping[str, Any]) -> dict[str, Any]:
@@ -61,15 +68,15 @@ def copy_snapshot(
     *,
     share_frozen: bool,
     staging: StagingBuffers | StagingFile | None = None,
-    directory: Path | None = None,
+    open_file: Callable[[list[Tensor]], StagingFile | None] = lambda tensors: None,
 ) -> dict[str, Any]:
     """Copy a state to host memory, except for its frozen parameters with ``share_frozen``.
 
-    Without ``staging``, the copy goes to a file in ``directory`` if memory is short.
+    Without ``staging``, the copy goes to the file that ``open_file`` returns for its tensors, if any.
     """
     shared = read_frozen(tree) if share_frozen else {}
     rest = replace_frozen(tree, dict.fromkeys(shared))
-    staging = staging or open_staging_file(list_tensors(rest), directory) or StagingBuffers()
+    staging = staging or open_file(list_tensors(rest)) or StagingBuffers()
     return replace_frozen(copy_to_host(rest, copy=staging.copy), shared)
 
 
@@ -98,15 +105,6 @@ class FrozenTensor:
                 raise ValueError("a frozen parameter changed while it was written")
         dtype = str(self.tensor.dtype).removeprefix("torch.")
         return {"tensor": path.name, "dtype": dtype, "shape": list(self.tensor.shape)}
-
-
-def load_frozen(directory: Path, description: Mapping[str, Any]) -> Tensor:
-    """Read the tensor that :meth:`FrozenTensor.store` described."""
-    ((name, tensor),) = allocate_tensors(description).items()
-    with (directory / Path(name).name).open("rb") as file:
-        if file.readinto(read_bytes(tensor)) != tensor.nbytes:
-            raise ValueError(f"{name} is truncated")
-    return tensor
 
 
 def file_sha256(path: Path, pause: Callable[[], None] = lambda: None) -> str:

@@ -24,6 +24,9 @@ import safetensors.torch
 import torch
 from torch import Tensor
 
+from shoal._support.dtensors import is_sharded, local_part
+from shoal._support.torch_internals import storage_handle_of
+
 _TAG = "shoal.packed"
 _MAX_PICKLED_BYTES = 2**16
 _TENSOR_DTYPES = [np.dtype(code) for code in ("?", "u1", "i1", "i2", "i4", "i8", "f2", "f4", "f8")]
@@ -66,7 +69,7 @@ def pack(
 
         class Pickler(pickle.Pickler):
             def persistent_id(self, obj: Any) -> int | None:
-                if type(obj) is not Tensor or not _is_dense(obj):
+                if type(local_part(obj)) is not Tensor or not _is_dense(obj):
                     return None
                 tensors.append(visit(obj))
                 return len(tensors) - 1
@@ -212,7 +215,7 @@ def _to_tensor(data: bytes) -> Tensor:
 
 
 def _is_dense(value: object) -> bool:
-    is_tensor = type(value) in (Tensor, torch.nn.Parameter)
+    is_tensor = type(local_part(value)) in (Tensor, torch.nn.Parameter)
     return is_tensor and getattr(value, "layout", None) == torch.strided
 
 
@@ -223,4 +226,7 @@ def _is_large_array(array: np.ndarray[Any, Any]) -> bool:
 
 
 def _locate(tensor: Tensor) -> tuple[object, ...]:
+    if is_sharded(tensor):  # All shards must answer alike, but the empty ones have no address.
+        local = local_part(tensor)
+        return storage_handle_of(local.untyped_storage()), tensor.shape, *_locate(local)
     return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()

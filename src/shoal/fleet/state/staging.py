@@ -158,12 +158,18 @@ class StagingFile:
         return flat.view(tensor.shape)
 
 
-def open_staging_file(tensors: Iterable[Tensor], directory: Path | None) -> StagingFile | None:
-    """Return a file in ``directory`` for a copy of ``tensors``, if memory is short and it can be made."""
+def open_staging_file(
+    tensors: Iterable[Tensor], directory: Path | None, *, is_required: bool = False
+) -> StagingFile | None:
+    """Return a file in ``directory`` for a copy of ``tensors``, if memory is short and it can be made.
+
+    Args:
+        is_required: whether a large state gets one however much memory is available.
+    """
     length_bytes = sum(map(_round_to_pages, _list_sizes(tensors).values()))
     if directory is None or length_bytes < LARGE_STATE_BYTES:
         return None
-    if length_bytes <= MEMORY_SHARE * available_memory_bytes():
+    if not is_required and length_bytes <= MEMORY_SHARE * available_memory_bytes():
         return None
     try:
         return StagingFile(directory, length_bytes)

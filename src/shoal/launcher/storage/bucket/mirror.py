@@ -240,6 +240,10 @@ def find_durable_checkpoint(
     return None
 
 
+class _Pruned(Exception):
+    """A local checkpoint was removed before its upload."""
+
+
 class _UploadTask:
     """One kind of upload, which a thread repeats every ``seconds``. ``error`` is that of its last pass."""
 
@@ -523,21 +527,17 @@ class RunUploader:
         kept = (_list_referenced(parent, stored.values()).keys() | self._sent_frozen) - self.damaged
         sizes = {other: item.size_bytes for other, item in objects.items() if other in kept}
         files = json.loads(manifest)["files"]
-        # The local checkpoint may be pruned meanwhile, but an open file stays readable. So the
-        # largest file comes last, and frozen weights count for the next checkpoint too.
-        for name in sorted(files, key=lambda n: (not n.startswith("frozen-"), files[n]["bytes"])):
-            file_key = _file_key(parent, files[name]["sha256"])
-            if sizes.get(file_key) == files[name]["bytes"]:
-                continue
-            try:
-                file = (local / name).open("rb")
-            except FileNotFoundError:
-                return
-            with file:
-                self.bucket.upload(file_key, file)
-            self.damaged.discard(file_key)
-            if name.startswith("frozen-"):
-                self._sent_frozen.add(file_key)
+        keys_by_name = {name: _file_key(parent, entry["sha256"]) for name, entry in files.items()}
+        new = {n: k for n, k in keys_by_name.items() if sizes.get(k) != files[n]["bytes"]}
+        # The local checkpoint may be pruned meanwhile, but an open file stays readable. Frozen weights
+        # are too many to keep open, and count for the next checkpoint too.
+        try:
+            for name in [name for name in new if name.startswith("frozen-")]:
+                self._upload_together({local / name: new[name]})
+                self._sent_frozen.add(new.pop(name))
+            self._upload_together({local / name: file_key for name, file_key in new.items()})
+        except _Pruned:
+            return
         if stored.get(key) != manifest:
             self.upload_records()
             with contextlib.suppress(FileNotFoundError):
@@ -549,6 +549,17 @@ class RunUploader:
             self._prune(parent, stored | {key: manifest})
         self._sent_manifests[key] = manifest
         self._checkpoint = {"step": parse_step(key), "time": time.time()}
+
+    def _upload_together(self, keys: Mapping[Path, str]) -> None:
+        """Open all of these files of a checkpoint, and then upload them."""
+        with contextlib.ExitStack() as stack:
+            try:
+                opened = {key: stack.enter_context(path.open("rb")) for path, key in keys.items()}
+            except FileNotFoundError:
+                raise _Pruned from None
+            for key, file in opened.items():
+                self.bucket.upload(key, file)
+                self.damaged.discard(key)
 
     def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes]) -> None:
         """Delete old checkpoints, manifest first, and the files of uploads that died long ago."""

@@ -1,0 +1,389 @@
+"""Write one shard's files of a DCP checkpoint, and read any rows of a checkpoint's tensors.
+
+A DCP checkpoint is a set of *chunks*, each the ``torch.save`` of a block of one tensor, and a ``.metadata``
+file that says where they are. ``dcp.save`` gathers that in a collective, which a failure would break. Here
+each shard describes its own chunks in a JSON *index*, and ``.metadata`` is derived from the indexes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import pickle
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal._support.dtensors import is_packed, is_sharded, pack, span_of
+from shoal._support.torch_internals import describe_dcp_chunk
+from shoal._support.trees import map_children, read_bytes, tensor_sha256
+from shoal.distributed.control.checkpoint_store import (
+    BLOCK_BYTES,
+    MANIFEST,
+    SHARDED_FORMAT,
+    WHOLE,
+    CheckpointStore,
+)
+from shoal.distributed.transfer.serialization import build_state, split_state
+from shoal.fleet.state.frozen import PREFIX, FrozenTensor, replace_frozen
+from shoal.fleet.state.staging import release_staged_pages
+
+_METADATA = ".metadata"
+_PART_MANIFEST = "files.json"
+
+
+def name_part(shard: int) -> str:
+    return f"shard-{shard}"
+
+
+def _name_index(shard: int) -> str:
+    return f"state-{shard}.json" if shard else "state.json"
+
+
+# Writing
+
+
+class _StoreFile:
+    """A new file of a draft, which ``torch.save`` can write to."""
+
+    def __init__(self, store: CheckpointStore, path: str, pause: Callable[[], None]) -> None:
+        self._store = store
+        self._path = path
+        self._pause = pause
+        self._digest = hashlib.sha256()
+        self._block = bytearray()
+        self._error: Exception | None = None
+        self.length_bytes = 0
+
+    def append(self, tensor: Tensor) -> dict[str, int]:
+        """Write a chunk, and return its place."""
+        tensor = tensor.detach().cpu().resolve_conj().contiguous()
+        if tensor.untyped_storage().nbytes() != tensor.nbytes:  # torch.save would write all of it.
+            tensor = tensor.clone()
+        start = self.length_bytes
+        stream: Any = self
+        torch.save(tensor, stream)
+        release_staged_pages()
+        if self._error is not None:
+            raise self._error
+        return {"start": start, "bytes": self.length_bytes - start}
+
+    def write(self, data: bytes | memoryview) -> int:
+        rest = memoryview(data)
+        while rest and self._error is None:
+            piece = rest[: BLOCK_BYTES - len(self._block)]
+            rest = rest[len(piece) :]
+            self._block += piece
+            self.length_bytes += len(piece)
+            if len(self._block) == BLOCK_BYTES:
+                try:
+                    self._send_block()
+                except Exception as error:  # torch.save would replace it with one of its own.
+                    self._error = error
+        return len(data)
+
+    def flush(self) -> None:
+        """Keep the block: ``torch.save`` calls this after each tensor, however small."""
+
+    def close(self) -> dict[str, Any]:
+        """Write the rest, and return the file's entry in the manifest."""
+        if self._error is not None:
+            raise self._error
+        self._send_block()
+        return {"bytes": self.length_bytes, "sha256": self._digest.hexdigest()}
+
+    def _send_block(self) -> None:
+        block = memoryview(self._block)
+        self._block = bytearray()
+        self._store.write(self._path, self.length_bytes - len(block), block)
+        self._digest.update(block)
+        self._pause()
+
+
+def _write_file(store: CheckpointStore, path: str, content: bytes) -> dict[str, Any]:
+    file = _StoreFile(store, path, lambda: None)
+    file.write(content)
+    return file.close()
+
+
+class PartWriter:
+    """Writes one shard's part into a ``draft``. ``pause`` is called between blocks."""
+
+    def __init__(
+        self, store: CheckpointStore, draft: str, shard: int, pause: Callable[[], None]
+    ) -> None:
+        self._store = store
+        self._draft = draft
+        self._shard = shard
+        self._pause = pause
+        self._data_name = f"__{shard}_0.distcp"
+        self._data = _StoreFile(store, f"{draft}/{self._data_name}", pause)
+        self._files: dict[str, dict[str, Any]] = {}
+        self._written: dict[Hashable, dict[str, Any]] = {}
+
+    def write(self, tree: Mapping[str, Any]) -> None:
+        """Write a state. Its DTensors may be packed, and any tensor may be a ``FrozenTensor``."""
+        chunks: list[dict[str, Any]] = []
+
+        def store_leaves(node: Any) -> Any:
+            node = pack(node) if is_sharded(node) else node
+            value = node["local"] if is_packed(node) else node
+            if isinstance(value, FrozenTensor):
+                tensor, chunk = value.tensor, self._write_frozen(value)
+            elif isinstance(value, Tensor):
+                tensor, chunk = value, self._write_tensor(value)
+            else:
+                return map_children(store_leaves, node)
+            if is_packed(node):
+                chunks.append({**chunk, "dim": node["dim"]})
+                return torch.empty(node["shard_of"], dtype=tensor.dtype, device="meta")
+            sha256 = value.sha256 if isinstance(value, FrozenTensor) else tensor_sha256(tensor)
+            chunks.append({**chunk, "sha256": sha256})
+            return torch.empty(tensor.shape, dtype=tensor.dtype, device="meta")
+
+        skeleton, names = split_state(store_leaves(tree))
+        self._files[self._data_name] = self._data.close()
+        index = {"tree": skeleton, "chunks": dict(zip(names, chunks, strict=True))}
+        index_name = _name_index(self._shard)
+        self._files[index_name] = self._write_json(index_name, index)
+        self._write_json(_PART_MANIFEST, self._files)
+
+    def _write_json(self, name: str, document: object) -> dict[str, Any]:
+        return _write_file(self._store, f"{self._draft}/{name}", json.dumps(document).encode())
+
+    def _write_tensor(self, tensor: Tensor) -> dict[str, Any]:
+        """Tied weights share a chunk."""
+        key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+        if key not in self._written:
+            self._written[key] = {"file": self._data_name, **self._data.append(tensor)}
+        return self._written[key]
+
+    def _write_frozen(self, frozen: FrozenTensor) -> dict[str, Any]:
+        tensor = frozen.tensor
+        # Unlike raw bytes, a chunk includes its dtype and shape.
+        content = f"{frozen.sha256} {tensor.dtype} {list(tensor.shape)}"
+        name = f"{PREFIX}{hashlib.sha256(content.encode()).hexdigest()}.distcp"
+        entry = self._files.get(name) or self._store.reuse(self._draft, name)
+        if entry is None:
+            file = _StoreFile(self._store, f"{self._draft}/{name}", self._pause)
+            file.append(tensor)
+            entry = file.close()
+            if tensor_sha256(tensor) != frozen.sha256:
+                raise ValueError("a frozen parameter changed while it was written")
+        self._files[name] = entry
+        self._pause()
+        return {"file": name, "start": 0, "bytes": entry["bytes"]}
+
+
+def describe_whole(
+    store: CheckpointStore, pending: str, shards: int, history: Mapping[str, Any]
+) -> None:
+    """Write the ``.metadata`` and the manifest of a pending checkpoint whose parts are all finished."""
+    files: dict[str, Any] = {}
+    for shard in sorted(map(name_part, range(shards))):  # in the order in which they are moved
+        files |= _read_json(store, f"{pending}/{shard}/{_PART_MANIFEST}")
+    metadata = ShardedFiles.from_pending(store, pending, shards).build_metadata()
+    files[_METADATA] = _write_file(store, f"{pending}/{WHOLE}/{_METADATA}", pickle.dumps(metadata))
+    manifest = {"format": SHARDED_FORMAT, "shards": shards, "history": history, "files": files}
+    _write_file(store, f"{pending}/{WHOLE}/{MANIFEST}", json.dumps(manifest, indent=1).encode())
+
+
+# Reading
+
+
+@dataclass(frozen=True, eq=False)
+class StoredTensor:
+    """A tensor of a checkpoint that has not been read yet.
+
+    Attributes:
+        chunks: The functions that read its chunks, in order.
+        dim: The dimension along which it is split into those, as by ``torch.chunk``. None for one chunk.
+        was_distributed: Whether it was a DTensor.
+        sha256: That of its bytes, if it was a plain tensor of a sharded run.
+    """
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    chunks: Sequence[Callable[[], Tensor]]
+    dim: int | None = None
+    was_distributed: bool = False
+    sha256: str = ""
+
+    def read(self, dim: int | None = None, shard: int = 0, shards: int = 1) -> Tensor:
+        """Return one of ``shards`` pieces along ``dim``, from only the chunks that overlap it."""
+        wanted = _find_block(self.shape, dim, shard, shards)
+        result = torch.empty(list(map(len, wanted)), dtype=self.dtype, device="cpu")
+        for number, read_chunk in enumerate(self.chunks):
+            held = _find_block(self.shape, self.dim, number, len(self.chunks))
+            overlap = [
+                range(max(ours.start, theirs.start), min(ours.stop, theirs.stop))
+                for ours, theirs in zip(wanted, held, strict=True)
+            ]
+            if all(overlap):
+                chunk = read_chunk()
+                if list(chunk.shape) != list(map(len, held)):
+                    raise ValueError(f"a chunk of a tensor of {self.shape} has {chunk.shape}")
+                result[_slice(overlap, within=wanted)] = chunk[_slice(overlap, within=held)]
+        return result
+
+
+def _find_block(shape: Sequence[int], dim: int | None, shard: int, shards: int) -> list[range]:
+    return [span_of(n, shard, shards) if i == dim else range(n) for i, n in enumerate(shape)]
+
+
+def _slice(block: list[range], *, within: list[range]) -> tuple[slice, ...]:
+    pairs = zip(block, within, strict=True)
+    return tuple(slice(span.start - outer.start, span.stop - outer.start) for span, outer in pairs)
+
+
+class ShardedFiles:
+    """The indexes of all shards. ``directories`` has the place of each one's files."""
+
+    def __init__(self, store: CheckpointStore, directories: Sequence[str]) -> None:
+        self._store = store
+        self._directories = directories
+        self._indexes = [
+            _read_json(store, f"{directory}/{_name_index(shard)}")
+            for shard, directory in enumerate(directories)
+        ]
+
+    @classmethod
+    def from_pending(cls, store: CheckpointStore, pending: str, shards: int) -> ShardedFiles:
+        return cls(store, [f"{pending}/{name_part(shard)}" for shard in range(shards)])
+
+    def open_state(self, shard: int) -> dict[str, Any]:
+        """Return the state as one shard saw it, with a :class:`StoredTensor` for each tensor."""
+
+        def open_tensor(name: str, dtype: torch.dtype, shape: list[int]) -> StoredTensor:
+            own = self._indexes[shard]["chunks"][name]
+            chunks = [partial(self._read, name, each) for each in self._list_holders(name, shard)]
+            return StoredTensor(
+                dtype, tuple(shape), chunks, own.get("dim"), "dim" in own, own.get("sha256", "")
+            )
+
+        return build_state(self._indexes[shard]["tree"], open_tensor)
+
+    def build_metadata(self) -> Any:
+        """Describe the tensors to DCP. Those that are not split are shard 0's."""
+        from torch.distributed.checkpoint import metadata as dcp
+
+        result = dcp.Metadata({}, planner_data={}, storage_data={}, version="1.0.0")
+
+        def describe(name: str, dtype: torch.dtype, shape: list[int]) -> None:
+            holders = self._list_holders(name, 0)
+            blocks = []
+            for shard in holders:
+                chunk = self._indexes[shard]["chunks"][name]
+                block = _find_block(shape, chunk.get("dim"), shard, len(holders))
+                if shard and not all(block):
+                    continue
+                offsets = torch.Size(span.start for span in block)
+                blocks.append(dcp.ChunkStorageMetadata(offsets, torch.Size(map(len, block))))
+                place = describe_dcp_chunk(chunk["file"], chunk["start"], chunk["bytes"])
+                result.storage_data[dcp.MetadataIndex(name, offsets)] = place
+            result.planner_data[name] = (name,)
+            result.state_dict_metadata[name] = dcp.TensorStorageMetadata(
+                dcp.TensorProperties(dtype), torch.Size(shape), blocks
+            )
+
+        for shard in range(len(self._indexes)):
+            if odd := self._list_split(shard) ^ self._list_split(0):
+                raise ValueError(f"shards 0 and {shard} do not split {min(odd)[0]} in the same way")
+        build_state(self._indexes[0]["tree"], describe)
+        return result
+
+    def _list_split(self, shard: int) -> set[tuple[str, int]]:
+        chunks = self._indexes[shard]["chunks"].items()
+        return {(name, chunk["dim"]) for name, chunk in chunks if chunk.get("dim") is not None}
+
+    def _list_holders(self, name: str, shard: int) -> Sequence[int]:
+        is_split = self._indexes[shard]["chunks"][name].get("dim") is not None
+        return range(len(self._indexes)) if is_split else [shard]
+
+    def _read(self, name: str, shard: int) -> Tensor:
+        chunk = self._indexes[shard]["chunks"][name]
+        path = f"{self._directories[shard]}/{chunk['file']}"
+        return _read_chunk(self._store, path, chunk["start"], chunk["bytes"])
+
+
+def open_checkpoint(store: CheckpointStore, name: str) -> list[dict[str, Any]]:
+    """Return the state of each shard that wrote a checkpoint of any format. No tensor is read yet."""
+    manifest = _read_json(store, f"{name}/{MANIFEST}")
+    if manifest.get("format") != SHARDED_FORMAT:
+        return [_open_unsharded(store, name)]
+    files = ShardedFiles(store, [name] * manifest["shards"])
+    return [files.open_state(shard) for shard in range(manifest["shards"])]
+
+
+def _open_unsharded(store: CheckpointStore, directory: str) -> dict[str, Any]:
+    index = _read_json(store, f"{directory}/{_name_index(0)}")
+    metadata = _MetadataUnpickler(io.BytesIO(_read_file(store, f"{directory}/{_METADATA}"))).load()
+    places = {key.fqn: place for key, place in metadata.storage_data.items()}
+
+    def open_tensor(name: str, dtype: torch.dtype, shape: list[int]) -> StoredTensor:
+        place = places[name]
+        path = f"{directory}/{place.relative_path}"
+        read = partial(_read_chunk, store, path, place.offset, place.length)
+        return StoredTensor(dtype, tuple(shape), [read])
+
+    def open_frozen(name: str, dtype: torch.dtype, shape: list[int]) -> StoredTensor:
+        def read() -> Tensor:
+            tensor = torch.empty(shape, dtype=dtype, device="cpu")
+            _read_into(store, f"{directory}/{name}", 0, read_bytes(tensor))
+            return tensor
+
+        return StoredTensor(dtype, tuple(shape), [read])
+
+    frozen = {key: build_state(node, open_frozen) for key, node in index.get("frozen", {}).items()}
+    return replace_frozen(build_state(index["tree"], open_tensor), frozen)
+
+
+def _read_chunk(store: CheckpointStore, path: str, start: int, length: int) -> Tensor:
+    stream = io.BytesIO(bytes(length))
+    with stream.getbuffer() as view:
+        _read_into(store, path, start, view)
+    return torch.load(stream, map_location="cpu", weights_only=True)
+
+
+def _read_into(store: CheckpointStore, path: str, start: int, view: memoryview) -> None:
+    for offset in range(0, len(view), BLOCK_BYTES):
+        length = min(BLOCK_BYTES, len(view) - offset)
+        block = store.read(path, start + offset, length)
+        if len(block) != length:
+            raise OSError(f"{path} is truncated")
+        view[offset : offset + length] = block
+
+
+def _read_file(store: CheckpointStore, path: str) -> bytes:
+    blocks = [store.read(path, 0, BLOCK_BYTES)]
+    while len(blocks[-1]) == BLOCK_BYTES:
+        blocks.append(store.read(path, len(blocks) * BLOCK_BYTES, BLOCK_BYTES))
+    return b"".join(blocks)
+
+
+def _read_json(store: CheckpointStore, path: str) -> Any:
+    return json.loads(_read_file(store, path))
+
+
+class _MetadataUnpickler(pickle.Unpickler):
+    """Rejects a metadata file that refers to anything but the types that DCP stores there."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module in ("torch", "torch.distributed.checkpoint.metadata") and "." not in name:
+            found = super().find_class(module, name)
+            is_dcp_type = isinstance(found, type) and found.__module__ == module != "torch"
+            if is_dcp_type or isinstance(found, torch.dtype) or found is torch.Size:
+                return found
+        if (module.removesuffix("._local"), name) in (
+            ("torch.distributed.checkpoint.filesystem", "_StorageInfo"),
+            ("torch.serialization", "_get_layout"),
+            ("pathlib", "PosixPath"),
+            ("pathlib", "WindowsPath"),
+        ):
+            return super().find_class(module, name)
+        raise pickle.UnpicklingError(f".metadata refers to the unexpected {module}.{name}")
