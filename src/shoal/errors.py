@@ -46,6 +46,12 @@ class ResumableStop(ShoalError):
     exit_code = 75
 
 
+class PlannedRestart(ShoalError):
+    """A healthy worker of a sharded run cannot use its state any more. The launcher starts it again."""
+
+    exit_code = 76
+
+
 class ExchangeFailed(ShoalError):
     """A peer failed during a collective. The step is discarded and its samples are drawn again."""
 

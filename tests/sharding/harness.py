@@ -14,6 +14,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 
+from shoal.testing import forked
+from shoal.testing.processes import WorkerProcesses
 from tests.sharding import lm
 
 HERE = Path(__file__).parent
@@ -29,43 +31,44 @@ def read_rows(paths):
     return rows
 
 
+def launch(directory, variables, arguments):
+    """In a process that has imported torch already, as its workers then have."""
+    os.chdir(directory)
+    os.environ.update({name: str(value) for name, value in variables.items()})
+    with open("output.txt", "a") as output:
+        os.dup2(output.fileno(), 1)
+        os.dup2(output.fileno(), 2)
+    forked.main(arguments)
+
+
 class Run:
     """The launches of one run. `directory` is their working directory, and holds the run's in `run`."""
 
     def __init__(self, directory):
         self.directory = directory
         self.launchers = []
+        self.processes = WorkerProcesses(directory, {"OMP_NUM_THREADS": "1"})
+        (directory / "output.txt").touch()
         self.reference = {}
         with warnings.catch_warnings(action="ignore"):  # about the missing process group
             dcp.save(lm.initial().state_dict(), checkpoint_id=directory / "initial", no_dist=True)
 
     def start(self, options, script="train.py", **variables):
         """Start `shoal run OPTIONS`. train.py and probe.py read the environment `variables`."""
-        command = [sys.executable, "-m", "shoal", "run", "--run-dir", "run", "--no-report"]
-        environment = os.environ | {key: str(value) for key, value in variables.items()}
-        with open(self.directory / "output.txt", "a") as output:
-            launcher = subprocess.Popen(
-                [*command, *options.split(), HERE / script],
-                cwd=self.directory,
-                env=environment,
-                stdout=output,
-                stderr=output,
-            )
-        self.launchers.append(launcher)
+        arguments = ["run", "--run-dir", "run", "--no-report", *options.split(), str(HERE / script)]
+        self.launchers.append(self.processes.start(launch, self.directory, variables, arguments))
         return self
 
     def wait(self, expected=0, seconds=100):
         """Wait for the newest launcher."""
-        with suppress(subprocess.TimeoutExpired):
+        with suppress(AssertionError, TimeoutError):
             self.launchers[-1].wait(seconds)
-        assert self.launchers[-1].returncode == expected, self.output[-6000:]
+        assert self.launchers[-1].exitcode == expected, self.output[-6000:]
         self.launchers.pop()
         return self
 
     def close(self):
-        for launcher in self.launchers:
-            launcher.kill()
-            launcher.wait()
+        self.processes.close()
 
     def command(self, *arguments):
         """Run another command of shoal, and return its output."""
@@ -93,8 +96,12 @@ class Run:
             last = max(self.logs("commit"), key=lambda row: row["time"], default=None)
             if last and condition(last):
                 return last
-            assert self.launchers[-1].poll() is None, self.output[-6000:]
+            assert self.launchers[-1].alive, self.output[-6000:]
             time.sleep(0.1)
+
+    def hurry(self):
+        (self.directory / "hurry").touch()
+        return self
 
     def list_history(self):
         """Return the commits that the final weights hold, each with the `index` of its samples."""

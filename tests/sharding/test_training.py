@@ -1,8 +1,19 @@
 """An FSDP2 script trains as plain PyTorch does on the committed batches, whichever workers fail."""
 
+import json
+import os
+import random
+import signal
+import time
+
 import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+from shoal.testing.processes import reserve_port
+from tests.launcher.supervised import until
+from tests.nightly import keep_in_ci
+from tests.sharding.harness import read_rows
 
 pytestmark = pytest.mark.processes
 
@@ -22,8 +33,127 @@ def test_a_kill_at_any_place_of_a_step_restarts_only_that_worker(run):
 
 
 def test_an_hsdp_script_accumulates_unequal_shares_over_sockets(run):
-    variables = {"MODE": "hsdp,explicit", "POLICY": "constant:20", "SOCKETS": 1}
+    variables = {"MODE": "hsdp,explicit,stream", "POLICY": "constant:20", "SOCKETS": 1}
     run.start(TWO_BY_TWO, FAULTS="2:1:backward", **variables).wait().check(2)
 
     assert any(row["filler"] for row in run.logs("batch"))
     assert run.exits == {"killed": 1, "finished": 4}
+
+
+def test_survivors_agree_on_a_vote_that_reached_only_some(run):
+    faults = "1:1:half0 2:1:half02 3:0:half1 4:2:half013 7:1:stop_epoch"
+    run.start(TWO_BY_TWO, FAULTS=faults, MODE="validate").wait().check(1)
+
+    assert run.exits == {"killed": 4, "finished": 4}
+    assert {row["committed"] for row in run.events("doubt")} == {True}
+    assert len(run.logs("score")) == 4  # No worker has entered the next epoch.
+
+
+def test_one_replica_trains_on_while_the_lost_worker_s_partner_is_a_spare(run):
+    options = "--replica-size 2 --workers 2:4"
+    run.start(options, FAULTS="1:1:backward", EPOCHS=1, PAUSE=1, POLICY="constant:4")
+    run.until(lambda last: last["step"] > 1 and last["workers"] == 4)
+    history = run.hurry().wait().check(1)
+
+    assert {commit["workers"] for commit in history} == {2, 4}
+    assert run.exits == {"killed": 1, "finished": 4}
+    assert [row["names"] for row in run.events("kill")] == [["w1"]]
+    assert [row["worker"] for row in run.events("spare")] == ["w2"]
+
+
+def test_a_run_grows_from_one_replica_and_ends_with_a_spare(run):
+    run.start("--replica-size 2 --workers 2", EPOCHS=5, PAUSE=0.7, MODE="explicit")
+    run.until(lambda last: True)
+    run.command("resize", "run", 4)
+    run.until(lambda last: last["workers"] == 4)
+    run.command("resize", "run", 3)
+
+    def list_spares():
+        workers = json.loads(run.command("status", "run", "--json"))["workers"]
+        return [worker["shard"] for worker in workers if worker["phase"] == "spare"]
+
+    assert until(list_spares, "a spare", 30) == [0]
+    run.hurry().wait().check(5)
+    assert [row["rank"] for row in run.logs("start")].count(0) == 1
+    assert not run.events("kill") and "Traceback" not in run.output
+
+
+def test_a_single_replica_restarts_after_a_kill_and_stops_with_a_checkpoint(run):
+    options = "--replica-size 2 --workers 2 --checkpoint-every 0.01"
+    variables = {"FULL": 2, "EPOCHS": 1, "MODE": "validate_steps"}
+    run.start(options, FAULTS="5:1:backward 9:1:term", **variables).wait(75)
+    run.start(f"{options} --resume", **variables).wait().check(1)
+
+    assert run.events("resume")[-1]["step"] == 10
+    assert "starts with a single replica" in run.output and "Traceback" not in run.output
+    assert run.exits["no-replica"] == 2 and "crash" not in run.exits
+
+
+MISTAKES = {
+    "1:3:drift": "parameter 'blocks.0.up.bias' differs by up to 1 between w1 and w3",
+    "1:0:lone_forward": "Worker w0 is evaluating while w1 is training",
+}
+
+
+@pytest.mark.parametrize("fault", MISTAKES)
+def test_a_mistake_on_one_worker_is_named(run, fault):
+    assert MISTAKES[fault] in run.start(TWO_BY_TWO, FAULTS=fault).wait(2).output
+
+
+@pytest.mark.parametrize("mode", keep_in_ci(["hsdp", "plain"], 1))
+def test_an_fsdp_script_without_the_flag_is_told_its_name(run, mode):
+    assert "shoal run --replica-size K" in run.start("--workers 4", MODE=mode).wait(2).output
+
+
+@pytest.mark.nightly
+def test_an_exception_a_hang_a_kill_in_an_evaluation_and_a_stop_of_one_worker(run):
+    faults = "1:1:raise 4:2:hang 7:3:forward 9:1:stop"
+    run.start(f"{TWO_BY_TWO} --hang-seconds 5", FAULTS=faults, MODE="evaluate").wait()
+
+    assert len(run.check()) == 9
+    assert run.exits == {"crash": 1, "hang": 1, "killed": 1, "no-replica": 1, "finished": 4}
+
+
+@pytest.mark.nightly
+def test_a_second_launcher_adds_a_replica(run):
+    port = reserve_port()
+    variables = {"EPOCHS": 6, "PAUSE": 0.5, "SHOAL_TOKEN": "0123456789abcdef" * 2}
+    variables["FAULTS"] = "1:3:reduced"
+    run.start(f"--replica-size 2 --workers 2 --port {port}", **variables).until(lambda last: True)
+    run.start(f"--join 127.0.0.1:{port} --workers 2", **variables)
+    run.until(lambda last: last["workers"] == 4)
+    run.hurry().wait().wait().check(6)
+
+    assert run.logs("fault") and not run.events("resume")
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("workers", ["4:4", "2:4"])
+def test_kills_at_random_moments(run, workers):
+    """Each kills one worker, or two of different shards."""
+    chance = random.Random(0)
+    options = f"--replica-size 2 --workers {workers} --max-restarts 100"
+    run.start(options, EPOCHS=1000, MODE="evaluate")
+    killed_at = 0.0
+
+    def list_ranks(commit):
+        paths = run.directory.glob("run/metrics/*")
+        rows = ((path.stem, row) for path in paths for row in read_rows([path]))
+        return {row["rank"]: name for name, row in rows if row["row"] == commit["row"]}
+
+    def has_recovered(last):
+        return last["time"] > killed_at + 1 and len(list_ranks(last)) == 4
+
+    for _ in range(8):
+        names = list_ranks(run.until(has_recovered))
+        pids = {row["worker"]: row["pid"] for row in run.events("worker_started")}
+        time.sleep(chance.uniform(0, 0.2))
+        for rank in chance.choice([[0], [1], [2], [3], [0, 1], [0, 3], [2, 1]]):
+            os.kill(pids[names[rank]], signal.SIGKILL)
+        killed_at = time.time()
+    run.until(has_recovered)
+    (run.directory / "stop").touch()
+    run.wait().check()
+
+    assert not run.events("fleet_lost") and "crash" not in run.exits

@@ -36,12 +36,17 @@ else:
 optimizer, scheduler = lm.optimize(model)
 data = lm.data()
 sampler = DistributedSampler(data)
-loader = DataLoader(data, 4, sampler=sampler)
+loader = DataLoader(lm.Stream(), 4) if "stream" in MODE else DataLoader(data, 4, sampler=sampler)
 
 
 def score(model, batch):
     tokens = batch[0]
     return {"loss": (lm.loss_of(model, tokens) * len(tokens), len(tokens))}
+
+
+@torch.no_grad()
+def validate():
+    probe.score(float(lm.loss_of(model, data[:][0])))
 
 
 fleet = shoal.init(model, optimizer, batch_policy=os.environ.get("POLICY", "proportional"))
@@ -63,11 +68,13 @@ for epoch in fleet.epochs(EPOCHS):
             scheduler.step()
             optimizer.zero_grad()
         probe.after_step()
+        if "validate_steps" in MODE:
+            validate()
     if "evaluate" in MODE:
         probe.score(fleet.evaluate(data, score, local_batch=20)["loss"])
     if "validate" in MODE:
-        with torch.no_grad():
-            probe.score(float(lm.loss_of(model, data[:][0])))
+        validate()
+    probe.after_epoch()
 
 probe.finish()
 if "save" in MODE:

@@ -141,15 +141,19 @@ def set_group_ranks(group: object, ranks: dict[int, int]) -> None:
     _attribute("_world")(torch.distributed.distributed_c10d).pg_group_ranks[group] = ranks
 
 
-def find_mesh_reader() -> tuple[Any, str]:
-    """Return the module of ``fully_shard``, and the name of the function that interprets its mesh."""
+MESH_READER = "_get_mesh_info"
+RESHARD_READER = "_get_post_forward_mesh_info"
+"""The functions with which ``fully_shard`` interprets ``mesh`` and ``reshard_after_forward``."""
+
+
+def find_fully_shard_module() -> Any:
     module = pkgutil.resolve_name("torch.distributed.fsdp._fully_shard._fully_shard")
-    if not hasattr(module, "_get_mesh_info"):
+    if not (hasattr(module, MESH_READER) and hasattr(module, RESHARD_READER)):
         raise UsageError(
             f"--replica-size does not work with the fully_shard of torch {torch.__version__}. Install "
             "torch 2.13 or 2.14."
         )
-    return module, "_get_mesh_info"
+    return module
 
 
 def create_mesh(device_type: str, group: Any, name: str) -> Any:
@@ -170,19 +174,20 @@ def count_root_ranks(mesh: Any) -> int:
     return _attribute("_get_root_mesh")(mesh)().size()
 
 
-def _list_fsdp_groups(module: Any) -> list[Any]:
+def list_composable_modules() -> list[nn.Module]:
+    """Return every live module to which ``fully_shard`` or a similar function was applied."""
+    states = pkgutil.resolve_name("torch.distributed._composable_state:")
+    return list(_attribute("_module_state_mapping")(states))
+
+
+def list_fsdp_groups(module: Any) -> list[Any]:
+    """Return the parameter groups of an FSDP module. Each has a ``gradient_divide_factor``."""
     return _attribute("_fsdp_param_groups")(_attribute("_get_fsdp_state")(module)())
-
-
-def list_custom_divided(module: Any) -> list[Tensor]:
-    """Return the parameters to which ``set_gradient_divide_factor`` of an FSDP module applies."""
-    groups = (g for g in _list_fsdp_groups(module) if g.gradient_divide_factor is not None)
-    return [each.sharded_param for group in groups for each in group.fsdp_params]
 
 
 def list_unsharded_parameters(module: Any) -> list[nn.Parameter]:
     """Return the tensors into which an FSDP module has ever gathered its parameters."""
-    managed = (each for group in _list_fsdp_groups(module) for each in group.fsdp_params)
+    managed = (each for group in list_fsdp_groups(module) for each in group.fsdp_params)
     return [each._unsharded_param for each in managed if hasattr(each, "_unsharded_param")]
 
 

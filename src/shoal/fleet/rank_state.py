@@ -35,6 +35,7 @@ from typing import Any
 
 import torch
 
+from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal._support.trees import read_bytes
 from shoal.distributed.base import Membership, World
@@ -82,7 +83,7 @@ def _decode(data: bytes) -> Any:
     for tensor in tensors.values():
         read_bytes(tensor)[:] = data[start : start + tensor.nbytes]
         start += tensor.nbytes
-    return unflatten_state(skeleton, tensors)
+    return dtensors.unpack(unflatten_state(skeleton, tensors))
 
 
 def _is_unknown(value: Any) -> bool:

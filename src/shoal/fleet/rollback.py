@@ -27,6 +27,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal._support import dtensors
 from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import non_persistent_names, own_buffers, version_of
 from shoal.distributed.transfer.serialization import copy_to_host
@@ -82,6 +83,8 @@ class _QuickCopy:
             if len(self.samples) < _SAMPLED_TENSORS and value.is_contiguous():
                 self.samples.append((value, _sample(value).clone()))
             return value.detach()
+        if dtensors.is_sharded(value):
+            value = dtensors.pack(value)
         if isinstance(value, Mapping):
             self._count(0, expected=len(value))
             return {key: self._visit(item) for key, item in value.items()}
@@ -153,7 +156,7 @@ class _ParameterCopy:
 
     def __init__(self, module: nn.Module, *, is_whole: bool) -> None:
         self.is_whole = is_whole
-        parameters = [parameter for parameter in module.parameters() if is_dense(parameter)]
+        parameters = list(filter(is_dense, map(dtensors.local_part, module.parameters())))
         self._parameters = parameters if is_whole else parameters[:1] + parameters[-1:]
         self._saved = [self._read(parameter).clone() for parameter in self._parameters]
 

@@ -44,6 +44,7 @@ from shoal.launcher.membership.restart_policy import (
     USER_ERROR,
     RepeatedErrorDetector,
     RestartPolicy,
+    is_planned_restart,
 )
 from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
@@ -742,6 +743,8 @@ class NodeAgent:
             console.finish(name, is_ending=self.is_stopping or code == SUCCESS)
             if self.link.mode is Mode.RESTART:
                 continue  # The supervisor finds the cause, and counts the restarts.
+            if is_planned_restart(code, self.config.replica_size):
+                continue
             self._machine.workers.exclude_occupied_device(name)
             if code > 0 and not has_succeeded:
                 console.print_traceback(name)
@@ -758,6 +761,9 @@ class NodeAgent:
             if reply is None:
                 return
             del self._exits.unreported[name]
+            if is_planned_restart(code, self.config.replica_size):
+                self._exits.postponed += not self.is_stopping
+                continue
             if self._exits.take_restart(name, code, reply, is_stopping=self.is_stopping):
                 self._exits.postponed += 1
             elif code == SUCCESS and self._devices.set_aside:

@@ -53,6 +53,7 @@ PRELOAD = (
 _OPTIONAL_PRELOAD = (
     "shoal.distributed.elastic.world",
     "torch.distributed.checkpoint",
+    "torch.distributed.fsdp",
     "shoal.cli.run",
     "shoal.launcher.node",
     # Each launcher and each writer of a checkpoint would import these on use.

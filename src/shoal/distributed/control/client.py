@@ -177,7 +177,7 @@ class JsonClient:
             connection.close()
 
     def _connect(self, seconds: float) -> Connection:
-        self.address = self._find_address()
+        self.address = self.find_address()
         kept = self._connection
         if kept is not None and (kept.address != self.address or kept.is_stale):
             self.close()
@@ -189,13 +189,13 @@ class JsonClient:
         self._connection.idle_seconds = seconds
         return self._connection
 
-    def _find_address(self) -> str:
+    def find_address(self) -> str:
         return self.address
 
     def _check(self) -> None:
         if self._is_interrupted:
             raise ConnectionAbortedError("the call was interrupted")
-        if self._find_address() != self.address:
+        if self.find_address() != self.address:
             raise ConnectionAbortedError("the run has a new supervisor")
         self._while_waiting()
 
@@ -220,7 +220,7 @@ class ControlClient(JsonClient):
         is_own_run = os.environ.get("SHOAL_TOKEN", token) == token
         self._file = os.environ.get(SUPERVISOR_FILE_VARIABLE) if is_own_run else None
 
-    def _find_address(self) -> str:
+    def find_address(self) -> str:
         if self._file:
             with contextlib.suppress(OSError):
                 return json.loads(Path(self._file).read_bytes())["address"]

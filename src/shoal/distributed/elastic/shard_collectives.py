@@ -54,6 +54,15 @@ class ShardCollectives:
         self.is_opened = False
         self.is_cancelled = False
 
+    @property
+    def is_spare(self) -> bool:
+        return self._rendezvous.is_spare
+
+    @property
+    def has_lost_shard(self) -> bool:
+        """Whether this worker has left only because the last holder of another shard did."""
+        return self._rendezvous.has_lost_shard
+
     def end_exchange(self) -> None:
         self.is_opened = False
         self.is_cancelled = False

@@ -44,6 +44,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     Attributes:
         transport: Under torchrun, the group that torch would have made the default.
         on_shutdown: Called by ``destroy_process_group``.
+        shard, replica_size: This worker's part of a sharded model, on a group of all workers.
     """
 
     def __init__(self, peers: Callable[[], Peers], on_read: Callable[[str], None]) -> None:
@@ -52,6 +53,8 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         self.on_read = on_read
         self.transport: dist.ProcessGroup | None = None
         self.on_shutdown: Callable[[], None] = lambda: None
+        self.shard = 0
+        self.replica_size = 1
         self._last_name = ""
 
     def shutdown(self) -> None:

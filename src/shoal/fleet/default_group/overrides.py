@@ -139,7 +139,11 @@ class _Functions:
         source = src or kwargs.get("group_src") or 0
         values = members.broadcast_object("scatter_object_list", scatter_object_input_list, source)
         if values:
-            scatter_object_output_list[0] = values[members.rank()]
+            # In set-up, an additional worker may share the rank of another shard's holder. It needs its
+            # own shard's value, such as the plan of a checkpoint's load.
+            rank = members.rank()
+            index = rank - rank % members.replica_size + members.shard
+            scatter_object_output_list[0] = values[index]
 
     def _select(self, group: Any) -> ElasticDefaultGroup | None:
         """Return the group of a call, or None if this worker is not in it."""

@@ -15,6 +15,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from shoal.distributed.gather import all_gather_bytes
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.evaluation.evaluator import gather_in_step, run_rounds
@@ -236,6 +237,11 @@ class FleetPeers:
 
     def _gather_between_steps(self, call: str, payload: bytes, expected: int) -> list[bytes]:
         self.session.complete_leave()
+        if self.is_reduction_of_failed_step(call):
+            self._warn_if_partial(call, 1)
+            return [payload] * expected
+        if self.session.has_left_with_replica:
+            return self._gather_after_leave(call, payload)
         if self.session.is_detached and not self.session.owes_boundary:
             if self.session.is_alone_in_failed_step:
                 self._warn_if_partial(call, 1)
@@ -250,7 +256,35 @@ class FleetPeers:
 
     def run_exchange(self, call: str, collective: Callable[[], None]) -> bool:
         """Between steps, repeat ``collective`` until its exchange succeeds. Return False without peers."""
-        return not self.session.is_detached and bool(self._run_round(call, b"", collective))
+        session = self.session
+        if not session.is_detached and self._run_round(call, b"", collective):
+            return True
+        if not session.has_left_with_replica:
+            return False
+        collective()
+        self._gather_after_leave(call, b"")  # This raises if the collective has failed.
+        return True
+
+    def is_reduction_of_failed_step(self, call: str) -> bool:
+        """Whether a sharded run makes this call alone, as for the logged loss of a step that is retried.
+
+        An exchange would admit no replacement, so the rest of the lost worker's replica would restart.
+        """
+        step = self._loop.step
+        if self.session.executor.sharded is None or step is None or step.is_committed:
+            return False
+        return call.startswith(("all_reduce(", "reduce("))
+
+    def _gather_after_leave(self, call: str, payload: bytes) -> list[bytes]:
+        """Use the last membership's connections. No quorum follows a failure any more."""
+        session = self.session
+        membership = self._strategy.membership
+        session.recorder.phase("exchange")
+        parts, _ = all_gather_bytes(
+            session.world, membership, [_label(call, payload)], session.device
+        )
+        session.recorder.phase("user")
+        return _remove_labels(parts, membership.names)
 
     def _run_round(self, call: str, payload: bytes, before: Callable[[], None]) -> list[bytes]:
         """Return the payloads, or none if the other workers are past this call."""

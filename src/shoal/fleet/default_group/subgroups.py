@@ -80,6 +80,8 @@ def create_subgroup(
     own_rank, size = default.peers().position()
     if ranks is None or sorted(ranks) == list(range(size)):
         group = ElasticDefaultGroup(default.peers, default.on_read)
+        group.shard = default.shard
+        group.replica_size = default.replica_size
         mapping: dict[int, int] = _AllRanks(group)
     elif not all(0 <= rank < size for rank in ranks):
         raise UsageError(f"Cannot create a group of ranks {list(ranks)} among {size} workers.")

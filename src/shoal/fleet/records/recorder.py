@@ -163,7 +163,10 @@ class RunRecorder:
             **common,
         }
         plans = (*step.deferred, plan)
-        row["own_samples"] = sum(end - start for p in plans for start, end in p.micro_batches)
+        spans = (
+            span for p in plans for span in p.micro_batches[: len(p.micro_batches) - p.fillers]
+        )
+        row["own_samples"] = sum(end - start for start, end in spans)
         if samples is not None:
             row["local"] = True
         self._estimated_samples = {} if samples is None else {progress.cursor: samples}

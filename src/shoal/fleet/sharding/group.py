@@ -1,13 +1,16 @@
 """The process group behind FSDP's mesh. Its ranks are the shards, and the workers behind them change.
 
 In a step or an evaluation, a collective belongs to the open exchange. Between steps it is an exchange of its
-own, which is repeated until it succeeds. Outside a fleet it passes through the default group.
+own, which is repeated until it succeeds. Outside a fleet it passes through the supervisor, which
+records the result for later workers.
 """
 
 # pyright: reportIncompatibleMethodOverride=false, reportAssignmentType=false
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +23,8 @@ from shoal.fleet.default_group.backend import ElasticDefaultGroup, complete, nam
 from shoal.fleet.default_group.peers import FleetPeers, Peers
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.step.sharded import ShardedModel
+
+_log = logging.getLogger(__name__)
 
 
 class ReplicaPeers:
@@ -48,8 +53,18 @@ class ReplicaPeers:
             with model.evaluating():
                 collective(model)
 
-        if not peers.run_exchange(call, run_in_exchange):
-            raise ShoalError(f"{find_caller()}: this worker has no replica for {call}.")
+        if peers.is_reduction_of_failed_step(call):
+            with model.alone():
+                collective(model)
+        elif not peers.run_exchange(call, run_in_exchange):
+            if peers.session.has_left:
+                raise ShoalError(
+                    f"{find_caller()}: this worker has left the run without its replica, so it cannot use "
+                    "the sharded model. Call fleet.stop() instead of leaving the loop on some workers."
+                )
+            _warn_about_missing_replica(find_caller())
+            with model.alone():
+                collective(model)
         return True
 
     def gather(self, call: str, payload: bytes) -> list[bytes]:
@@ -57,11 +72,31 @@ class ReplicaPeers:
         if self.run(call, lambda model: attempts.append(_gather_bytes(model, payload))):
             return attempts[-1]
         peers = self._find_all()
-        first = peers.position()[0] - self._shard
-        return peers.gather(call, payload)[first : first + self._replica_size]
+        if isinstance(peers, FleetPeers):  # This worker passes through a fleet that has finished.
+            _warn_about_missing_replica(find_caller())
+            return [b"\xff" * len(payload)] * self._replica_size
+        parts = peers.gather(call, payload)
+        rank = peers.position()[0]
+        first = rank - rank % self._replica_size
+        # Another worker's payload stands in for that of a lost one, so check whose they are.
+        shards = peers.gather("a check of the shards", str(self._shard).encode())
+        if shards[first : first + self._replica_size] != [
+            b"%d" % n for n in range(self._replica_size)
+        ]:
+            raise ShoalError(f"{find_caller()}: a worker of this replica was lost before {call}.")
+        return parts[first : first + self._replica_size]
 
     def sum(self, call: str, tensor: Tensor) -> None:
         return None
+
+
+@functools.cache
+def _warn_about_missing_replica(place: str) -> None:
+    _log.warning(
+        "This worker has just joined, and its replica is past the code at %s. The weights that it gathers "
+        "there are NaN. Evaluate and save the model after a step or an epoch, not before one.",
+        place,
+    )
 
 
 def _gather_bytes(model: ShardedModel, payload: bytes) -> list[bytes]:

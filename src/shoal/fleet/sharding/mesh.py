@@ -24,7 +24,8 @@ from shoal.fleet.script.caller import find_caller
 from shoal.fleet.sharding.group import ReplicaGroup, ReplicaPeers
 
 MESH = Patch(
-    "The functions with which `fully_shard` reads its mesh, and with which `DeviceMesh` creates groups",
+    "The functions with which `fully_shard` reads `mesh` and `reshard_after_forward`, and with which "
+    "`DeviceMesh` creates groups",
     active="under `--replica-size`, from `shoal.init_process_group()` to `destroy_process_group()`",
     purpose="A model is sharded over one replica, whose workers change.",
 )
@@ -96,7 +97,9 @@ class _Meshes:
         self._shard = shard
         self._replica_size = replica_size
         self._new_group = dist.new_group
-        self._read_mesh = getattr(*torch_internals.find_mesh_reader())
+        self._read_mesh = getattr(
+            torch_internals.find_fully_shard_module(), torch_internals.MESH_READER
+        )
         self._group = ReplicaGroup(ReplicaPeers(default.peers, shard, replica_size))
         register_group(self._group, _GroupRanks(self._group, self._list_replica), self._new_group)
 
@@ -129,13 +132,20 @@ class _Meshes:
         return self._read_mesh(replica_meshes[mesh.device_type])
 
 
-def install_meshes(default: ElasticDefaultGroup, shard: int, replica_size: int) -> list[Undo]:
+def _read_reshard_setting(reshard_after_forward: bool | int, mesh_info: Any) -> Any:
+    """A number of workers reshards fully, which gives the same results. torch takes 1 for False."""
+    return mesh_info if reshard_after_forward is True or reshard_after_forward > 1 else None
+
+
+def install_meshes(default: ElasticDefaultGroup) -> list[Undo]:
     """Call this while ``new_group`` is still torch's."""
     from torch.distributed import device_mesh
 
     replica_meshes.clear()
-    meshes = _Meshes(default, shard, replica_size)
+    meshes = _Meshes(default, default.shard, default.replica_size)
+    module = torch_internals.find_fully_shard_module()
     return [
         MESH.set(device_mesh, "new_group", meshes.create_group),
-        MESH.set(*torch_internals.find_mesh_reader(), meshes.read_mesh),
+        MESH.set(module, torch_internals.MESH_READER, meshes.read_mesh),
+        MESH.set(module, torch_internals.RESHARD_READER, _read_reshard_setting),
     ]

@@ -7,6 +7,7 @@ import re
 import signal
 from dataclasses import dataclass
 
+from shoal.errors import PlannedRestart
 from shoal.launcher.membership.registry import WorkerRecord, get_number
 from shoal.launcher.worker.worker_main import DIVERGED, RESUMABLE
 
@@ -23,6 +24,11 @@ INTERRUPTED = 128 + signal.SIGINT
 _CRASH_SIGNALS = frozenset(
     {signal.SIGABRT, signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP}
 )
+
+
+def is_planned_restart(code: int | None, replica_size: int) -> bool:
+    """Return whether a healthy worker has ended because of another. Elsewhere that code is the script's."""
+    return replica_size > 1 and code == PlannedRestart.exit_code
 
 
 def compute_delay(failures: int) -> float:

@@ -20,6 +20,7 @@ Row = Mapping[str, Any]
 _CHANGES = {"join": "joined", "leave": "left", "kill": "failed"}
 # The sentences of the events that need no logic. Braces name an event's fields.
 _EVENT_SENTENCES = {
+    "spare": "{worker} is a spare: it waits with shard {shard} until other workers complete a replica.",
     "respawn": "Starting a replacement for {worker}.",
     "note": "{text}",
     "mode": "{text}",
@@ -58,6 +59,7 @@ class RunStatus:
     row: Row  # the most advanced report
     workers: int  # members of the last committed step
     starting: int  # active workers that have not trained yet
+    spares: int = 0
     step: float
     samples: float
     total_samples: float | None
@@ -100,11 +102,13 @@ class RunStatusTracker:
         workers = sum(groups) if groups else workers
         # Some members of that step may not have reported it yet.
         new = sum(m.commits <= 0 and m.leave_requested_at is None for m in members)
+        spares = sum(bool(m.row.get("is_spare")) for m in members)
         self.latest = RunStatus(
             row=row,
             workers=workers,
             groups=tuple(groups),
-            starting=min(new, max(0, len(members) - workers)),
+            starting=max(0, min(new, len(members) - workers) - spares),
+            spares=spares,
             step=get_number(row, "step", 0),
             samples=samples,
             total_samples=get_number(row, "total_samples", None),
@@ -132,6 +136,8 @@ def progress_line(status: RunStatus) -> str:
         parts[-1] += f" in groups of {', '.join(map(str, status.groups))}"
     if status.starting:
         parts[-1] += f" +{status.starting} starting"
+    if status.spares:
+        parts[-1] += f" +{status.spares} spare"
     if (batch := get_number(status.row, "global_batch", None)) is not None:
         parts.append(f"global batch {batch:.0f}")
     if (lr := get_number(status.row, "lr", None)) is not None:
@@ -191,6 +197,8 @@ def describe_event(row: Row, minimum: int = 1) -> str:
 
 
 def _describe_exit(row: Row) -> str:
+    if row.get("reason") == "no-replica":
+        return f"Worker {row['worker']} starts again, because it has lost the rest of its replica."
     is_unexpected = row.get("reason") in ("crash", "killed", "lost", "elsewhere")
     if row.get("code") in (None, SUCCESS, RESUMABLE) or not is_unexpected:
         return ""

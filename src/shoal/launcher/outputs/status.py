@@ -91,7 +91,8 @@ def _list_workers(live: dict[str, Any]) -> list[dict[str, Any]]:
         {
             "name": member["name"],
             "machine": member["host"] or live.get("node", ""),
-            "phase": member.get("phase", "starting"),
+            "phase": "spare" if member.get("is_spare") else member.get("phase", "starting"),
+            **({"shard": member["shard"]} if "shard" in member else {}),
             "step": member.get("step"),
             "compute_seconds": member.get("compute_seconds"),
             "micro_batches": member.get("micro_batches"),
@@ -156,6 +157,8 @@ def format_status(status: dict[str, Any]) -> str:
             machine = worker["machine"]
             lines.append(machine)
         line = f"  {worker['name']:<6}{worker['phase']:<10}"
+        if "shard" in worker:
+            line += f"shard {worker['shard']:<4}"
         if seconds := worker["compute_seconds"]:
             line += f"step {worker['step']:<8,.0f}{1000 * seconds:>9,.1f} ms of compute per step"
             if has_shares:

@@ -100,6 +100,11 @@ class RunOutputs:
             self.print(
                 f"Training starts once other machines bring the run to {config.minimum} workers."
             )
+        if max(config.start, config.minimum) == config.replica_size > 1:
+            self.print(
+                "The run starts with a single replica, so a failure restarts all workers from the last "
+                f"checkpoint. With {2 * config.replica_size} workers, a failure would cost one step."
+            )
         has_checkpoint = any(self._run_dir.glob("checkpoints/**/step-*"))
         if config.resume and not has_checkpoint and config.resume_arguments is None:
             self.print(f"{where} has no checkpoint, so training starts at step 0.")

@@ -25,6 +25,7 @@ from shoal.launcher.membership.restart_policy import (
     RestartPolicy,
     SurvivorFailureTracker,
     classify_exit,
+    is_planned_restart,
     measure_progress,
 )
 from shoal.launcher.outputs.writer import RunOutputs
@@ -244,6 +245,10 @@ class ExitHandler:
     def on_local_exit(self, member: WorkerRecord, code: int, now: float) -> None:
         registry, log = self.registry, self.outputs.log_path(member.name)
         stopping = registry.state.stopping
+        if is_planned_restart(code, registry.replica_size):  # It counts as no failure.
+            self.outputs.console.finish(member.name, is_ending=stopping)
+            self.record_exit(member, "no-replica")
+            return
         training = [m.name for m in registry.alive() if m.is_training]
         others_train = bool(training) and member.name not in self._has_script_error
         decision = classify_exit(
@@ -298,6 +303,9 @@ class ExitHandler:
         self, member: WorkerRecord, *, alone: bool, reason: str = "elsewhere"
     ) -> None:
         """Handle a remote worker's exit. ``alone`` means that there are no local workers."""
+        if is_planned_restart(member.code, self.registry.replica_size):
+            self.record_exit(member, "no-replica")
+            return
         if member.code != DIVERGED:
             self.record_exit(member, reason)
             self._check_remote_results(member)

@@ -337,7 +337,7 @@ class FleetKeeper:
         is_needed = any(m.row.get("needs_rank_zero") for m in alive)
         # A worker that is starting takes rank 0 anyway.
         if is_needed and all(m.active and m.commits > 0 and m.start_rank != 0 for m in alive):
-            local = [m.name for m in alive if m.is_adopted and not m.host]
+            local = [m.name for m in alive if m.is_adopted and not m.host and m.shard == 0]
             if (
                 local
                 and not self.registry.state.finished

@@ -145,7 +145,9 @@ class RestartCoordinator:
             return
         self._announced_mode = mode
         self._began_at = self._decided_at = self.registry.clock()
-        if mode is not Mode.RESTART:
+        if mode is not Mode.RESTART and self.config.replica_size > 1:
+            text = f"Elastic mode: each replica is sharded over {self.config.replica_size} workers."
+        elif mode is not Mode.RESTART:
             text = "Elastic mode: the script calls shoal, so a failure restarts only that worker."
         elif self.config.may_restart:
             text = f"Restart mode: all ranks restart after a failure or a resize. {_PORTING}"
@@ -160,6 +162,8 @@ class RestartCoordinator:
 
     def _find_elastic_option(self) -> str:
         config = self.config
+        if config.replica_size > 1:
+            return "--replica-size"
         if config.runner is not None:
             return "This command"
         if config.groups is not None:

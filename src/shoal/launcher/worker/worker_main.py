@@ -25,7 +25,7 @@ from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
 from shoal._support.setup_end import end_setup
 from shoal._support.start_seeds import read_start_seed
-from shoal.errors import DivergedError, ResumableStop, ShoalError, UsageError
+from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
@@ -132,7 +132,9 @@ def expected_exit_code(error: BaseException) -> int | None:
     if isinstance(error, DivergedError):
         return DIVERGED
     # Any other error, including shoal's own, indicates a bug and keeps its traceback.
-    return error.exit_code if isinstance(error, UsageError | ResumableStop) else None
+    return (
+        error.exit_code if isinstance(error, UsageError | ResumableStop | PlannedRestart) else None
+    )
 
 
 def lacks_process_group(error: BaseException) -> bool:

@@ -1,0 +1,83 @@
+"""A worker's side of :mod:`shoal.launcher.membership.setup_payloads`."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import logging
+import os
+from collections.abc import Callable, Sequence
+from http import HTTPStatus
+
+from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.connection import Connection
+from shoal.distributed.control.security import SUPERVISOR
+from shoal.distributed.control.supervisor_client import START_SECONDS
+from shoal.errors import ResumableStop, UsageError
+
+_log = logging.getLogger(__name__)
+LARGE_BYTES = 2**18
+_REFERENCE = b"\0stored\0"  # Any other payload starts with the name of its call.
+
+
+def gather_by_reference(
+    gather: Callable[[bytes], Sequence[bytes | None]], payload: bytes
+) -> list[bytes | None]:
+    """Return the result of ``gather(payload)``, which gets only a reference to a large tensor."""
+    own = _store(payload) if len(payload) >= LARGE_BYTES and _holds_floats(payload) else payload
+    parts = gather(own)
+    found = {own: payload}
+    for part in parts:
+        if part and part not in found and part.startswith(_REFERENCE):
+            found[part] = _fetch(part)
+    return [None if part is None else found.get(part, part) for part in parts]
+
+
+def _read_call(payload: bytes) -> str:
+    return payload[: payload.index(b"\0")].decode()
+
+
+def _holds_floats(payload: bytes) -> bool:
+    """Only those can be marked as missing after a takeover."""
+    return _read_call(payload).partition("(")[2].startswith(("float", "bfloat"))
+
+
+def _store(payload: bytes) -> bytes:
+    digest = hashlib.sha256(payload).hexdigest()
+    if not json.loads(_request("GET", f"/has_payload/{digest}")[1]):
+        status, _ = _request("PUT", f"/payload/{digest}", payload)
+        if status != HTTPStatus.OK:
+            raise UsageError(
+                "The supervisor has no room for the tensors that the script sends before training. Set "
+                "TMPDIR for `shoal run` to a disk with room for the model."
+            )
+    return _REFERENCE + json.dumps([digest, _read_call(payload), len(payload)]).encode()
+
+
+def _fetch(reference: bytes) -> bytes:
+    digest, call, length = json.loads(reference.removeprefix(_REFERENCE))
+    status, payload = _request("GET", f"/payload/{digest}")
+    if status == HTTPStatus.OK:
+        return payload
+    _warn_about_takeover()
+    return f"{call}\0".encode().ljust(length, b"\xff")  # NaN in every floating-point type
+
+
+@functools.cache
+def _warn_about_takeover() -> None:
+    _log.warning(
+        "The large tensors that the script sent before training were lost with the first supervisor, so "
+        "this worker gets NaN for them. The model and registered objects get their values when it joins."
+    )
+
+
+def _request(method: str, path: str, body: bytes = b"") -> tuple[int, bytes]:
+    token = os.environ["SHOAL_TOKEN"]
+    address = ControlClient(os.environ["SHOAL_CONTROL"], token).find_address()
+    try:
+        with Connection(address, token, START_SECONDS, listener=SUPERVISOR) as connection:
+            head = connection.request(method, path, body=[body])
+            return head.status, connection.body(head, head.length)
+    except OSError as error:
+        raise ResumableStop(f"This worker lost the supervisor: {error}") from None
