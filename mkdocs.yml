@@ -51,6 +51,7 @@ nav:
       - state.md
       - data.md
       - loops.md
+      - sharding.md
       - Trainers: trainers.md
       - debugging.md
   - Clusters:

@@ -1,4 +1,4 @@
-"""Run the fault campaign in its own namespaces: ``python -m tests.faults OUT SEED... [--jobs N]``."""
+"""Run the campaign in its own namespaces: ``python -m tests.faults OUT SEED... [--jobs N] [--sharded]``."""
 
 import os
 import sys

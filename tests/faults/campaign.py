@@ -3,6 +3,7 @@
 Each script gets a network namespace per machine and a small tmpfs as its disk. The run directory of
 every fifth is in a bucket, on one S3 server for the whole campaign. A seed fixes the mode, the faults
 and their durations, but not how they interleave with training.
+With ``--sharded``, every seed has the same faults, and each machine starts with one sharded replica.
 
 Results are appended to ``OUT/results.jsonl``, and a failed
 script leaves its files in ``OUT/SEED``.
@@ -64,11 +65,12 @@ def is_in_bucket(seed):
 class FaultScript:
     """Applies three faults to a run. Its sleeps are the faults' durations and start times."""
 
-    def __init__(self, seed, directory, hosts):
+    def __init__(self, seed, directory, hosts, *, is_sharded=False):
         self.random = random.Random(seed)
-        mode = list(MODES)[seed % len(MODES)]
+        mode = "sharded" if is_sharded else list(MODES)[seed % len(MODES)]
         self.faults = self.choose_faults()
         options = OPTIONS + ("--groups=2", "--group-by=machine") * ("groups" in mode)
+        options += (f"--replica-size={WORKERS}",) * is_sharded
         data = ["uneven" if seed % 2 else "loader-process"] * (mode == "all-reduce")
         self.cluster = self.create_cluster(
             directory, mode, *options, epochs=4 * WORKERS, hosts=hosts, data=data
@@ -345,9 +347,9 @@ class FaultScript:
 class BucketFaultScript(FaultScript):
     """The machines share only a bucket, and one of the faults is its outage."""
 
-    def __init__(self, seed, directory, hosts, proxies):
+    def __init__(self, seed, directory, hosts, proxies, **options):
         self.storage = {"url": f"s3://{BUCKET}/{seed}-{time.time_ns()}", "proxies": proxies}
-        super().__init__(seed, directory, hosts)
+        super().__init__(seed, directory, hosts, **options)
         self.result["bucket"] = True
 
     def choose_faults(self):
@@ -401,7 +403,7 @@ def create_proxy(host, s3):
         return thread.submit(Proxy, s3.target[1]).result()
 
 
-def run_script(seed, out, s3):
+def run_script(seed, out, s3, is_sharded):
     directory, started = out / str(seed), time.monotonic()
     shutil.rmtree(directory, ignore_errors=True)
     disk = directory / "disk"
@@ -410,9 +412,9 @@ def run_script(seed, out, s3):
     with connected_hosts(f"seed{seed}") as hosts, contextlib.ExitStack() as stack:
         if is_in_bucket(seed):
             proxies = [stack.enter_context(create_proxy(host, s3).serving()) for host in hosts]
-            script = BucketFaultScript(seed, directory, hosts, proxies)
+            script = BucketFaultScript(seed, directory, hosts, proxies, is_sharded=is_sharded)
         else:
-            script = FaultScript(seed, directory, hosts)
+            script = FaultScript(seed, directory, hosts, is_sharded=is_sharded)
         try:
             with script.cluster.herd:
                 script.run()
@@ -439,6 +441,7 @@ def main():
     parser.add_argument("out", type=Path)
     parser.add_argument("seeds", type=int, nargs="+")
     parser.add_argument("--jobs", type=int, default=6, help="scripts to run at once")
+    parser.add_argument("--sharded", action="store_true", help="run each seed with FSDP2")
     arguments = parser.parse_args()
     with Journal(arguments.out / "results.jsonl") as results, contextlib.ExitStack() as stack:
         s3 = None
@@ -450,7 +453,7 @@ def main():
             s3 = stack.enter_context(serve_s3(Path(directory)))
 
         def passes(seed):
-            result = run_script(seed, arguments.out.resolve(), s3)
+            result = run_script(seed, arguments.out.resolve(), s3, arguments.sharded)
             results.append(result)
             return "error" not in result
 

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 import shoal
 from shoal import sync
+from shoal._support.dtensors import local_part
 from shoal.data.reading import SpanReader
 from shoal.distributed.base import PendingWork
 from shoal.distributed.control.coordination_client import CoordinationClient
@@ -67,6 +68,7 @@ MODES = {
 }
 # Further modes, which the campaign leaves out.
 VARIANTS = {
+    "sharded": {},  # The campaign has this one with --sharded.
     "sparse": {"sync": LosslessSparseLoCo(**SPARSE)},
     "leader-background-leaders": {
         "sync": sync.Leader(sync_every=PERIOD, groups=2),
@@ -164,8 +166,9 @@ class CountingOptimizer(torch.optim.SGD):
     @torch.no_grad()
     def step(self, closure=None):
         trained, repeated = self.param_groups[0]["params"]
-        if trained.grad is not None and trained.grad.any():
-            counts = (trained.grad / trained.grad[trained.grad > 0].min()).round()
+        trained, repeated, gradient = map(local_part, (trained, repeated, trained.grad))
+        if gradient is not None and gradient.any():
+            counts = (gradient / gradient[gradient > 0].min()).round()
             repeated += counts * trained
             trained += counts
             if self.unreported is not None:
@@ -205,6 +208,13 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
     disconnect_after_a_round(directory / f"disconnect-{os.getpid()}")
     stop = directory / "stop"
     model = Counter(epochs * SAMPLES)
+    if mode == "sharded":
+        from torch.distributed.fsdp import fully_shard
+
+        shoal.init_process_group()
+        fully_shard(
+            model, mesh=torch.distributed.init_device_mesh("cpu", (int(os.environ["WORLD_SIZE"]),))
+        )
     optimizer = CountingOptimizer(model.parameters(), lr=1.0)
     fleet = shoal.init(model, optimizer, **(MODES | VARIANTS)[mode])
     unreported = optimizer.unreported = []

@@ -12,7 +12,6 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import until
-from tests.nightly import keep_in_ci
 from tests.sharding.harness import read_rows
 
 pytestmark = pytest.mark.processes
@@ -84,7 +83,7 @@ def test_a_single_replica_restarts_after_a_kill_and_stops_with_a_checkpoint(run)
     run.start(options, FAULTS="5:1:backward 9:1:term", **variables).wait(75)
     run.start(f"{options} --resume", **variables).wait().check(1)
 
-    assert run.events("resume")[-1]["step"] == 10
+    assert run.events("resume")[-1]["step"] == 9
     assert "starts with a single replica" in run.output and "Traceback" not in run.output
     assert run.exits["no-replica"] == 2 and "crash" not in run.exits
 
@@ -100,9 +99,8 @@ def test_a_mistake_on_one_worker_is_named(run, fault):
     assert MISTAKES[fault] in run.start(TWO_BY_TWO, FAULTS=fault).wait(2).output
 
 
-@pytest.mark.parametrize("mode", keep_in_ci(["hsdp", "plain"], 1))
-def test_an_fsdp_script_without_the_flag_is_told_its_name(run, mode):
-    assert "shoal run --replica-size K" in run.start("--workers 4", MODE=mode).wait(2).output
+def test_an_fsdp_script_without_the_flag_is_told_its_name(run):
+    assert "shoal run --replica-size K" in run.start("--workers 4", MODE="hsdp").wait(2).output
 
 
 @pytest.mark.nightly

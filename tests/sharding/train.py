@@ -79,9 +79,10 @@ for epoch in fleet.epochs(EPOCHS):
 probe.finish()
 if "save" in MODE:
     weights, moments = state_dict.get_state_dict(model, optimizer)
-    dcp.save({"model": weights, "optimizer": moments}, checkpoint_id="saved")
+    saving = dcp.async_save({"model": weights, "optimizer": moments}, checkpoint_id="saved")
     options = state_dict.StateDictOptions(full_state_dict=True, cpu_offload=True)
     whole = state_dict.get_model_state_dict(model, options=options)
     if dist.get_rank() == 0:
         torch.save(whole, "whole.pt")
+    saving.result()
 dist.destroy_process_group()

@@ -141,19 +141,26 @@ def set_group_ranks(group: object, ranks: dict[int, int]) -> None:
     _attribute("_world")(torch.distributed.distributed_c10d).pg_group_ranks[group] = ranks
 
 
+FULLY_SHARD_MODULE = "torch.distributed.fsdp._fully_shard._fully_shard"
 MESH_READER = "_get_mesh_info"
 RESHARD_READER = "_get_post_forward_mesh_info"
 """The functions with which ``fully_shard`` interprets ``mesh`` and ``reshard_after_forward``."""
 
 
 def find_fully_shard_module() -> Any:
-    module = pkgutil.resolve_name("torch.distributed.fsdp._fully_shard._fully_shard")
+    module = pkgutil.resolve_name(FULLY_SHARD_MODULE)
     if not (hasattr(module, MESH_READER) and hasattr(module, RESHARD_READER)):
         raise UsageError(
             f"--replica-size does not work with the fully_shard of torch {torch.__version__}. Install "
             "torch 2.13 or 2.14."
         )
     return module
+
+
+def find_background_saver() -> Any:
+    """Return the class whose ``execute_save`` starts the thread of a checkpoint's ``async_save``."""
+    module = pkgutil.resolve_name("torch.distributed.checkpoint.state_dict_saver:")
+    return _attribute("_ThreadBasedAsyncCheckpointExecutor")(module)
 
 
 def create_mesh(device_type: str, group: Any, name: str) -> Any:

@@ -79,6 +79,11 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     def group_name(self) -> str:
         return self._last_name or name_of_group(self)
 
+    @property
+    def _device_types(self) -> list[torch.device]:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """torch's functions for sharded state dicts ask for these. The group has no backends of its own."""
+        return [torch.device("cpu")] if self.replica_size > 1 else []
+
     def barrier(self, opts: Any = None) -> Any:
         self._gather_bytes("barrier()", b"")
         return complete([])

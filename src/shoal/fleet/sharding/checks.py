@@ -2,11 +2,38 @@
 
 from __future__ import annotations
 
+import sys
+from typing import NoReturn
+
 from torch import nn
 
 from shoal._support.dtensors import is_sharded, replica_meshes
+from shoal._support.patches import Patch, Undo
+from shoal._support.torch_internals import FULLY_SHARD_MODULE, MESH_READER
 from shoal.errors import UsageError
 from shoal.fleet.step.sharded import list_fsdp_modules
+
+REFUSAL = Patch(
+    "The function with which `fully_shard` reads `mesh`",
+    active="under `shoal run` without `--replica-size`, from `shoal.init_process_group()` to "
+    "`destroy_process_group()`",
+    purpose="It names the missing option.",
+)
+
+
+def _ask_for_replica_size(*_: object) -> NoReturn:
+    raise UsageError(
+        "The model is sharded with FSDP. Start the script with `shoal run --replica-size K`, where K "
+        "is the number of workers that share one copy of the model, at least 2."
+    )
+
+
+def refuse_fully_shard() -> list[Undo]:
+    """If the script has imported FSDP, do not let it get as far as loading its weights."""
+    module = sys.modules.get(FULLY_SHARD_MODULE)
+    if not hasattr(module, MESH_READER):
+        return []
+    return [REFUSAL.set(module, MESH_READER, _ask_for_replica_size)]
 
 
 def check_sharding(model: nn.Module, replica_size: int) -> None:
@@ -31,10 +58,7 @@ def check_sharding(model: nn.Module, replica_size: int) -> None:
             )
         return
     if replica_size == 1:
-        raise UsageError(
-            "The model is sharded with FSDP. Start the script with `shoal run --replica-size K`, where K "
-            "is the number of workers that share one copy of the model, at least 2."
-        )
+        _ask_for_replica_size()
     if not replica_meshes:
         raise UsageError(
             "The model was sharded over torch's own process group. Call shoal.init_process_group() "

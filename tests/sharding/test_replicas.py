@@ -1,0 +1,114 @@
+"""Which workers get which shard, form replicas, are spares and commit in doubt."""
+
+from pathlib import Path
+
+import pytest
+
+from shoal.distributed.base import Position
+from shoal.distributed.elastic import replicas
+from shoal.distributed.elastic.quorum import QuorumRequest
+from shoal.errors import UsageError
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.registry import WorkerRegistry
+
+NOW = Position(5, "a")
+
+
+def request(number, shard, host="a", position=NOW, **fields):
+    defaults = {
+        "active": "",
+        "last": "token",
+        "shrink_only": False,
+        "trained": True,
+        "versions": {},
+    }
+    return QuorumRequest(
+        name=f"w{number}",
+        nonce="",
+        state=f"{host}:1",
+        shard=shard,
+        replica_size=2,
+        position=position,
+        **defaults | fields,
+    )
+
+
+def quorum(*requests):
+    return {each.name: each for each in requests}
+
+
+def rank(*requests):
+    return replicas.order_ranks(replicas.select_replicas(quorum(*requests)))
+
+
+def test_replicas_stay_within_their_machines():
+    first = [request(0, 0, "a"), request(5, 1, "a")]
+    last = [request(3, 0, "c"), request(4, 1, "c")]
+    assert rank(*first, request(2, 0, "b"), *last) == ["w0", "w5", "w3", "w4"]
+
+
+def test_the_survivors_of_two_machines_form_a_replica():
+    assert rank(request(1, 1, "a"), request(2, 0, "b")) == ["w2", "w1"]
+
+
+def test_workers_keep_the_ranks_that_they_have_read():
+    workers = [request(n, n % 2, host, start_rank=n) for n, host in enumerate("abba")]
+    assert rank(*workers) == ["w0", "w1", "w2", "w3"]
+
+
+def test_a_worker_that_lags_is_the_spare():
+    behind = request(0, 0, position=Position(4, "z"), start_rank=0)
+    assert rank(behind, request(1, 1), request(2, 0)) == ["w2", "w1"]
+
+
+def test_a_shard_without_a_current_holder_is_lost():
+    peers = quorum(request(0, 0), request(1, 1, position=Position(4, "z")))
+    assert replicas.find_lost_shard(peers) == 1
+    assert replicas.select_replicas(peers) == {}
+
+
+def test_all_shards_continue_from_one_of_two_equally_long_histories():
+    other = Position(5, "b")
+    peers = quorum(request(0, 0, position=other), request(1, 1), request(2, 0), request(3, 1))
+    assert replicas.elect_by_shard(peers).sources == {"w0": "w2"}
+
+
+@pytest.mark.parametrize(
+    ("peer", "verdict"),
+    [
+        ({"is_in_doubt": True}, True),
+        ({"position": Position(6, "b")}, True),
+        ({}, False),
+        ({"active": "token"}, None),
+    ],
+)
+def test_a_worker_in_doubt_commits_unless_a_survivor_never_voted(peer, verdict):
+    me = request(0, 0, is_in_doubt=True)
+    assert replicas.judge(me, quorum(me, request(1, 1, **peer))) is verdict
+
+
+def test_a_replacement_completes_the_replica_of_its_machine():
+    registry = WorkerRegistry(start=0, replica_size=2)
+    workers = [registry.add(host) for host in "aabbcc"]
+    assert [worker.shard for worker in workers] == [0, 1] * 3
+    for index in 0, 3, 5:
+        registry.record_exit(workers[index].name, 1)
+    assert [registry.add(host).shard for host in "abc"] == [0, 1, 1]
+
+
+def test_a_replica_spans_machines_that_are_too_small():
+    registry = WorkerRegistry(start=0, replica_size=4)
+    assert [registry.add(host).shard for host in "aabbcc"] == [0, 1, 2, 3, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"replica_size": 0}, "at least 1"),
+        ({"replica_size": 3}, "does not divide the 4 worker"),
+        ({"replica_size": 2, "groups": 2}, "with --groups"),
+    ],
+)
+def test_a_size_that_cannot_work_is_refused(settings, message):
+    with pytest.raises(UsageError, match=message):
+        LaunchConfig(train_script=Path(__file__), run_dir=Path("run"), start=4, **settings)
