@@ -77,6 +77,7 @@ for epoch in fleet.epochs(EPOCHS):
     probe.after_epoch()
 
 probe.finish()
+model.to("cpu")
 if "save" in MODE:
     weights, moments = state_dict.get_state_dict(model, optimizer)
     saving = dcp.async_save({"model": weights, "optimizer": moments}, checkpoint_id="saved")

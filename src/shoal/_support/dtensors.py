@@ -25,7 +25,9 @@ def is_sharded(value: object) -> bool:
     """Whether ``value`` is a ``DTensor``. This does not import its module, which is slow."""
     if type(value) in _PLAIN:
         return False
-    return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+    return issubclass(
+        type(value), getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
+    )
 
 
 def local_part(value: Any) -> Any:

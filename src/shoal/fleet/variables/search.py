@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from types import FunctionType, ModuleType
 from typing import Any
 
+from shoal._support.dtensors import is_sharded
 from shoal._support.torch_internals import MODULE_TABLES
 from shoal.fleet.script.stack import Scope, ScriptStack
 from shoal.fleet.variables import objects
@@ -59,7 +60,8 @@ class Record:
         self.has_changed = False
         self._value: Any = MISSING
         self._reference: Callable[[], Any] | None = None
-        if self.scope is None and type(value).__weakrefoffset__:
+        # Module.to() swaps a DTensor's contents, which torch refuses while it has a weak reference.
+        if self.scope is None and type(value).__weakrefoffset__ and not is_sharded(value):
             self._reference = weakref.ref(value)
         else:
             self._value = value
