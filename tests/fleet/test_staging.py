@@ -14,6 +14,7 @@ import torch
 
 import shoal
 from shoal._support.limits import available_memory_bytes
+from shoal._support.staged_pages import release_staged_pages
 from shoal.fleet.state import checkpoint, staging
 from shoal.fleet.state.checkpoint import Checkpointer, is_finite
 from shoal.fleet.state.staging import StagingBuffers, StagingFile
@@ -58,7 +59,7 @@ def test_copies_are_contiguous_and_independent(dtype, endless_pauses, staged_in_
     copies = [buffers.copy(t) for t in tensors]
     assert buffers.copy(live.detach()) is copies[0]
     live.zero_()
-    staging.release_staged_pages()
+    release_staged_pages()
     assert not os.listdir(tmp_path)
     torch.testing.assert_close(copies, expected, rtol=0, atol=0)
     assert all(copy.is_contiguous() for copy in copies)

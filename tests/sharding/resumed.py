@@ -1,6 +1,7 @@
 """A script with frozen weights and three kinds of registered DTensors. Each step trains on all samples."""
 
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -64,23 +65,22 @@ def main():
     print("rank", fleet.rank)  # This loads the run's state.
     fleet.register("late", training.late)
     fleet.save("start.safetensors")
-    for epoch in fleet.epochs(int(os.environ["EPOCHS"])):
+    for epoch in fleet.epochs(int(os.environ.get("EPOCHS", "6"))):
         for tokens in fleet.batches(training.data, local_batch=SAMPLES):
             training.step(tokens)
         if epoch == 1:
             fleet.save("second.safetensors")
-        if fleet.step_count == int(os.environ.get("HOLD", -1)):
-            hold(fleet)
+        if fleet.step_count == 3 and sys.argv[1:]:
+            hold(fleet, Path(sys.argv[1]))
     training.model.load_state_dict(training.average.state_dict())
     fleet.save("average.safetensors")
 
 
-def hold(fleet):
+def hold(fleet, directory):
     """Write a checkpoint, and wait until the test has injected its fault."""
-    directory = Path(os.environ["SIGNALS"])
     fleet.checkpoint()
     (directory / f"held-{fleet.rank}-{os.getpid()}").touch()
-    while not (directory / "continue").exists():
+    while not (directory / "hurry").exists():
         time.sleep(0.05)
 
 

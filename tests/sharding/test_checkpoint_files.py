@@ -223,11 +223,13 @@ def test_a_full_disk_is_reported_and_freed(tmp_path, monkeypatch):
 
 def test_another_holder_replaces_a_writer_that_died(tmp_path, monkeypatch):
     def die(*arguments):
-        raise KeyboardInterrupt
+        raise SystemExit
 
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+    with monkeypatch.context() as patch:
         patch.setattr(CheckpointDirectory, "finish", die)
-        open_store(tmp_path, 0, 2)._write(make_state(1, 0, 2), 1)
+        patch.setattr(threading, "excepthook", lambda _: None)
+        write_part(tmp_path, 1, 0, 2)
+    assert list(tmp_path.glob(".step-*/shard-0.0/*.distcp"))
     monkeypatch.setattr(sharded_checkpoint, "CLAIM_SECONDS", 0.0)
     write(tmp_path, 1, 2)
     check(tmp_path, 1)

@@ -1,5 +1,7 @@
 """Resume real sharded runs, and compare all that they store with plain PyTorch."""
 
+import signal
+from contextlib import closing
 from functools import partial
 
 import pytest
@@ -8,6 +10,10 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 
 from shoal._support.trees import map_tensors
+from shoal.launcher.storage.bucket import mirror
+from tests.faults.cluster import BucketCluster, Cluster, send
+from tests.launcher.bucket.server import BUCKET, serve_s3
+from tests.sharding import resumed
 from tests.sharding.resumed import Training
 
 pytestmark = [
@@ -16,6 +22,7 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:torch.distributed is .* in a single process"),
 ]
 assert_close = partial(torch.testing.assert_close, atol=1e-10, rtol=0)
+SPANNING = ("--replica-size=2", "--nnodes=2")
 
 
 def train(steps):
@@ -56,3 +63,47 @@ def test_resumes_change_the_replica_size(run):
     assert_close(load_file(run.directory / "start.safetensors"), train(0).model.state_dict())
     check_checkpoint(run.directory / "run", 9)
     assert len(list(run.directory.glob("run/checkpoints/step-*9/frozen-*"))) == 3
+
+
+def hold_on_two_machines(cluster):
+    """Start a replica with one shard on each, and return the workers' pids once step 3 is stored."""
+    cluster._script = [resumed.__file__, str(cluster.directory)]
+    cluster.disk.mkdir()
+    cluster.start(0)
+    cluster.until(lambda: cluster.events("worker_started"), "the first machine")
+    cluster.start(1)
+    cluster.until(lambda: len(list(cluster.directory.glob("held-*"))) == 2, "the checkpoint")
+    return [int(path.name.split("-")[2]) for path in sorted(cluster.directory.glob("held-*"))]
+
+
+@pytest.mark.nightly
+def test_a_replica_spans_machines_without_a_shared_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    cluster = Cluster(tmp_path, "", *SPANNING, epochs=6, shared=False)
+    with closing(cluster.herd):
+        send(hold_on_two_machines(cluster)[1:], signal.SIGKILL)
+        assert cluster.finish(0, 1) == [0, 0]
+    assert [event["step"] for event in cluster.events("resume")] == [3]
+    check_checkpoint(cluster.run_dir, 6)
+    assert_close(load_file(cluster.run_dir / "model.safetensors"), train(6).model.state_dict())
+    assert not list(cluster.run_dirs[1].glob("checkpoints/*"))
+
+
+def test_a_takeover_resumes_a_replica_from_the_bucket(tmp_path, tmp_path_factory):
+    with serve_s3(tmp_path_factory.mktemp("s3")) as s3:
+        options = (*SPANNING, "--lease-seconds=3")
+        url = f"s3://{BUCKET}/run"
+        cluster = BucketCluster(tmp_path, "", *options, url=url, proxies=[s3] * 3, epochs=6)
+        with closing(cluster.herd):
+            hold_on_two_machines(cluster)
+            cluster.until(cluster.count_checkpoints, "the upload")
+            send(cluster.pids(0), signal.SIGKILL)
+            cluster.until(lambda: cluster.events("takeover"), "the takeover")
+            cluster.start(2)
+            assert cluster.finish(1, 2) == [0, 0]
+        copy = tmp_path / "copy"
+        mirror.download_checkpoints(cluster.bucket, cluster.bucket.list(), copy, print)
+        cluster.bucket.download_to("model.safetensors", copy / "model.safetensors")
+    assert [event["step"] for event in cluster.events("resume")] == [3]
+    check_checkpoint(copy, 6)
+    assert_close(load_file(copy / "model.safetensors"), train(6).model.state_dict())

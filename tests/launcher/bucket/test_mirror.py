@@ -440,3 +440,17 @@ def test_a_distributed_checkpoint_keeps_its_hidden_metadata(url, tmp_path):
     write_files(tmp_path / "run", {"out/.metadata": b"index", "out/.metadata.tmp": b"draft"})
     assert uploader.flush(0) == ""
     assert [name for name in bucket.list() if name.startswith("out/")] == ["out/.metadata"]
+
+
+def test_a_checkpoint_of_many_shards_is_uploaded_although_it_is_pruned(url, tmp_path, monkeypatch):
+    def upload_slowly(*arguments, upload=Bucket.upload):
+        shutil.rmtree(tmp_path / "run/checkpoints", ignore_errors=True)
+        upload(*arguments)
+
+    bucket = Bucket(url)
+    uploader = create_uploader(bucket, tmp_path / "run")
+    shards = {"first": b"1", "second": b"2", "third": b"3"}
+    write_checkpoint(tmp_path / "run", 1, **shards)
+    monkeypatch.setattr(Bucket, "upload", upload_slowly)
+    assert uploader.flush(0) == ""
+    assert download(bucket, tmp_path / "copy") == shards

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.dtensors import is_packed, is_sharded, pack, span_of
+from shoal._support.staged_pages import release_staged_pages
 from shoal._support.torch_internals import describe_dcp_chunk
 from shoal._support.trees import map_children, read_bytes, tensor_sha256
 from shoal.distributed.control.checkpoint_store import (
@@ -31,7 +32,6 @@ from shoal.distributed.control.checkpoint_store import (
 )
 from shoal.distributed.transfer.serialization import build_state, split_state
 from shoal.fleet.state.frozen import PREFIX, FrozenTensor, replace_frozen
-from shoal.fleet.state.staging import release_staged_pages
 
 _METADATA = ".metadata"
 _PART_MANIFEST = "files.json"

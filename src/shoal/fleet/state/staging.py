@@ -22,6 +22,7 @@ import torch
 from torch import Tensor
 
 from shoal._support.limits import available_memory_bytes
+from shoal._support.staged_pages import track_staged_pages
 from shoal._support.trees import read_bytes
 from shoal.distributed.transfer.serialization import copy_tensor_to_host
 
@@ -33,7 +34,6 @@ CPU_SHARE = 0.25
 _MIN_WORK_SECONDS = 0.005
 MEMORY_SHARE = 0.5
 """A copy that would take more of the available memory goes to a file."""
-_file_mappings: weakref.WeakValueDictionary[int, mmap.mmap] = weakref.WeakValueDictionary()
 
 
 class CpuThrottle:
@@ -127,7 +127,7 @@ class StagingFile:
             self._memory = mmap.mmap(file.fileno(), length_bytes)
             self._descriptor = os.dup(file.fileno())
         weakref.finalize(self, os.close, self._descriptor)
-        _file_mappings[id(self._memory)] = self._memory
+        track_staged_pages(self._memory)
         self._used_bytes = 0
         self._copies: dict[Hashable, Tensor] = {}
 
@@ -176,13 +176,6 @@ def open_staging_file(
     except OSError as error:
         _log.warning("Memory is short, but the state cannot be staged in a file: %s", error)
         return None
-
-
-def release_staged_pages() -> None:
-    """Take the pages that were read from staging files out of the resident size. Contents are kept."""
-    for reference in _file_mappings.valuerefs():
-        if (memory := reference()) is not None:
-            memory.madvise(mmap.MADV_DONTNEED)
 
 
 def _list_sizes(tensors: Iterable[Tensor]) -> dict[Hashable, int]:
