@@ -65,21 +65,26 @@ def test_resumes_change_the_replica_size(run):
     assert len(list(run.directory.glob("run/checkpoints/step-*9/frozen-*"))) == 3
 
 
+def until_running(cluster, condition, what):
+    cluster.until(lambda: condition() or len(cluster.alive) < len(cluster.launchers), what)
+    assert condition(), [launcher.log for launcher in cluster.launchers.values()]
+
+
 def hold_on_two_machines(cluster):
     """Start a replica with one shard on each, and return the workers' pids once step 3 is stored."""
     cluster._script = [resumed.__file__, str(cluster.directory)]
     cluster.disk.mkdir()
     cluster.start(0)
-    cluster.until(lambda: cluster.events("worker_started"), "the first machine")
+    until_running(cluster, lambda: cluster.events("worker_started"), "the first machine")
     cluster.start(1)
-    cluster.until(lambda: len(list(cluster.directory.glob("held-*"))) == 2, "the checkpoint")
+    until_running(cluster, lambda: len(list(cluster.directory.glob("held-*"))) == 2, "step 3")
     return [int(path.name.split("-")[2]) for path in sorted(cluster.directory.glob("held-*"))]
 
 
 @pytest.mark.nightly
 def test_a_replica_spans_machines_without_a_shared_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    cluster = Cluster(tmp_path, "", *SPANNING, epochs=6, shared=False)
+    cluster = Cluster(tmp_path, "", *SPANNING, "--auto-resume", epochs=6, shared=False)
     with closing(cluster.herd):
         send(hold_on_two_machines(cluster)[1:], signal.SIGKILL)
         assert cluster.finish(0, 1) == [0, 0]
@@ -107,3 +112,15 @@ def test_a_takeover_resumes_a_replica_from_the_bucket(tmp_path, tmp_path_factory
     assert [event["step"] for event in cluster.events("resume")] == [3]
     check_checkpoint(copy, 6)
     assert_close(load_file(copy / "model.safetensors"), train(6).model.state_dict())
+
+
+@pytest.mark.nightly
+def test_periodic_checkpoints_survive_kills_and_a_preemption(run):
+    periodic = "--replica-size 2 --checkpoint-every 0.01"
+    run.start(f"{periodic} --workers 4:4", FAULTS="2:1:forward 5:0:stop").wait()
+    assert run.events("checkpoint")
+    run.start("--replica-size 3 --workers 3 --resume", FAULTS="8:1:term", FULL=3).wait().check(2)
+    first, second = (event["step"] for event in run.events("resume"))
+    assert first < 8 <= second
+    assert not run.events("checkpoint_failed")
+    assert len(list(run.directory.glob("run/checkpoints/step-*"))) == 3

@@ -661,7 +661,6 @@ def run(
         start=start,
         minimum=minimum,
         maximum=maximum,
-        replica_size=replica_size,
         groups=groups,
         group_by=group_by,
         rebalance=rebalance,
@@ -690,7 +689,8 @@ def run(
         hash_seed=choose_hash_seed(seed),
         forks=not no_fork,
     )
-    config = torchrun.apply(config)
+    # The replica size is checked against the number of workers, which torchrun's flags may set.
+    config = replace(torchrun.apply(config), replica_size=replica_size)
     if config.runner is None and ("--help" in config.arguments or config.arguments == ("-h",)):
         raise typer.Exit(subprocess.call([config.python, *config.command]))
     _warn_of_misplaced_options(context, config)
