@@ -6,14 +6,17 @@ from __future__ import annotations
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import (
     TrainerRun,
+    close_unless_sharded,
     count_start_workers,
     is_first_worker,
+    is_sharded_run,
     join_modules,
     keeping_weights,
     may_join_a_run,
     overriding,
     refuse,
     require_extra,
+    skip_on_all_workers,
     taking_turns,
 )
 from shoal.integrations.rank_entries import SaveHooks
@@ -24,7 +27,7 @@ import json
 import math
 import shutil
 import zlib
-from collections.abc import Callable, Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -38,19 +41,26 @@ from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import DistributedType
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from shoal._support.dtensors import is_sharded
 from shoal._support.patches import Patch
+from shoal._support.trees import walk
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
+from shoal.fleet.step.sharded import list_fsdp_modules
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
+from shoal.integrations.sharding import shard_model, shard_optimizer
+from shoal.integrations.whole_state import showing_ties, write_gathered, write_unsharded
+from shoal.integrations.workers import Workers
 
 __all__ = ["Accelerator"]
 
@@ -90,7 +100,9 @@ class Accelerator(FleetAccelerator):
     rule.
 
     Args:
-        shoal: passed to :func:`shoal.init`, such as ``{"batch_policy": "constant:64"}``.
+        shoal: passed to :func:`shoal.init`, such as ``{"batch_policy": "constant:64"}``. Under
+            ``--replica-size``, its entry ``shard_layers`` has the classes of the layers whose weights are
+            gathered one at a time, or their names. The default is the model's repeated blocks.
     """
 
     def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **kwargs: Any) -> None:
@@ -100,7 +112,8 @@ class Accelerator(FleetAccelerator):
             {
                 f"Accelerate's {self.distributed_type.value} mode": (
                     self.distributed_type != DistributedType.NO,
-                    "Start the script with `shoal run`, and remove DeepSpeed and FSDP plugins.",
+                    "Start the script with `shoal run`, and remove DeepSpeed and FSDP plugins. "
+                    "To shard the model, add --replica-size K.",
                 ),
                 "split_batches": (self.split_batches, 'Pass shoal={"batch_policy": "constant:N"}.'),
             }
@@ -110,7 +123,8 @@ class Accelerator(FleetAccelerator):
         self._prepared = _Prepared()
         self._save_hooks: Mapping[int, Callable[..., None]] = {}
         self._load_hooks: Mapping[int, Callable[..., None]] = {}
-        self._options = shoal or {}
+        self._options = dict(shoal or {})
+        self._shard_layers = self._options.pop("shard_layers", None)
         self._train_loader: PreparedLoader | None = None
         self._run: TrainerRun | None = None
         self._epochs: Generator[bool] | None = None
@@ -161,6 +175,7 @@ class Accelerator(FleetAccelerator):
             raise UsageError(
                 "Pass the model, the optimizer and the training loader to accelerator.prepare() first."
             )
+        self._shard_trained_models()
         run = TrainerRun(self._train_loader.loader, self.gradient_accumulation_steps, self._options)
         optimizers = [wrapper.optimizer for wrapper in prepared.optimizers]
         is_manual = len(optimizers) > 1 or needs_closure(optimizers[0])
@@ -200,6 +215,23 @@ class Accelerator(FleetAccelerator):
         self.fleet._session.replica.register(name, obj, on_unequal=on_unequal)
 
     # prepare()
+
+    def prepare(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepare as Accelerate does. Under ``--replica-size``, shard the models that an optimizer trains."""
+        self._shard_trained_models(*args)
+        return super().prepare(*args, **kwargs)
+
+    def _shard_trained_models(self, *new: Any) -> None:
+        if not is_sharded_run() or self._run is not None:
+            return
+        objects = [*self._prepared.models, *self._prepared.optimizers, *new]
+        optimizers = [one for one in objects if isinstance(one, Optimizer)]
+        trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
+        for model in objects:
+            if isinstance(model, nn.Module) and not trained.isdisjoint(model.parameters()):
+                shard_model(model, self.device, self._shard_layers)
+        for optimizer in optimizers:
+            shard_optimizer(optimizer)
 
     def prepare_model(self, *args: Any, **kwargs: Any) -> Any:
         model, models = super().prepare_model(*args, **kwargs), self._prepared.models
@@ -278,6 +310,8 @@ class Accelerator(FleetAccelerator):
 
     def register_load_state_pre_hook(self, hook: Callable[..., None]) -> Any:
         """Also run the hook when this worker joins or resumes a run."""
+        name = "register_load_state_pre_hook() with --replica-size"
+        refuse({name: (is_sharded_run(), "Use register_for_checkpointing().")})
         handle = super().register_load_state_pre_hook(hook)
         self._load_hooks = handle.hooks_dict_ref() or {}
         if self._run is not None:  # The run's state may have arrived already.
@@ -351,7 +385,7 @@ class Accelerator(FleetAccelerator):
             self._scheduler_steps = 0
             if run.position.batches < skip_batches * self.processes:
                 for _ in step.micro_batches:
-                    step.skip()
+                    skip_on_all_workers(step)
                 self._commit()
                 continue
             if run.updates is not None:
@@ -361,7 +395,8 @@ class Accelerator(FleetAccelerator):
                 self.sync_gradients = index == len(step) - 1
                 yield from self._yield_batch(batch)
                 if step.backward_calls == index and self._is_fast_forwarding:
-                    step.skip()  # The script passes over the batches that its checkpoint has trained.
+                    # The script passes over the batches that its checkpoint has trained.
+                    skip_on_all_workers(step)
                     self._commit()
                 elif step.backward_calls == index:
                     raise UsageError(
@@ -443,6 +478,10 @@ class Accelerator(FleetAccelerator):
         count, processes = self._run.count_shares(self._step)
         factor = math.ceil(count / processes) / self._run.accumulation
         self._step.backward(loss if factor == 1 else loss * factor, weight=self._run.batch_size)
+
+    def clip_grad_norm_(self, parameters: Any, max_norm: Any, norm_type: Any = 2) -> Any:
+        norm: Any = super().clip_grad_norm_(parameters, max_norm, norm_type)
+        return norm.full_tensor() if is_sharded(norm) else norm
 
     def _commit(self) -> bool:
         """Update the model if the step's gradients are complete. Return whether that was skipped."""
@@ -556,8 +595,7 @@ class Accelerator(FleetAccelerator):
     local_main_process_first = main_process_first
 
     def _update_rank(self) -> None:
-        assert self.workers is not None
-        self.set_rank(self.workers.rank)
+        self.set_rank(self._open().workers.rank)
         self._last_rank = self.fleet.workers - 1
         if self.is_main_process and self._tracker_settings is not None and not self.trackers:
             self.init_trackers(*self._tracker_settings)
@@ -577,8 +615,20 @@ class Accelerator(FleetAccelerator):
         if self._run is not None and self.workers is not None:
             self._run.log_scores(values)
 
-    def _write(self, action: Any) -> None:
+    @property
+    def _joined_workers(self) -> Workers | None:
+        """The workers that gather a sharded model, also after :meth:`end_training`."""
+        return None if self._epochs is None else self._open().workers
+
+    def _write(
+        self, action: Any, models: Sequence[Any] = (), optimizers: Sequence[Any] = ()
+    ) -> None:
+        """Run ``action`` on the primary. It reads ``models`` and ``optimizers``, which may be sharded."""
         self._stop_after_break()
+        if is_sharded_run() and any(map(list_fsdp_modules, models)):
+            return write_unsharded(
+                self._joined_workers, models, optimizers, partial(self._write, action)
+            )
         if (workers := self.workers) is None:
             is_repeated = self._epochs is None and not is_first_worker()  # By a replacement.
             return action() if self.is_main_process and not is_repeated else None
@@ -591,10 +641,25 @@ class Accelerator(FleetAccelerator):
         workers.write(write)
 
     def save(self, obj: Any, f: Any, safe_serialization: bool = False) -> None:
-        self._write(partial(super().save, obj, f, safe_serialization))
+        save = partial(super().save, f=f, safe_serialization=safe_serialization)
+        if is_sharded_run() and any(is_sharded(leaf) for _, leaf in walk(obj)):
+            self._stop_after_break()
+            write_gathered(self._joined_workers, lambda: obj, save)
+        else:
+            self._write(partial(save, obj))
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        self._write(partial(super().save_model, *args, **kwargs))
+    def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
+        """All workers must call this for a sharded model. Only the primary gets entries, as under FSDP."""
+        read = partial(super().get_state_dict, model, unwrap)
+        if not is_sharded_run():
+            return read()
+        self._stop_after_break()
+        states: list[Any] = []
+        write_unsharded(self._joined_workers, [model], [], lambda: states.append(read()))
+        return states[-1] if states else {}
+
+    def save_model(self, model: Any, *args: Any, **kwargs: Any) -> None:
+        self._write(partial(super().save_model, model, *args, **kwargs), [model])
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Write Accelerate's checkpoint on the primary. Under a sync rule it holds the output model."""
@@ -611,14 +676,17 @@ class Accelerator(FleetAccelerator):
             with overriding(project, iteration=iteration), alone:
                 save(output_dir, *args, **kwargs)
 
-        self._write(write)
+        self._write(write, self._prepared.models, self._prepared.optimizers)
         project.iteration += 1
         return Path(output_dir)
 
     def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
         """Load Accelerate's checkpoint. A joining worker does not need it, and it may be deleted by now."""
         try:
-            super().load_state(input_dir, *args, **kwargs)
+            with ExitStack() as stack:
+                for model in self._prepared.models if is_sharded_run() else ():
+                    stack.enter_context(showing_ties(model))
+                super().load_state(input_dir, *args, **kwargs)
             self._is_fast_forwarding = self.workers is None
         except (OSError, ValueError):
             if self.workers is not None or not may_join_a_run():
@@ -637,7 +705,7 @@ class Accelerator(FleetAccelerator):
             self.fleet.stop()  # The script has broken out of the epochs.
             self._epochs.close()
         if self._run is not None:
-            self._run.fleet.close()
+            close_unless_sharded(self._run.fleet)
         self.workers = None
         self.has_read_whole = False
         for tracker in self.trackers:
@@ -763,7 +831,7 @@ class _AcceleratorState:
             is_local=True,
             _rounds=None,
             _step=None,
-            _write=lambda action: action(),
+            _write=lambda action, *_: action(),
         )
 
     def save_checkpoint(self) -> Any:

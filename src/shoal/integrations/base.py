@@ -32,6 +32,7 @@ from shoal.distributed.control.setup_client import holding_turn, read_start_posi
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.evaluation.trackers import to_scalars
+from shoal.fleet.fleet import Fleet
 from shoal.fleet.init import init
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
@@ -43,8 +44,6 @@ from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
 
 _log = logging.getLogger(__name__)
-
-_SHARDED_MODULES = {"FullyShardedDataParallel", "FSDPModule"}
 
 _OVERRIDES = Patch(
     "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
@@ -70,6 +69,11 @@ def require_extra(extra: str, *packages: str) -> None:
 def is_launched() -> bool:
     """Whether ``shoal run`` started this process."""
     return "SHOAL_CONTROL" in os.environ
+
+
+def is_sharded_run() -> bool:
+    """Whether the run has a ``--replica-size`` above 1."""
+    return os.environ.get("SHOAL_REPLICA_SIZE", "1") != "1"
 
 
 def is_first_worker() -> bool:
@@ -282,6 +286,7 @@ class TrainerRun:
         options = self._options
         conflicts = {
             "a sync rule": not isinstance(options.get("sync") or AllReduce(), AllReduce),
+            "--replica-size": is_sharded_run(),
             "a scaling rule": options.get("scaling") is not None,
             "deterministic=True": options.get("deterministic"),
             "a batch_policy that accumulates": not self._is_per_worker and self.accumulation > 1,
@@ -577,7 +582,7 @@ class TrainerRun:
         """
         if not self.workers.step_together:
             return len(step), 1
-        batches = sum(step.plan.all_shares)
+        batches = sum(step.plan.counted_shares or step.plan.all_shares)
         processes = self._batches_per_step(self.fleet.workers) // self.accumulation
         return batches, min(batches, processes)
 
@@ -665,14 +670,28 @@ class TrainerRun:
         return self.workers.isolating()
 
 
+def close_unless_sharded(fleet: Fleet) -> None:
+    """Close a fleet after training, unless a sharded model needs it to be saved or tested.
+
+    That one closes at exit, or when the next trainer starts.
+    """
+    if sys.exception() is not None or not is_sharded_run():
+        fleet.close()
+
+
+def skip_on_all_workers(step: TrainingStep) -> None:
+    """Skip a micro-batch. Unlike ``step.skip()`` it allows a sharded model, as no worker waits for a pass."""
+    step.backward(torch.zeros((), device=step._session.device, requires_grad=True), weight=0)
+
+
 def check_unwrapped(model: nn.Module) -> None:
     """Refuse a model that another library already distributes."""
     for module in model.modules():
         names = {kind.__name__ for kind in type(module).__mro__}
-        if isinstance(module, DistributedDataParallel) or names & _SHARDED_MODULES:
+        if isinstance(module, DistributedDataParallel) or "FullyShardedDataParallel" in names:
             raise UsageError(
                 f"shoal does not support a model in {type(module).__name__}, because it averages the "
-                "gradients itself and every worker needs the whole model. Pass the plain model."
+                "gradients itself. Pass the plain model. To shard it, use `shoal run --replica-size K`."
             )
 
 

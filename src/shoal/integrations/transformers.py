@@ -6,8 +6,10 @@ from __future__ import annotations
 from shoal.integrations.base import (
     TrainerRun,
     check_unwrapped,
+    close_unless_sharded,
     count_start_workers,
     is_launched,
+    is_sharded_run,
     join_modules,
     may_join_a_run,
     overriding,
@@ -53,10 +55,12 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.state import bucket_files
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
+from shoal.integrations.sharding import LayerClasses, shard_model, shard_optimizer
 from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
 from shoal.integrations.transformers_state import AddedAttributes, TransformersState
+from shoal.integrations.whole_state import accept_whole_weights, write_unsharded
 from shoal.integrations.workers import SharedPass
 
 __all__ = ["ShoalTrainer", "elastic"]
@@ -85,7 +89,13 @@ check_names("accelerate")
 redirect_functions()  # A script may use accelerate.utils before it creates its trainer.
 
 
-def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **options: Any) -> TrainerT:
+def elastic(
+    trainer: TrainerT,
+    *,
+    split_validation: bool | None = None,
+    shard_layers: LayerClasses = None,
+    **options: Any,
+) -> TrainerT:
     """Make a ``Trainer``, or an instance of any subclass, train on the workers of ``shoal run``.
 
     ``args.world_size`` and ``args.process_index`` follow the workers. The size is 1 during an evaluation
@@ -103,6 +113,8 @@ def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **option
     Args:
         split_validation: whether the workers divide the evaluation batches during training. By default
             they do, unless a subclass may keep results of its own from batch to batch.
+        shard_layers: under ``--replica-size``, the classes of the layers whose weights are gathered one at a
+            time, or their names. The default is the model's repeated blocks.
         options: passed to :func:`shoal.init`, such as ``batch_policy``, ``scaling`` or ``sync``.
 
     Returns:
@@ -121,7 +133,7 @@ def elastic(trainer: TrainerT, *, split_validation: bool | None = None, **option
         kind = ShoalTrainer if kind is Trainer else type(kind.__name__, bases, namespace)
         _CLASSES.set(trainer, "__class__", kind)
     assert isinstance(trainer, ShoalTrainer)
-    trainer._attach({"split_validation": split_validation, **options})
+    trainer._attach({"split_validation": split_validation, "shard_layers": shard_layers, **options})
     return trainer
 
 
@@ -167,6 +179,7 @@ class ShoalTrainer(Trainer):
         self.fleet: Fleet | None = None
         self._options = dict(options)
         self._split_validation: bool | None = self._options.pop("split_validation", None)
+        self._shard_layers: LayerClasses = self._options.pop("shard_layers", None)
         self._is_fleet_open = False
         self._evaluates_together = False
         self._missing_checkpoint: str | None = None
@@ -191,6 +204,8 @@ class ShoalTrainer(Trainer):
         refuse({"hyperparameter_search()": (trial is not None, "Start one run for each trial.")})
         self._ignored_keys = args[1] if args[1:] else kwargs.get("ignore_keys_for_eval")
         self._has_checkpoint = bool(resume_from_checkpoint)
+        if is_sharded_run():  # The script may have sharded the model itself.
+            accept_whole_weights(self.model)
         # Trainer prepares, loads its checkpoint and finishes as usual, around a loop of no epochs.
         # The fleet's loop takes the place of the event that precedes that loop.
         with (
@@ -214,6 +229,10 @@ class ShoalTrainer(Trainer):
         """Give Trainer the lengths of DDP on the planned workers, and no epochs to run itself."""
         run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._options)
         run.framework_trainer = self
+        if is_sharded_run():
+            shard_model(self.model, args.device, self._shard_layers)
+            if self.optimizer is not None:
+                shard_optimizer(self.optimizer)
         args.gradient_accumulation_steps = run.accumulation
         args.max_steps = run.overrides.max_steps or args.max_steps
         if run.overrides.advised_end is not None:  # An advised run follows trials, which have none.
@@ -228,12 +247,21 @@ class ShoalTrainer(Trainer):
         self._is_scheduler_planned = self.lr_scheduler is None
         return super().create_scheduler(*args, **kwargs)
 
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        if not is_sharded_run():
+            return super()._load_optimizer_and_scheduler(checkpoint)
+        shard_optimizer(self.optimizer)
+        # With several processes, Trainer would load the whole state onto the GPU.
+        with overriding(self.args.distributed_state, num_processes=1):
+            super()._load_optimizer_and_scheduler(checkpoint)
+
     def _train_with_fleet(self, *_: Any, **__: Any) -> Any:
         stack = self._until_finished
         self.state.num_train_epochs = self._epochs
         self._open_fleet()
         run = self._run
-        self.fleet = stack.enter_context(run.fleet)
+        self.fleet = run.fleet
+        stack.callback(close_unless_sharded, run.fleet)
         redirect_functions(self.accelerator)
         self.accelerator.has_read_whole = False
         stack.enter_context(overriding(self.accelerator, workers=run.workers))
@@ -264,8 +292,17 @@ class ShoalTrainer(Trainer):
         self._best_checkpoint_metric: float | None = None
         self._last_update: tuple[Any, Any] = (None, None)
         self._trained_module = join_modules([self.model_wrapped], [self.optimizer])
+        state = TransformersState(self)
+        if is_sharded_run():
+            advice = "Keep its state in an ExportableState callback."
+            refuse(
+                {
+                    f"{method.__qualname__}() with --replica-size": (True, advice)
+                    for method in state.list_load_methods()
+                }
+            )
         run.open(
-            TransformersState(self),
+            state,
             self._trained_module,
             [self.optimizer],
             [self.lr_scheduler],
@@ -375,13 +412,17 @@ class ShoalTrainer(Trainer):
     def _accumulate_gradients(self, step: TrainingStep) -> list[Any]:
         """Run Trainer's own loss formula with the numbers that it would have under DDP."""
         run, args = self._run, self.args
+        counted = len(step) - step.plan.fillers
         with overriding(args.distributed_state, num_processes=1):  # The items are summed below.
-            batches, items = self.get_batch_samples(step.micro_batches, len(step), args.device)
+            batches, items = self.get_batch_samples(
+                step.micro_batches, counted or len(step), args.device
+            )
+        batches = [*batches, *step.micro_batches]
         count, processes = run.count_shares(step)
         counts_globally = args.average_tokens_across_devices or processes == 1
-        if items is not None and count > len(step) and counts_globally:
+        if items is not None and sum(step.plan.all_shares) > len(step) and counts_globally:
             own = torch.as_tensor(items)
-            items = own.new_tensor(sum(run.workers.gather(own.item())))
+            items = own.new_tensor(sum(run.workers.gather(own.item() if counted else 0)))
         self.current_gradient_accumulation_steps = count / processes
 
         def backward(loss: Tensor, **_: Any) -> None:
@@ -392,7 +433,7 @@ class ShoalTrainer(Trainer):
         with overriding(self.accelerator, backward=backward, processes=processes):
             for number, inputs in enumerate(batches, 1):
                 self.accelerator.sync_gradients = number == len(step)
-                self._track_num_input_tokens(inputs)
+                self._track_num_input_tokens(inputs if number <= counted else _drop_rows(inputs))
                 self.training_step(self.model_wrapped, inputs, items)
                 if number < len(step):
                     self._call_event("on_substep_end")
@@ -435,7 +476,7 @@ class ShoalTrainer(Trainer):
         was_primary = self.state.is_world_process_zero
         self._set_size(self._run.step_batches // self._run.accumulation)
         self._set_rank(self._run.workers.rank)
-        if self.state.is_world_process_zero and not was_primary:
+        if self.state.is_world_process_zero and not was_primary and self.is_in_train:
             if checkpoint := self._find_best_checkpoint():
                 with self._run.fleet.long_operation():
                     checkpoint.adopt()
@@ -539,7 +580,11 @@ class ShoalTrainer(Trainer):
             protected = [str(path), self.state.best_model_checkpoint]
             limit_bucket(self._output_dir, self.args.save_total_limit, protected)
 
-        workers.write(write)
+        if workers.is_sharded:
+            optimizers = [] if self.args.save_only_model else [self.optimizer]
+            write_unsharded(workers, [self.model], optimizers, write)
+        else:
+            workers.write(write)
         if self.args.load_best_model_at_end and workers.step_together:
             self._replicate_if_best(previous)
 
@@ -561,10 +606,24 @@ class ShoalTrainer(Trainer):
                 self.save_model(str(directory), _internal_call=True)
             state.save_to_json(str(directory / TRAINER_STATE_NAME))
 
-        BestCheckpoint(path, state.best_metric).replicate(save)
+        checkpoint = BestCheckpoint(path, state.best_metric)
+        if workers.is_sharded:  # No worker can write a copy by itself.
+            checkpoint.share(workers)
+            checkpoint.remove_older_copies()
+        else:
+            checkpoint.replicate(save)
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
-        """Save as ``Trainer`` does. If the run is in a bucket, the files are uploaded too."""
+        """Save as ``Trainer`` does. If the run is in a bucket, the files are uploaded too.
+
+        All workers must call it for a sharded model.
+        """
+        save = partial(self._save_whole_model, output_dir, _internal_call)
+        if not is_sharded_run():
+            return save()
+        write_unsharded(None if self.fleet is None else self._run.workers, [self.model], [], save)
+
+    def _save_whole_model(self, output_dir: str | None, _internal_call: bool) -> None:
         is_kept = self.args.should_save and not _internal_call
         directory = Path(output_dir or self._output_dir)
         with bucket_files.keeping_changes(directory) if is_kept else nullcontext():
@@ -582,6 +641,12 @@ class ShoalTrainer(Trainer):
         if not self.args.load_best_model_at_end or path is None:
             return None
         return BestCheckpoint(Path(path), self._best_checkpoint_metric)
+
+
+def _drop_rows(inputs: Any) -> dict[str, Tensor]:
+    return {
+        key: value[:0] for key, value in inputs.items() if isinstance(value, Tensor) and value.dim()
+    }
 
 
 def _check_trainer(trainer: Any) -> None:
@@ -621,7 +686,6 @@ def _check_arguments(args: TrainingArguments) -> None:
         "auto_find_batch_size",
         "deepspeed",
         "enable_jit_checkpoint",
-        "fsdp",
         "parallelism_config",
         "save_on_each_node",
     )
@@ -629,6 +693,7 @@ def _check_arguments(args: TrainingArguments) -> None:
     refuse(
         {
             **{name: (getattr(args, name), "Remove it.") for name in unsupported},
+            "fsdp": (args.fsdp, "Remove it, and shard with `shoal run --replica-size K`."),
             f"optim={optim!r}": (
                 optim.endswith(("lomo", "layerwise")),
                 "Choose one that does not update during backward.",

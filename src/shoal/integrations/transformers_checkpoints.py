@@ -64,6 +64,9 @@ class BestCheckpoint:
             with self._lock:
                 if not self._find()[0]:  # Another worker of this machine may have been first.
                     self._create_copy(save)
+        self.remove_older_copies()
+
+    def remove_older_copies(self) -> None:
         for older in self._copy.parent.glob(f"{PREFIX_CHECKPOINT_DIR}-*"):
             if older != self._copy:
                 shutil.rmtree(older, ignore_errors=True)
@@ -78,7 +81,7 @@ class BestCheckpoint:
 
     def collect(self, workers: Workers) -> Path:
         """Return a directory on this machine that has the model. All workers must call it."""
-        self._share(workers)
+        self.share(workers)
         if self._find()[0] < _Content.WEIGHTS:
             with self._lock:
                 self._download()
@@ -113,7 +116,7 @@ class BestCheckpoint:
                 with contextlib.suppress(OSError):  # Another worker of this machine was first.
                     part.rename(self._copy)
 
-    def _share(self, workers: Workers) -> None:
+    def share(self, workers: Workers) -> None:
         """Send the model to the workers that lack it. If the sender is lost, the next one repeats that."""
         tried: set[str] = set()
         while True:

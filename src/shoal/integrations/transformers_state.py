@@ -52,7 +52,7 @@ _TOTALS = (
 )
 _TRAINER_FILES = (TRAINER_STATE_NAME, TRAINING_ARGS_NAME)
 # These packages load only the model and the optimizer, which the fleet carries.
-_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.")
+_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.", "shoal.")
 
 
 class AddedAttributes:
@@ -175,14 +175,14 @@ class TransformersState:
             return path  # A resume may have a new output_dir.
         return os.path.join(self._trainer.args.output_dir, Path(path).relative_to(origin))
 
-    def _list_load_methods(self) -> list[Any]:
+    def list_load_methods(self) -> list[Any]:
         """Return the methods through which a subclass reads files of its own from a checkpoint."""
         methods = (self._trainer._load_from_checkpoint, self._trainer._load_optimizer_and_scheduler)
         return [method for method in methods if not method.__module__.startswith(_KNOWN_PACKAGES)]
 
     def save_checkpoint(self) -> Any:
         trainer = self._trainer
-        if not self._list_load_methods():
+        if not self.list_load_methods():
             return None
 
         def write(directory: str) -> None:
@@ -201,7 +201,7 @@ class TransformersState:
     def load_checkpoint(self, saved: Any) -> None:
         if "files" in saved:
             with extracted(saved["files"]) as directory, keeping_weights(self._trainer.model):
-                for load in self._list_load_methods():
+                for load in self.list_load_methods():
                     load(os.path.join(directory, saved["folder"]))
 
     def list_stateful(self) -> dict[str, Stateful]:
@@ -209,7 +209,7 @@ class TransformersState:
 
     def classify_hooks(self) -> SaveHooks:
         # A subclass adds its files to those of the Trainer, which hold the model and timings.
-        return SaveHooks.NOT_COMPARABLE if self._list_load_methods() else SaveHooks.NONE
+        return SaveHooks.NOT_COMPARABLE if self.list_load_methods() else SaveHooks.NONE
 
     def select_hook_results(self, saved: Any) -> Any:
         return saved

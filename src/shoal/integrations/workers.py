@@ -65,6 +65,11 @@ class Workers:
         return self._strategy.session.rounds is None
 
     @property
+    def is_sharded(self) -> bool:
+        """Whether the model is sharded, so that all workers must run the same passes through it."""
+        return self._strategy.session.executor.sharded is not None
+
+    @property
     def can_gather(self) -> bool:
         """Whether there are other workers at the same place. Inside an epoch of a sync rule, none is."""
         session = self._strategy.session
@@ -94,6 +99,16 @@ class Workers:
                 yield
         finally:
             self.is_isolated = was_isolated
+
+    @contextmanager
+    def working_alone(self) -> Iterator[None]:
+        """Run long work that the peers wait for."""
+        with self._fleet.long_operation(), self.isolating():
+            yield
+
+    def has_step_failed(self) -> bool:
+        """Return whether a worker is missing from the open step, if there is one. All must call this."""
+        return self._peers.is_in_step and len(set(self.gather(self.name))) < self._fleet.workers
 
     def gather_shares(self, value: Any) -> list[Any]:
         """Gather for the user's code: ``[value]`` unless the workers hold different shares."""
@@ -228,7 +243,7 @@ class SharedPass:
 
     Attributes:
         is_split: False if this worker has to evaluate the whole loader. That is so where it is alone,
-            the workers' batches differ, or there are fewer batches than workers.
+            the model is sharded, the workers' batches differ, or there are fewer batches than workers.
         is_first: whether this is the first of the workers that share the pass.
         reports: every worker's results, in rank order, once :meth:`blocks` has ended.
     """
@@ -239,7 +254,7 @@ class SharedPass:
         self._batches: list[list[int]] = []
         self._members = [workers.name]
         self.reports: list[Any] = []
-        if workers.can_gather and has_indexed_batches(loader):
+        if workers.can_gather and not workers.is_sharded and has_indexed_batches(loader):
             count = None if limit is None or limit == float("inf") else int(limit)
             self._batches = [list(b) for b in itertools.islice(loader.batch_sampler, count)]
             checksum = zlib.crc32(repr(self._batches).encode())

@@ -53,10 +53,10 @@ def _wrap_module(wrapper: Any, group: ElasticDefaultGroup, *args: Any, **kwargs:
         buffers = True
     adopt(wrapper, module, options, broadcasts_buffers=in_forward)
     if options.get("init_sync", True):
-        _broadcast_module(group, module, buffers=buffers)
+        broadcast_module(group, module, buffers=buffers)
 
 
-def _broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers: bool) -> None:
+def broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers: bool) -> None:
     """Give all workers rank 0's tensors. Only those that differ travel, since the supervisor keeps them."""
     ignored = ignored_by_ddp(module)
     named = [*module.named_parameters(), *(module.named_buffers() if buffers else ())]

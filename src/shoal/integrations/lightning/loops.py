@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import copy
 import math
+import warnings
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, cast
@@ -21,7 +22,7 @@ from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse
+from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse, skip_on_all_workers
 from shoal.integrations.lightning.metrics import (
     find_metrics,
     merge_logged,
@@ -400,7 +401,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self._window = int(allowed)
             batches = iter(list(batches)[: self._window])
             for _ in range(len(step) - self._window):
-                step.skip()
+                skip_on_all_workers(step)
         if run.updates is not None:
             run.updates.begin(step)
         elif self._has_own_zero_grad:
@@ -422,10 +423,20 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             started = self.batch_progress.total.started
             self._start = _BatchStart(step.backward_calls, started, batch is not None, is_open=True)
             try:
-                self.advance(fetcher)
+                with self._discounting_filler():
+                    self.advance(fetcher)
             finally:
                 self._start.is_open = False
         return fetcher
+
+    def _discounting_filler(self) -> AbstractContextManager[None]:
+        """Keep a batch that this worker only repeats for its replica out of the epoch's logged means."""
+        if self.step.backward_calls < len(self.step) - self.step.plan.fillers:
+            return nullcontext()
+        log = self._results.log
+        return overriding(
+            self._results, log=lambda *args, **kwargs: log(*args, **kwargs | {"batch_size": 0})
+        )
 
     def _plan_validations(self) -> list[int]:
         """Return the batches of this step that a validation follows, except the last one.
@@ -454,6 +465,14 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             for batch in batches
             if self._validates_in_epoch
         }
+        if run.workers.is_sharded and due - {window}:
+            # A worker that is lost inside a step would leave wrong metrics in the callbacks.
+            warnings.warn(
+                "val_check_interval falls inside a gradient accumulation. A sharded model is validated "
+                "after that step's update instead. Use a multiple of accumulate_grad_batches.",
+                stacklevel=1,
+            )
+            due = {window}
         self._ends_with_validation = window in due
         return sorted(n for n in due if run.position.validated_batches < n < window)
 
@@ -574,6 +593,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _end_backward(self) -> None:
         """Give a batch without a loss a zero gradient. Lightning still counts it in the mean."""
         if self.step.backward_calls == self._start.backward_calls:
+            name = "a batch or a loss of None with --replica-size"
+            refuse({name: (self.trainer_run.workers.is_sharded, "Multiply the loss by 0 instead.")})
             self._backward(
                 torch.zeros((), device=self.trainer.strategy.root_device).requires_grad_()
             )

@@ -29,11 +29,14 @@ from shoal.errors import UsageError
 from shoal.fleet import default_group
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.script.caller import find_caller
+from shoal.fleet.step.sharded import list_fsdp_modules
 from shoal.integrations.base import (
     TrainerRun,
+    close_unless_sharded,
     count_start_workers,
     is_first_worker,
     is_launched,
+    is_sharded_run,
     overriding,
     read_start_rank,
     refuse,
@@ -50,9 +53,12 @@ from shoal.integrations.lightning.package import (
     callbacks,
     loggers,
 )
+from shoal.integrations.lightning.sharding import check_sharded_options, materialize, run_as_forward
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
+from shoal.integrations.sharding import create_mesh, shard_model, shard_optimizer
+from shoal.integrations.whole_state import accept_whole_weights, write_gathered
 from shoal.integrations.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)
@@ -88,7 +94,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     """Train on the workers of ``shoal run``, or alone. Each worker uses one device.
 
     The loader's batch size is per worker, as in DDP. Whichever worker is primary writes the logs and
-    checkpoints. All arguments except ``split_validation`` go to :func:`shoal.init`. They are listed so
+    checkpoints. All arguments except the two below go to :func:`shoal.init`. They are listed so
     that LightningCLI finds them.
 
     Epoch-level metrics cover all workers, with or without ``sync_dist``. They lack a failed worker's
@@ -111,6 +117,8 @@ class ShoalStrategy(SingleDeviceStrategy):
     Args:
         split_validation: whether the workers divide the validation batches, as under DDP. By default
             they do, unless the module or a callback has a hook that may read what it kept from them.
+        shard_layers: under ``--replica-size``, the classes of the layers whose weights are gathered one at a
+            time, or their names. The default is the model's repeated blocks.
 
     Attributes:
         fleet: this worker's fleet, from ``on_fit_start`` on.
@@ -139,9 +147,10 @@ class ShoalStrategy(SingleDeviceStrategy):
         keep_lr: bool | None = None,
         checkpoint_seconds: float | None = None,
         log_with: str | list[str] | None = None,
+        shard_layers: Any = None,
         **options: Any,
     ) -> None:
-        others = ("self", "split_validation", "options", "__class__", "others")
+        others = ("self", "split_validation", "shard_layers", "options", "__class__", "others")
         listed = {k: v for k, v in locals().items() if k not in others and v is not None}
         check_names("lightning", PACKAGE)
         super().__init__()
@@ -150,6 +159,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._options = listed | options
         self._split_validation = split_validation
         self._workers: Workers | None = None
+        self._shard_layers = shard_layers
         self._until_teardown = ExitStack()
         self._scales_loss = False
         self._turn = ExitStack()
@@ -165,7 +175,7 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
         """Share a running fleet with the copy of a callback that refers to the Trainer."""
-        if self._workers is not None:
+        if self._workers is not None or is_sharded_run():
             return self
         memo[id(self)] = twin = copy.copy(self)
         vars(twin).update(copy.deepcopy(vars(self), memo))
@@ -249,8 +259,15 @@ class ShoalStrategy(SingleDeviceStrategy):
         for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop, *loops):
             source = loop._data_source
             self._override(source, dataloader=partial(self._load_whole, source.dataloader))
+        if is_sharded_run():
+            for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
+                self._override(loop, inference_mode=False)  # FSDP reuses what it has gathered.
+            if self.lightning_module.device_mesh is None:
+                self.lightning_module._device_mesh = create_mesh(self.root_device)
         if trainer.state.fn != "fit":
             return
+        if is_sharded_run():
+            check_sharded_options(trainer)
         _check_options(trainer)
         # The existing loops hold the Trainer's settings and data sources.
         _extend(trainer.fit_loop, ElasticFitLoop)
@@ -305,6 +322,27 @@ class ShoalStrategy(SingleDeviceStrategy):
     def _override(self, obj: object, **attributes: object) -> None:
         self._until_teardown.enter_context(overriding(obj, **attributes))
 
+    @property
+    def _is_sharded(self) -> bool:
+        module = self.lightning_module
+        return is_sharded_run() and module is not None and bool(list_fsdp_modules(module))
+
+    def model_to_device(self) -> None:
+        module: Any = self.lightning_module
+        if self._is_sharded or (is_sharded_run() and module.trainer.state.fn == "fit"):
+            materialize(module, self.root_device)
+            shard_model(module, self.root_device, self._shard_layers)
+            if module.device == self.root_device:  # Even a move in place swaps sharded tensors.
+                return
+        super().model_to_device()
+
+    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
+        if is_sharded_run():
+            assert self.lightning_module is not None
+            materialize(self.lightning_module, self.root_device)
+            accept_whole_weights(self.lightning_module)
+        super().load_model_state_dict(checkpoint, strict)
+
     def setup(self, trainer: Trainer) -> None:
         fit_loop: Any = trainer.fit_loop
         if trainer.state.fn == "fit":
@@ -358,6 +396,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         if scaler is not None and not is_manual:
             _SCALER.set(self.precision_plugin, "scaler", None)
             self._scales_loss = True
+        if is_sharded_run() and not is_manual:
+            shard_optimizer(self.optimizers[0])
         # Lightning would restore the rest of ckpt_path later, over the state of a run in progress.
         connector = trainer._checkpoint_connector
         connector.restore_training_state()
@@ -418,9 +458,8 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     def update_rank(self, *, is_training: bool = True) -> None:
         """Follow the fleet's ranks. A new primary takes over the logs and the progress bar."""
-        assert self._workers is not None
         was_primary = self.is_global_zero
-        self.global_rank = vars(rank_zero_only)["rank"] = self._workers.rank
+        self.global_rank = vars(rank_zero_only)["rank"] = self._loop.trainer_run.workers.rank
         if self.is_global_zero and not (was_primary and self.has_opened_logs):
             for logger in self._loop.trainer.loggers:
                 if isinstance(logger, loggers.CSVLogger):
@@ -431,7 +470,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         trainer, bar = self._loop.trainer, self._progress_bar
         if bar is not None:
             (bar.disable if was_primary else bar.enable)()
-            if is_training and self.is_global_zero:
+            if is_training and self._workers is not None and self.is_global_zero:
                 bar.on_train_start(trainer, trainer.lightning_module)
                 bar.on_train_epoch_start(trainer, trainer.lightning_module)
                 if trainer.validating:
@@ -442,13 +481,32 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._is_evaluating = False
         self._until_teardown.close()
         if self.fleet is not None:
-            self.fleet.close()
-        super().teardown()
+            close_unless_sharded(self.fleet)
+        if not self._is_sharded:
+            return super().teardown()
+        # The shards stay on their device, where FSDP gathers them.
+        assert self.accelerator is not None
+        for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
+            part.teardown()
 
     # Steps
 
+    def _run_step(self, step: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not is_sharded_run():
+            return step(*args, **kwargs)
+        return run_as_forward(self.lightning_module, partial(step, *args, **kwargs))
+
+    def validation_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self._run_step(super().validation_step, *args, **kwargs)
+
+    def test_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self._run_step(super().test_step, *args, **kwargs)
+
+    def predict_step(self, *args: Any, **kwargs: Any) -> Any:
+        return self._run_step(super().predict_step, *args, **kwargs)
+
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
-        output = super().training_step(*args, **kwargs)
+        output = self._run_step(super().training_step, *args, **kwargs)
         # Lightning reads world_size next, to refuse a skipped batch that DDP could not handle.
         assert self.lightning_module is not None
         self._is_size_hidden = output is None and self.lightning_module.automatic_optimization
@@ -501,7 +559,8 @@ class ShoalStrategy(SingleDeviceStrategy):
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """Return the object of rank ``src``. Lightning's own calls are local: the run's state has those."""
         if _is_called_by_lightning():
-            return obj
+            is_in_epochs = self._workers is not None and self._workers.shares
+            return self.reduce_boolean_decision(obj) if is_in_epochs and type(obj) is bool else obj
         values = dict(self._gather_for_script((self._rank, obj), "broadcast()"))
         has_peers = self._workers is not None and self._loop.trainer_run.fleet.workers > 1
         if src not in values or (has_peers and len(values) == 1):
@@ -512,6 +571,12 @@ class ShoalStrategy(SingleDeviceStrategy):
                 find_caller(),
             )
         return values.get(src, values[min(values)])
+
+    def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
+        """Follow the primary if the model is sharded, since saving and validating then need all workers."""
+        if self._workers is None or not self._workers.is_sharded:
+            return decision
+        return self._workers.gather(bool(decision), call="a callback's decision")[0]
 
     def _gather_for_script(self, value: Any, call: str) -> list[Any]:
         """Before the fleet joins, the results are recorded for later workers."""
@@ -556,14 +621,22 @@ class ShoalStrategy(SingleDeviceStrategy):
     def save_checkpoint(
         self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None
     ) -> None:
-        save = partial(super().save_checkpoint, checkpoint, filepath, storage_options)
-        if self._workers is None:
-            return save()
-        run = self._loop.trainer_run
-        if run.fleet.workers > 1 or run.planned_workers > 1:
-            checkpoint["shoal"] = {"workers": run.planned_workers, "batches": run.position.batches}
-        self._state.files.add(str(filepath))
-        self._workers.write(save)
+        save = partial(super().save_checkpoint, filepath=filepath, storage_options=storage_options)
+        if self._workers is not None:
+            run = self._loop.trainer_run
+            if run.fleet.workers > 1 or run.planned_workers > 1:
+                checkpoint["shoal"] = {
+                    "workers": run.planned_workers,
+                    "batches": run.position.batches,
+                }
+            self._state.files.add(str(filepath))
+        if self._is_sharded:
+            workers = None if self.fleet is None else self._loop.trainer_run.workers
+            write_gathered(workers, lambda: checkpoint, save)
+        elif self._workers is None:
+            save(checkpoint)
+        else:
+            self._workers.write(partial(save, checkpoint))
 
     def remove_checkpoint(self, filepath: Any) -> None:
         remove = partial(super().remove_checkpoint, filepath)
@@ -575,7 +648,8 @@ class ShoalStrategy(SingleDeviceStrategy):
     def _file_exists(self, check: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
         """Answer as the primary does, which may be writing the file now, so that names agree."""
         is_known = not self.is_global_zero and str(filepath) in self._state.files
-        return check(filepath, trainer) or is_known
+        with overriding(self, broadcast=lambda exists: exists):
+            return check(filepath, trainer) or is_known
 
 
 class _AllGather(torch.autograd.Function):

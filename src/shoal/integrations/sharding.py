@@ -1,0 +1,159 @@
+"""Under ``shoal run --replica-size K``, shard a framework's model with ``fully_shard``."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from shoal._support.dtensors import is_sharded
+from shoal._support.patches import Patch
+from shoal.errors import UsageError
+from shoal.fleet import default_group
+from shoal.fleet.default_group.overrides import broadcast_module
+from shoal.fleet.fleet import close_fleets_of
+from shoal.fleet.state.weights import unwrap_compiled
+from shoal.integrations.whole_state import accept_whole_state, accept_whole_weights
+
+_REPLACED = Patch(
+    "The class of each parameter that an adapter has replaced with a sharded one",
+    active="Under `--replica-size`",
+    purpose="Its `grad` is that of the sharded parameter, so an earlier list of parameters can be clipped.",
+)
+
+LayerClasses = type | str | Sequence[type | str] | None
+"""The adapters' option ``shard_layers``: classes of modules, or their names."""
+
+
+def create_mesh(device: torch.device) -> Any:
+    """Return a mesh of all workers, with the dimensions of Lightning's ``ModelParallelStrategy``."""
+    from torch.distributed.device_mesh import init_device_mesh
+
+    default_group.install()
+    close_fleets_of(None)  # An earlier trainer has left its fleet open.
+    shape = default_group.outside_peers().position()[1], 1
+    return init_device_mesh(device.type, shape, mesh_dim_names=("data_parallel", "tensor_parallel"))
+
+
+def shard_model(model: nn.Module, device: torch.device, layers: LayerClasses) -> None:
+    """Shard what the script has not sharded itself, and move it to ``device``. All workers must call it."""
+    from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
+
+    model = unwrap_compiled(model)
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()
+    has_whole = any(p.requires_grad and not is_sharded(p) for p in model.parameters())
+    if has_whole and not isinstance(model, FSDPModule):
+        _check_parameters(model)
+        units = [] if any(map(is_sharded, model.parameters())) else select_layers(model, layers)
+        mesh = create_mesh(device)["data_parallel"]
+        world: Any = dist.group.WORLD
+        broadcast_module(world, model, buffers=True)
+        for unit in [*reversed(units), model]:
+            _shard_unit(unit, mesh)
+        if hasattr(model, "generate"):
+            register_fsdp_forward_method(model, "generate")
+    accept_whole_weights(model)
+
+
+def _check_parameters(model: nn.Module) -> None:
+    for name, parameter in model.named_parameters():
+        if parameter.is_meta or nn.parameter.is_lazy(parameter):
+            raise UsageError(
+                f"Cannot shard the parameter {name}, which has no values yet. Initialize it first, or "
+                "call fully_shard in the script."
+            )
+        if not parameter.dim():
+            raise UsageError(
+                f"FSDP cannot shard the scalar parameter {name}. Give it the shape (1,)."
+            )
+
+
+def select_layers(model: nn.Module, layers: LayerClasses) -> list[nn.Module]:
+    """Return the modules whose weights are gathered one at a time, outer ones first.
+
+    A module that shares a parameter with the rest of the model is left to the root, as FSDP requires.
+    """
+    inner = list(model.modules())[1:]
+    if layers is None:
+        declared = (getattr(module, "_no_split_modules", None) or () for module in model.modules())
+        names = set[str]().union(*declared)
+        found = [m for m in inner if type(m).__name__ in names] or list(_list_blocks(model))
+    else:
+        kinds = [layers] if isinstance(layers, type | str) else layers
+        if not isinstance(kinds, list | tuple | set):
+            raise UsageError(f"shard_layers must be classes or their names, got {layers!r}.")
+        for kind in kinds:
+            if not any(_is_instance(module, kind) for module in inner):
+                present = ", ".join(sorted({type(module).__name__ for module in inner}))
+                raise UsageError(
+                    f"shard_layers has {kind!r}, but the model's layers are: {present}."
+                )
+        found = [module for module in inner if any(_is_instance(module, kind) for kind in kinds)]
+    uses = _count_uses(model).items()
+    return [m for m in found if (own := _count_uses(m)) and own.items() <= uses]
+
+
+def _is_instance(module: nn.Module, kind: object) -> bool:
+    return any(kind in (base, base.__name__) for base in type(module).__mro__)
+
+
+def _list_blocks(parent: nn.Module) -> Iterator[nn.Module]:
+    """Yield the outermost items of a ``ModuleList`` or ``Sequential`` that consist of further layers."""
+    is_list = isinstance(parent, nn.ModuleList | nn.Sequential)
+    for child in parent.children():
+        has_forward = type(child).forward is not nn.Module.forward
+        if is_list and has_forward and list(child.children()):
+            yield child
+        else:
+            yield from _list_blocks(child)
+
+
+def _count_uses(module: nn.Module) -> Counter[int]:
+    return Counter(id(p) for _, p in module.named_parameters(remove_duplicate=False))
+
+
+class _ReplacedParameter(nn.Parameter):
+    """A parameter that FSDP has replaced. The script may still clip a list of them that it made earlier."""
+
+    sharded: nn.Parameter
+
+    @property
+    def grad(self) -> torch.Tensor | None:
+        return self.sharded.grad
+
+    @grad.setter
+    def grad(self, value: torch.Tensor | None) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.sharded.grad = value
+
+
+def _shard_unit(unit: nn.Module, mesh: Any) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    originals: dict[str, Any] = {
+        name: p for name, p in unit.named_parameters() if not is_sharded(p)
+    }
+    fully_shard(unit, mesh=mesh)
+    for name, sharded in unit.named_parameters():
+        if (original := originals.get(name)) is not None:
+            _REPLACED.set(original, "__class__", _ReplacedParameter)
+            original.sharded = sharded
+            if original.requires_grad:  # Another model may share a frozen one.
+                original.data = original.new_empty(0)
+
+
+def shard_optimizer(optimizer: Optimizer) -> None:
+    """Give an optimizer the sharded parameters, if it was created before :func:`shard_model`."""
+    for group in optimizer.param_groups:
+        for index, parameter in enumerate(group["params"]):
+            if type(parameter) is _ReplacedParameter:
+                group["params"][index] = parameter.sharded
+                if parameter in optimizer.state:
+                    optimizer.state[parameter.sharded] = optimizer.state.pop(parameter)
+    accept_whole_state(optimizer)

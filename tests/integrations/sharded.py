@@ -1,0 +1,217 @@
+"""Scripts that run with and without an adapter, and ``python sharded.py DIRECTORY CASE...`` to launch them.
+
+A case is ``FRAMEWORK-FEATURE-...``. With ``plain`` it is the framework alone, in one process. Otherwise it has
+two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.
+"""
+
+import contextlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import accelerate
+import lightning.pytorch as L
+import torch
+import transformers
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.utils.data import DataLoader
+from transformers import LlamaConfig, LlamaForCausalLM
+
+from shoal.integrations.accelerate import Accelerator
+from shoal.integrations.lightning import ShoalStrategy
+from shoal.integrations.transformers import elastic
+
+WORKER = os.environ.get("SHOAL_WORKER")
+FEATURES: list[str] = []
+POLICY = {"batch_policy": "constant:12"}
+ACCUMULATION = 6
+TOKENS = torch.randint(11, (30, 6), generator=torch.Generator().manual_seed(0))
+DATA = [{"input_ids": row, "labels": row.where(row > 1, -100)} for row in TOKENS]
+
+
+def die_once(feature, rank):
+    if feature in FEATURES and torch.distributed.get_rank() == rank:
+        with contextlib.suppress(FileExistsError):
+            Path(f"died-{feature}").touch(exist_ok=False)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def make_model():
+    torch.manual_seed(WORKER == "w1")  # Rank 0's weights count.
+    sizes = {"vocab_size": 11, "hidden_size": 8, "intermediate_size": 9, "num_hidden_layers": 2}
+    config = LlamaConfig(**sizes, num_attention_heads=2, tie_word_embeddings=True, use_cache=False)
+    model = LlamaForCausalLM(config)
+    passes = []
+
+    def count_pass(layer, _):
+        passes.append(layer.training)
+        if passes.count(True) == 8:
+            die_once("kill", 0)
+        if passes.count(True) and not layer.training:
+            die_once("killeval", 1)
+
+    model.model.layers[1].register_forward_pre_hook(count_pass)
+    return model
+
+
+def make_optimizer(parameters):
+    return torch.optim.AdamW(parameters, lr=0.01, eps=1e-3)
+
+
+class Module(L.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = make_model()
+
+    def configure_model(self):
+        if "own" in FEATURES and not isinstance(self.net, FSDPModule):
+            torch.manual_seed(0)
+            self.net.load_state_dict(LlamaForCausalLM(self.net.config).state_dict())
+            for unit in (*self.net.model.layers, self.net):
+                fully_shard(unit, mesh=self.device_mesh["data_parallel"])
+
+    def forward(self, embedded, labels):
+        return self.net(inputs_embeds=embedded, labels=labels).loss
+
+    def training_step(self, batch):
+        if "own" in FEATURES:
+            loss = self.net(**batch).loss
+        else:  # Weights are used both outside and inside `forward`.
+            loss = self(self.net.model.embed_tokens(batch["input_ids"]), batch["labels"])
+        self.log("train", loss, on_step=False, on_epoch=True, batch_size=2)
+        return loss
+
+    def validation_step(self, batch):
+        self.log("val", self.net(**batch).loss, batch_size=2)
+
+    test_step = validation_step
+
+    def configure_optimizers(self):
+        return make_optimizer(self.parameters())
+
+
+def run_lightning():
+    trainer = L.Trainer(
+        accelerator="cpu",
+        strategy=ShoalStrategy(**POLICY) if WORKER else "auto",
+        max_epochs=3,
+        accumulate_grad_batches=ACCUMULATION,
+        gradient_clip_val=0.2,
+        logger=False,
+        enable_progress_bar=False,
+        callbacks=L.callbacks.ModelCheckpoint("out", "{epoch}", monitor="val", save_top_k=3),
+    )
+    module = Module()
+    validation = DataLoader(DATA[:6], 2)
+    path = "../lightning-plain/out/epoch=0.ckpt" if "load" in FEATURES else None
+    trainer.fit(module, DataLoader(DATA, 2), validation, ckpt_path=path)
+    scores = dict(trainer.callback_metrics)
+    trainer.save_checkpoint("out/final.ckpt")
+    return module, [scores, trainer.test(module, validation, "out/epoch=1.ckpt", verbose=False)]
+
+
+def run_transformers():
+    arguments = transformers.TrainingArguments(
+        "out",
+        use_cpu=True,
+        disable_tqdm=True,
+        report_to=[],
+        per_device_train_batch_size=2,
+        per_device_eval_batch_size=2,
+        gradient_accumulation_steps=ACCUMULATION,
+        train_sampling_strategy="sequential",
+        learning_rate=0.01,
+        adam_epsilon=1e-3,
+        max_grad_norm=0.2,
+        logging_steps=1,
+        eval_strategy="epoch",
+        save_strategy="epoch",
+        load_best_model_at_end=True,
+        greater_is_better=True,  # The best model is then not the last.
+        include_num_input_tokens_seen="all",
+    )
+    model = make_model()
+    if "lora" in FEATURES:
+        import peft
+
+        model = peft.get_peft_model(model, peft.LoraConfig(r=3, task_type="CAUSAL_LM"))
+    trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:6])
+    if WORKER:
+        elastic(trainer, **POLICY)
+    trainer.train("../transformers-plain/out/checkpoint-3" if "load" in FEATURES else None)
+    trainer.save_model("out/final")
+    trainer.evaluate()
+    keys = ("loss", "grad_norm", "eval_loss", "num_input_tokens_seen")
+    return model, [{k: row[k] for k in keys if k in row} for row in trainer.state.log_history]
+
+
+def run_accelerate():
+    options = {"cpu": True, "gradient_accumulation_steps": ACCUMULATION}
+    accelerator = (
+        Accelerator(**options, shoal=POLICY) if WORKER else accelerate.Accelerator(**options)
+    )
+    model = make_model()
+    parameters = list(model.parameters())
+    model, optimizer, loader, validation = accelerator.prepare(
+        model, make_optimizer(parameters), DataLoader(DATA, 2), DataLoader(DATA[:10], 2)
+    )
+    start = int("load" in FEATURES)
+    if start:
+        accelerator.load_state("../accelerate-plain/out/0")
+    for epoch in accelerator.epochs(3, start=start) if WORKER else range(3):
+        model.train()
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch).loss)
+                if accelerator.sync_gradients:
+                    norm = accelerator.clip_grad_norm_(parameters, 0.2)
+                optimizer.step()
+                optimizer.zero_grad()
+        model.eval()
+        with torch.no_grad():
+            losses = [accelerator.gather_for_metrics(model(**b).loss.repeat(2)) for b in validation]
+        accelerator.save({"loss": torch.cat(losses).mean()}, f"out/loss-{epoch}.pt")
+        accelerator.save_state(f"out/{epoch}")
+    accelerator.end_training()
+    accelerator.save_model(model, "out/final")
+    accelerator.save(model.state_dict(), "out/saved.pt")
+    accelerator.save(accelerator.get_state_dict(model), "out/gathered.pt")
+    return model, norm
+
+
+def run_case(case):
+    FEATURES[:] = case.split("-")
+    save = torch.save
+
+    def save_or_die(*args, **kwargs):
+        die_once("killsave", 0)
+        save(*args, **kwargs)
+
+    torch.save = save_or_die
+    model, scores = globals()[f"run_{FEATURES[0]}"]()
+    assert sum(isinstance(m, FSDPModule) for m in model.modules()) == (3 if WORKER else 0)
+    save(scores, f"scores-{WORKER}.pt")
+
+
+def launch(directory, case):
+    from shoal.testing import forked
+
+    os.makedirs(directory / case / "out")
+    os.chdir(directory / case)
+    if "plain" in case:
+        return run_case(case)
+    workers = "2:2" if "single" in case else "4:4"
+    options = f"--workers {workers} --replica-size 2 --no-report --patience 40 --run-dir run"
+    forked.main(["run", *options.split(), __file__, case])
+
+
+if __name__ == "__main__" and WORKER:
+    run_case(sys.argv[1])
+elif __name__ == "__main__":
+    for name in sys.argv[2:]:
+        context = torch.multiprocessing.get_context("fork")
+        launcher = context.Process(target=launch, args=(Path(sys.argv[1]), name))
+        launcher.start()
+        launcher.join()
+        (Path(sys.argv[1]) / name / "exit").write_text(str(launcher.exitcode))

@@ -1,0 +1,90 @@
+"""The adapters under ``--replica-size``, against each framework alone."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+import shoal
+from shoal.integrations.sharding import select_layers
+from tests.integrations.support import assert_close
+
+FRAMEWORKS = ("lightning", "transformers", "accelerate")
+
+
+def read_files(directory):
+    """Return the weights, optimizer states and scores that a script has written."""
+    found = {}
+    for path in directory.rglob("*"):
+        name = str(path.relative_to(directory))
+        if path.suffix == ".safetensors":
+            found[name] = load_file(path)
+        elif path.suffix == ".ckpt":
+            checkpoint = torch.load(path)
+            found[name] = checkpoint["state_dict"], checkpoint["optimizer_states"][0]["state"]
+        elif path.stem == "optimizer":
+            found[name] = torch.load(path)["state"]
+        elif path.suffix == ".pt" and path.stem != "scheduler":
+            found[name] = torch.load(path)
+    return found
+
+
+def compare(directory, *cases):
+    references = {c: c.split("-")[0] + "-plain" + "-lora" * ("lora" in c) for c in cases}
+    script = Path(__file__).with_name("sharded.py")
+    command = [sys.executable, script, directory, *set(references.values()), *cases]
+    variables = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+    with (directory / "output.txt").open("w") as output:
+        subprocess.run(command, env=variables, stdout=output, stderr=output, check=True)
+    for case, reference in references.items():
+        own, plain = directory / case, directory / reference
+        assert (own / "exit").read_text() == "0", (directory / "output.txt").read_text()
+        assert len(list(own.glob("died-*"))) == case.count("kill")
+        assert '"crash"' not in (own / "run/events.jsonl").read_text()
+        scores = [torch.load(path) for path in own.glob("scores-*")]
+        workers = 2 if "single" in case else 4
+        assert_close(scores, [torch.load(plain / "scores-None.pt")] * workers)
+        expected = read_files(plain / "out")
+        if "load" in case:  # It has not trained the first epoch.
+            expected = {k: v for k, v in expected.items() if "0" not in k and "-3" not in k}
+        assert len(expected) >= 3
+        assert_close(read_files(own / "out"), expected)
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
+    compare(tmp_path, *(f"{name}-kill" for name in FRAMEWORKS), "lightning-own-load-single")
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("features", ["load-single", "killsave", "killeval", "kill-single"])
+def test_resumes_and_other_failures(tmp_path, features):
+    compare(tmp_path, *(f"{name}-{features}" for name in FRAMEWORKS))
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+def test_other_models(tmp_path):
+    compare(tmp_path, "transformers-lora-kill", "lightning-own-kill")
+
+
+def test_layers_are_the_outermost_blocks_that_share_no_weights():
+    blocks = [nn.Sequential(nn.Linear(2, 2), nn.Sequential(nn.Linear(2, 2))) for _ in range(3)]
+    model = nn.ModuleDict({"blocks": nn.ModuleList(blocks), "head": nn.Linear(2, 2)})
+    model.head.weight = blocks[2][0].weight
+    assert select_layers(model, None) == blocks[:2]
+    assert select_layers(model, "Linear") == select_layers(model, [nn.Linear])
+    assert len(select_layers(model, nn.Linear)) == 5
+    with pytest.raises(shoal.UsageError, match="'Block', but the model's layers are: Linear, "):
+        select_layers(model, ["Linear", "Block"])
+    with pytest.raises(shoal.UsageError, match="classes or their names, got True"):
+        select_layers(model, True)
