@@ -32,10 +32,12 @@ pytestmark = ON_GPU
 WORKERS = min(GPUS, 3)
 
 
-def run_job(directory: Path, scenario: str, workers: int, *options: str) -> dict[str, Any]:
+def run_job(
+    directory: Path, scenario: str, workers: int, *options: str, script: str = job.__file__
+) -> dict[str, Any]:
     """Return the results of the workers that finished, by name."""
     command = ["run", "--workers", str(workers), "--run-dir", str(directory / "run"), "--no-report"]
-    command += [*options, job.__file__, scenario, str(workers), str(directory)]
+    command += [*options, script, scenario, str(workers), str(directory)]
     with WorkerProcesses(directory) as processes:
         launcher = processes.start(forked.main, command, name="launcher")
         assert launcher.wait(200) == 0, launcher.log[-2000:]

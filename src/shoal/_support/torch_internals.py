@@ -243,6 +243,18 @@ def list_hooks_without_fsdp(module: nn.Module) -> dict[str, Any]:
     }
 
 
+def all_gather_of(backend: Any) -> Any:
+    """Return a backend's gather into one tensor."""
+    return getattr(backend, "all_gather_single", None) or _attribute("_allgather_base")(backend)
+
+
+def reduce_scatter_of(backend: Any) -> Any:
+    """Return a backend's reduce-scatter of one tensor."""
+    return getattr(backend, "reduce_scatter_single", None) or _attribute("_reduce_scatter_base")(
+        backend
+    )
+
+
 def find_nccl_backend() -> Any:
     """Return the class that ``init_process_group("nccl")`` would create.
 

@@ -20,7 +20,14 @@ _current = SimpleNamespace(index=0)
 class Stream:
     """A stream whose kernels have always run."""
 
-    def __init__(self, *_: Any) -> None: ...
+    def __init__(self, *_: Any, priority: int = 0) -> None: ...
+
+    def wait_stream(self, stream: Stream) -> None: ...
+
+    def wait_event(self, event: Event) -> None: ...
+
+    def record_event(self) -> Event:
+        return Event()
 
     def synchronize(self) -> None:
         device.wait_for_device()

@@ -229,3 +229,13 @@ def install() -> None:
         return new
 
     torch.UntypedStorage.clone = clone_storage
+    resize = torch.UntypedStorage.resize_
+
+    def resize_storage(storage: torch.UntypedStorage, size: int) -> torch.UntypedStorage:
+        """FSDP frees gathered weights in this way. Here their memory stays, and is filled with NaN."""
+        if storage.device.type != NAME or size:
+            return resize(storage, size)
+        ctypes.memset(storage.data_ptr(), 0xFF, storage.nbytes())
+        return storage
+
+    torch.UntypedStorage.resize_ = resize_storage

@@ -2,10 +2,14 @@
 
 It never reports a dead peer: the reduction stays incomplete. Connecting blocks until all members have
 arrived. An abort leaves garbage in the tensors of unfinished reductions.
+
+A collective with ``asyncOp=False`` belongs to the current stream, whose later kernels run at once here. The
+call therefore returns only when it is complete or aborted. An abort waits for all such kernels of the process.
 """
 
 from __future__ import annotations
 
+import threading
 import time
 from datetime import timedelta
 from types import SimpleNamespace
@@ -21,10 +25,10 @@ from tests.gpu.simulation.device import host_view, is_on_device, state
 class Work:
     """A reduction whose result reaches the tensor when the host sees it complete."""
 
-    def __init__(self, gloo: Any, tensor: Tensor, options: Any) -> None:
+    def __init__(self, work: Any, result: Tensor, tensor: Tensor) -> None:
         self._tensor = tensor
-        self._sum = host_view(tensor).clone()
-        self._work = gloo.allreduce([self._sum], options)
+        self._result = result
+        self._work = work
         self.is_done = False
 
     def is_completed(self) -> bool:
@@ -35,7 +39,7 @@ class Work:
                 self._work.wait()
             except RuntimeError:
                 return False
-            host_view(self._tensor).copy_(self._sum)
+            host_view(self._tensor).copy_(self._result.view(self._tensor.shape))
             self.is_done = True
         return self.is_done
 
@@ -45,8 +49,8 @@ class Work:
 
     def abort(self) -> None:
         if not self.is_done:
-            self.is_done = True
             host_view(self._tensor).fill_(113)
+            self.is_done = True
 
 
 class ProcessGroupNCCL:
@@ -54,6 +58,7 @@ class ProcessGroupNCCL:
 
     # Gloo's destructor would wait for the reductions of dead peers.
     _kept: ClassVar[list[Any]] = []
+    _running = threading.Lock()
 
     class Options:
         def __init__(self) -> None:
@@ -65,6 +70,7 @@ class ProcessGroupNCCL:
         self._rank = rank
         self._size = size
         self._works: list[Work] = []
+        self._is_aborted = False
 
     def eager_connect_single_device(self, device: torch.device) -> None:
         options = dist.ProcessGroupGloo._Options()
@@ -74,17 +80,42 @@ class ProcessGroupNCCL:
         self._gloo = dist.ProcessGroupGloo(self._store, self._rank, self._size, options)
         self._kept.append(self._gloo)
 
-    def allreduce(self, tensors: list[Tensor], options: Any) -> Work:
+    def allreduce(self, tensors: list[Tensor], options: Any) -> Work | None:
         (tensor,) = tensors
-        if not (is_on_device(tensor) and tensor.is_contiguous()):
-            raise ValueError("Tensors must be CUDA and dense")
-        work = Work(self._gloo, tensor, options)
+        total = _read(tensor)
+        return self._start(Work(self._gloo.allreduce([total]), total, tensor), options)
+
+    def _allgather_base(self, output: Tensor, tensor: Tensor, options: Any) -> Work | None:
+        rows = _read(output).view(self._size, -1)
+        work = self._gloo.allgather([list(rows)], [_read(tensor).view(-1)])
+        return self._start(Work(work, rows, output), options)
+
+    def _reduce_scatter_base(self, output: Tensor, tensor: Tensor, options: Any) -> Work | None:
+        rows = _read(tensor).view(self._size, -1)
+        return self._start(Work(self._gloo.allreduce([rows]), rows[self._rank], output), options)
+
+    def _start(self, work: Work, options: Any) -> Work | None:
         self._works = [*(other for other in self._works if not other.is_done), work]
-        return work
+        if self._is_aborted:
+            work.abort()
+        if options.asyncOp:
+            return work
+        with self._running:
+            work.wait()
+        return None
 
     def abort(self) -> None:
+        self._is_aborted = True
         for work in self._works:
             work.abort()
+        with self._running:
+            pass
+
+
+def _read(tensor: Tensor) -> Tensor:
+    if not (is_on_device(tensor) and tensor.is_contiguous()):
+        raise ValueError("Tensors must be CUDA and dense")
+    return host_view(tensor).clone()
 
 
 def install() -> None:

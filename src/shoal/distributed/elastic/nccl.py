@@ -178,8 +178,9 @@ def _is_blocking() -> bool:
 
 
 @contextlib.contextmanager
-def _exit_if_stuck(device: torch.device, seconds: float) -> Iterator[None]:
+def exit_if_stuck(device: torch.device, step_seconds: float) -> Iterator[None]:
     """End the process if the block takes too long. If all members hang, none is left to report them."""
+    seconds = max(_ABORT_SECONDS, step_seconds)  # An abort also waits for the step's own kernels.
 
     def end() -> None:
         faulthandler.dump_traceback(file=2)
@@ -218,9 +219,9 @@ class NcclCommunicator:
     """
 
     def __init__(self, engine: Any, device: torch.device, store: dist.Store | None = None):
-        self._engine = engine
+        self.backend = engine
         self._store = store  # torch does not keep a Python store alive
-        self._device = device
+        self.device = device
         # These handles keep their tensors allocated while kernels write to them.
         self._in_flight: list[dist.Work] = []
         self._abort_lock = threading.Lock()
@@ -233,10 +234,10 @@ class NcclCommunicator:
         # Python cannot wait for a non-blocking connection, so there the reduction has to make it
         # (meta-pytorch/torchft#320).
         if _is_blocking():
-            self._engine.eager_connect_single_device(self._device)
+            self.backend.eager_connect_single_device(self.device)
         if self.aborted:
             raise RuntimeError("the communicator was aborted")
-        count = torch.ones(1, device=self._device)
+        count = torch.ones(1, device=self.device)
         self._reduce(count).wait()
         if float(count) != size:
             raise RuntimeError(f"the sum of {size} ones is {float(count)}")
@@ -252,7 +253,7 @@ class NcclCommunicator:
     def _reduce(self, tensor: Tensor) -> dist.Work:
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM  # pyright: ignore - stubs lack it
-        return self._engine.allreduce([tensor], options)
+        return self.backend.allreduce([tensor], options)
 
     def abort(self) -> None:
         """Fail all reductions and wait for their kernels to stop. Thread-safe and idempotent."""
@@ -265,9 +266,9 @@ class NcclCommunicator:
             was_busy = any(not work.is_completed() for work in self._in_flight)
             try:
                 with self._limit_abort():
-                    self._engine.abort()
+                    self.backend.abort()
                     if was_busy:
-                        torch.cuda.synchronize(self._device)
+                        torch.cuda.synchronize(self.device)
             except RuntimeError as error:
                 _log.warning("Could not abort the NCCL communicator: %s", error)
             self._in_flight = []
@@ -277,8 +278,7 @@ class NcclCommunicator:
             not self._limit_seconds
         ):  # It never trained, and is aborted in a thread that nothing waits for.
             return contextlib.nullcontext()
-        # The abort also waits for the step's own kernels.
-        return _exit_if_stuck(self._device, max(_ABORT_SECONDS, self._limit_seconds))
+        return exit_if_stuck(self.device, self._limit_seconds)
 
 
 @dataclass(slots=True, eq=False)

@@ -1,0 +1,130 @@
+"""The NCCL communicators of a sharded membership: all members, the replica and the shard's holders.
+
+Kernels of two communicators can deadlock if two GPUs run them in different orders (NVIDIA/nccl#195). So all
+of them run on one CUDA stream, in the order of the host's calls. They overlap with computation, and FSDP
+prefetches as usual, but they do not overlap with each other.
+
+The host does not wait for a gather or a reduce-scatter, so a step may compute with what an aborted kernel
+has left. It never commits: the worker that aborted enters no confirmation, which precedes every vote.
+
+Limits: never run on a GPU, only on simulated ones.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal._support.torch_internals import all_gather_of, reduce_scatter_of
+from shoal._support.torch_internals import c10d as dist
+from shoal.distributed.elastic import threads
+from shoal.distributed.elastic.nccl import NcclCommunicator, NcclReduction, exit_if_stuck
+
+
+@dataclass(slots=True)
+class _QueuedKernel:
+    """The end of a kernel, as a ``Work``. ``tensor`` stays allocated while the kernel may use it."""
+
+    event: Any
+    device: torch.device
+    tensor: Tensor | None = None
+
+    def is_completed(self) -> bool:
+        return self.event.query()
+
+    def wait(self) -> None:
+        """Order the current stream after the kernel. The host does not wait."""
+        torch.cuda.current_stream(self.device).wait_event(self.event)
+
+
+class KernelQueue:
+    """The stream of a membership's communicators, which are aborted together."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._stream = torch.cuda.Stream(device, priority=-1)
+        self._communicators: list[NcclCommunicator] = []
+        self._limit_seconds = 0.0
+        self._abort_lock = threading.Lock()
+        self._is_aborted = False
+
+    def add(self, communicator: NcclCommunicator) -> QueuedCommunicator:
+        self._communicators.append(communicator)
+        return QueuedCommunicator(communicator.backend, self)
+
+    def launch(
+        self,
+        start: Callable[[Any], object],
+        options: Any,
+        limit_seconds: float,
+        kept: Tensor | None = None,
+    ) -> NcclReduction:
+        """Queue a collective after the work of the current stream.
+
+        Args:
+            kept: The collective's tensor, if the current stream goes on without it. Otherwise that stream
+                waits, so the caller can free the tensors as after a kernel of its own.
+        """
+        if self._is_aborted:  # torch would try to connect again.
+            raise RuntimeError("the communicator was aborted")
+        self._limit_seconds = limit_seconds
+        options.asyncOp = False  # torch then uses the current stream, and keeps no tensor alive.
+        self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        with torch.cuda.stream(self._stream):
+            start(options)
+        kernel: Any = _QueuedKernel(self._stream.record_event(), self._device, kept)
+        if kept is None:
+            kernel.wait()
+        return NcclReduction(kernel, lambda: self._is_aborted, monotonic() + limit_seconds)
+
+    def abort(self) -> None:
+        """Fail all collectives and wait for their kernels to stop. Thread-safe and idempotent.
+
+        An abort can wait for the whole device, and so for another communicator's kernel
+        (pytorch/pytorch#119797). Each one therefore has a thread.
+        """
+        self._is_aborted = True
+        with self._abort_lock:
+            communicators, self._communicators = self._communicators, []
+            if not communicators:
+                return
+            with exit_if_stuck(self._device, self._limit_seconds):
+                aborting: list[threading.Thread] = []
+                for communicator in communicators:
+                    try:
+                        aborting.append(threads.start(communicator.abort, "shoal-abort-nccl"))
+                    except RuntimeError:  # Python 3.12 cannot start threads during shutdown.
+                        communicator.abort()
+                for thread in aborting:
+                    thread.join()
+                torch.cuda.synchronize(self._device)
+
+
+class QueuedCommunicator:
+    """One communicator of a :class:`KernelQueue`. Its reductions are sums."""
+
+    def __init__(self, backend: Any, queue: KernelQueue) -> None:
+        self._backend = backend
+        self._queue = queue
+
+    def all_reduce(self, tensor: Tensor, limit_seconds: float) -> NcclReduction:
+        start = partial(self._backend.allreduce, [tensor])
+        return self._queue.launch(start, dist.AllreduceOptions(), limit_seconds, kept=tensor)
+
+    def all_gather(self, output: Tensor, tensor: Tensor, limit_seconds: float) -> NcclReduction:
+        start = partial(all_gather_of(self._backend), output, tensor)
+        return self._queue.launch(start, dist.AllgatherOptions(), limit_seconds)
+
+    def reduce_scatter(self, output: Tensor, tensor: Tensor, limit_seconds: float) -> NcclReduction:
+        start = partial(reduce_scatter_of(self._backend), output, tensor)
+        return self._queue.launch(start, dist.ReduceScatterOptions(), limit_seconds)
+
+    def abort(self) -> None:
+        self._queue.abort()
