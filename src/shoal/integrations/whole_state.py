@@ -31,12 +31,13 @@ def write_gathered(
     """Gather the state that ``read`` returns, and ``write`` it on the primary. All workers must call this.
 
     If the primary is lost before it has confirmed the write, its successor starts again. Nothing is written
-    in a step that has failed, where gathers return stand-ins. The step's retry repeats the call.
+    where gathers return stand-ins: in a failed step, whose retry repeats the call, and on a joiner that
+    repeats the start of its epoch.
 
     Args:
         workers: None before the fleet has joined.
     """
-    if workers is None:
+    if workers is None or workers.is_closed:
         is_writer = read_start_rank() == 0
         whole = _gather(read(), keep=is_writer)
         if is_writer:
@@ -46,7 +47,7 @@ def write_gathered(
         workers.follow()
         is_writer = workers.rank == 0
         whole = _gather(read(), keep=is_writer)
-        if workers.has_step_failed():
+        if not workers.are_all_present():
             return
         workers.follow()
         is_writer &= workers.rank == 0

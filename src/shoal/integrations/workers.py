@@ -65,6 +65,10 @@ class Workers:
         return self._strategy.session.rounds is None
 
     @property
+    def is_closed(self) -> bool:
+        return self._fleet._closed
+
+    @property
     def is_sharded(self) -> bool:
         """Whether the model is sharded, so that all workers must run the same passes through it."""
         return self._strategy.session.executor.sharded is not None
@@ -106,9 +110,9 @@ class Workers:
         with self._fleet.long_operation(), self.isolating():
             yield
 
-    def has_step_failed(self) -> bool:
-        """Return whether a worker is missing from the open step, if there is one. All must call this."""
-        return self._peers.is_in_step and len(set(self.gather(self.name))) < self._fleet.workers
+    def are_all_present(self) -> bool:
+        """Return whether all members make this call. A failed step or a new joiner gets False."""
+        return len(set(self.gather(self.name))) >= self._fleet.workers
 
     def gather_shares(self, value: Any) -> list[Any]:
         """Gather for the user's code: ``[value]`` unless the workers hold different shares."""

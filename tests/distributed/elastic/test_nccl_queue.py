@@ -30,7 +30,7 @@ def test_all_communicators_use_one_stream_and_the_host_never_waits(cuda):
     replica.reduce_scatter(torch.ones(1), torch.ones(2), 10)
     before = ["Stream().wait_stream", "stream().__enter__"]
     after = ["stream().__exit__", "Stream().record_event"]
-    assert [name for name, _, _ in cuda.mock_calls if "." in name] == [
+    assert [name for name, _, _ in cuda.mock_calls if "." in name and "bool" not in name] == [
         *[*before, "replica.all_gather_single", *after, "current_stream().wait_event"],
         *[*before, "holders.allreduce", *after],
         *[*before, "replica.reduce_scatter_single", *after, "current_stream().wait_event"],

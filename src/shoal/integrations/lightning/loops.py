@@ -433,7 +433,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         """Keep a batch that this worker only repeats for its replica out of the epoch's logged means."""
         if self.step.backward_calls < len(self.step) - self.step.plan.fillers:
             return nullcontext()
-        log = self._results.log
+        log = cast(Any, self._results).log
         return overriding(
             self._results, log=lambda *args, **kwargs: log(*args, **kwargs | {"batch_size": 0})
         )
