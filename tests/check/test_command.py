@@ -17,6 +17,7 @@ pytestmark = pytest.mark.processes
 
 SCRIPT = Path(__file__).with_name("script.py")
 STATE_SCRIPT = Path(__file__).with_name("state_script.py")
+SHARDED_SCRIPT = Path(__file__).with_name("sharded_script.py")
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RESULTS = ("model.pt", "model.safetensors", "log.txt", "real_run/events.jsonl")
 
@@ -223,3 +224,29 @@ def test_the_examples_pass(project, command):
     name, *arguments = command.split()
     code, report = check(project, EXAMPLES / name, *arguments)
     assert (code, report["verdict"]) == (0, "same"), report
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(400)
+def test_a_correct_sharded_script_passes(project):
+    code, report = check(project, "--replica-size", "2", SHARDED_SCRIPT, "register")
+    assert (code, report["verdict"], report["global_batch"]) == (0, "same", 16), report
+    assert report["compared_at_one_size"] == ["loss", "state"]
+    assert report["scenarios"][-1] == "kill and join"
+    assert not [one for one in report["warnings"] if "joins are not checked" in one["text"]]
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(400)
+def test_an_unregistered_sharded_average_is_found(project):
+    code, report = check(project, "--replica-size", "2", "--steps", "8", SHARDED_SCRIPT)
+    assert (code, report["scenario"]) == (1, "stop and resume"), report
+    assert "average" in report["difference"]["name"]
+    assert "per_rank" not in report["difference"]["cause"]
+
+
+def test_a_sharded_script_is_told_what_a_check_and_a_study_need(project):
+    code, report = check(project, SHARDED_SCRIPT)
+    assert (code, report["verdict"]) == (1, "failed")
+    assert "`shoal check --replica-size K`" in report["difference"]["detail"]
+    assert "`shoal advise`" in report["difference"]["detail"]

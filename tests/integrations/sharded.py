@@ -139,7 +139,7 @@ def run_transformers():
     trainer = transformers.Trainer(model, arguments, train_dataset=DATA, eval_dataset=DATA[:6])
     if WORKER:
         elastic(trainer, **POLICY)
-    trainer.train("../transformers-plain/out/checkpoint-3" if "load" in FEATURES else None)
+    trainer.train("out/checkpoint-3" if "load" in FEATURES else None)
     trainer.save_model("out/final")
     trainer.evaluate()
     keys = ("loss", "grad_norm", "eval_loss", "num_input_tokens_seen")
@@ -201,6 +201,8 @@ def launch(directory, case):
     os.chdir(directory / case)
     if "plain" in case:
         return run_case(case)
+    if case.startswith("transformers-load"):  # Trainer looks there for its best checkpoint.
+        os.symlink(directory / "transformers-plain/out/checkpoint-3", "out/checkpoint-3")
     workers = "2:2" if "single" in case else "4:4"
     options = f"--workers {workers} --replica-size 2 --no-report --patience 40 --run-dir run"
     forked.main(["run", *options.split(), __file__, case])

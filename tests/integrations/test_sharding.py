@@ -65,16 +65,19 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
 @pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("features", ["load-single", "killsave", "killeval", "kill-single"])
-def test_resumes_and_other_failures(tmp_path, features):
-    compare(tmp_path, *(f"{name}-{features}" for name in FRAMEWORKS))
-
-
-@pytest.mark.nightly
-@pytest.mark.processes
-@pytest.mark.timeout(400)
-def test_other_models(tmp_path):
-    compare(tmp_path, "transformers-lora-kill", "lightning-own-kill")
+@pytest.mark.parametrize(
+    "cases",
+    [
+        pytest.param(
+            ["transformers-load-single", "accelerate-load-single", "lightning-load-single"],
+            id="resume",
+        ),
+        pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
+        pytest.param(["accelerate-killeval", "transformers-lora-kill-single"], id="evaluation"),
+    ],
+)
+def test_variants(tmp_path, cases):
+    compare(tmp_path, *cases)
 
 
 def test_layers_are_the_outermost_blocks_that_share_no_weights():

@@ -47,9 +47,9 @@ def list_differences(
         skipped: the quantities and state entries that are not compared. ``RANK`` stands for all state that
             may belong to a rank, including variables.
     """
-    # A rank is compared with the same rank, or else with the first, which is never idle.
+    # A rank is compared with the same rank, or else with the first of its shard, which is never idle.
     ordered = sorted(reference, key=lambda row: -row.get("rank", 0))
-    first = {row["step"]: row for row in ordered}
+    first = {(row["step"], row.get("shard", 0)): row for row in ordered}
     same_rank = {(row["step"], row.get("rank")): row for row in ordered}
     batches = {span: digest for row in reference for span, digest in row.get("samples", {}).items()}
     for number in sorted({row["step"] for row in steps}):
@@ -58,10 +58,11 @@ def list_differences(
             quantity = STATE if part in (RANK, VARIABLE) else part
             if quantity != part and RANK in skipped:
                 continue
-            if quantity in skipped or (quantity != SAMPLES and number not in first):
+            if quantity in skipped or (quantity != SAMPLES and (number, 0) not in first):
                 continue
             for row in rows:
-                expected = same_rank.get((number, row.get("rank"))) or first.get(number, {})
+                holder = first.get((number, row.get("shard", 0)), {})
+                expected = same_rank.get((number, row.get("rank"))) or holder
                 if part == SAMPLES:
                     found = _compare_samples(batches, row)
                 elif part == STATE:
@@ -175,7 +176,7 @@ def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]
 
 def is_split_by_rank(steps: Sequence[Row], difference: Difference) -> bool:
     """Whether the quantity or state entry of a difference also differs between the workers of one run."""
-    first = [row for row in steps if not row["rank"]]
+    first = [row for row in steps if row["rank"] == row.get("shard", 0)]
     return any(
         (found.quantity, found.name) == (difference.quantity, difference.name)
         for found in list_differences(first, steps, {SAMPLES})

@@ -22,6 +22,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from shoal._support.dtensors import local_part
 from shoal._support.trees import Children, attributes_of, checksum, list_children, walk
 from shoal.check.trace import FRAMEWORK, RANK, TEXT, Row
 from shoal.data.randomness import GlobalRandomState
@@ -87,7 +88,7 @@ def _simplify(leaf: Any) -> Any:
 
 
 def _dense(tensor: Tensor) -> Tensor:
-    tensor = tensor.detach()
+    tensor = local_part(tensor).detach()
     if tensor.is_nested:
         return torch.cat([part.reshape(-1) for part in tensor.unbind()])
     if tensor.is_quantized or hasattr(tensor, "__tensor_flatten__"):

@@ -74,7 +74,7 @@ def check_script(
     """Check a training script. Main thread only.
 
     Args:
-        config: gives the command to check.
+        config: gives the command to check, and its replica size.
         steps: how many steps to compare, or None to choose them from the script's epochs.
         announce: receives a line before each scenario.
 
@@ -92,13 +92,18 @@ def check_script(
         (scratch / name).mkdir()
     script, *arguments = config.command
     traced = LaunchConfig(
-        runner=WORKER_SCRIPT, train_script=Path(script), arguments=tuple(arguments), run_dir=scratch
+        runner=WORKER_SCRIPT,
+        train_script=Path(script),
+        arguments=tuple(arguments),
+        run_dir=scratch,
+        start=config.replica_size,
+        replica_size=config.replica_size,
     )
     check = _ScriptCheck(traced, scratch, announce)
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
     threading.Thread(target=importlib.import_module, args=["shoal.check.digests"]).start()
     try:
-        with _worker_variables(scratch), ForkServer().share():
+        with _worker_variables(scratch, 2 * config.replica_size), ForkServer().share():
             check.run(steps)
         if check.report.verdict != "same":
             check.report.logs = str(scratch)
@@ -127,10 +132,10 @@ def _first_worker(steps: Sequence[Row]) -> list[Row]:
 
 
 @contextlib.contextmanager
-def _worker_variables(scratch: Path) -> Iterator[None]:
+def _worker_variables(scratch: Path, workers: int) -> Iterator[None]:
     saved = dict(os.environ)
     # The number of threads changes sums, so it must not follow the number of workers.
-    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, available_cpus() // 2)))
+    os.environ.setdefault("OMP_NUM_THREADS", str(max(1, available_cpus() // workers)))
     os.environ.update(TMPDIR=str(scratch / "tmp"), WANDB_MODE="disabled")
     try:
         yield
@@ -140,10 +145,13 @@ def _worker_variables(scratch: Path) -> Iterator[None]:
 
 
 class _ScriptCheck:
+    """With a sharded model, a replica takes the place of each worker in the scenarios and their counts."""
+
     def __init__(self, config: LaunchConfig, scratch: Path, announce: Callable[[str], object]):
         self.report = CheckReport()
         self._config = replace(config, overrides=RunOverrides(is_trial=True), max_restarts=0)
         self._scratch = scratch
+        self._unit = "workers" if config.replica_size == 1 else "replicas"
         self._announce = announce
         self._instructions = Instructions()
         self._setup: Row = {}
@@ -214,7 +222,7 @@ class _ScriptCheck:
             is_trial=True, global_batch=plan.global_batch, epoch_steps=plan.epoch_steps
         )
         self._config = replace(self._config, overrides=overrides)
-        name = "reference on two workers" if workers == 2 else "one worker"
+        name = f"reference on two {self._unit}" if workers == 2 else "one worker"
         return self._launch(name, workers, [None], finish_step=plan.steps)
 
     def _make_reference(self, outcome: Outcome, workers: int) -> _Reference:
@@ -265,7 +273,7 @@ class _ScriptCheck:
         last = self.report.steps
         boundary, middle = choose_fault_steps(_first_worker(self._reference.steps))
 
-        outcome = self._launch("two workers", 2, [None], finish_step=last)
+        outcome = self._launch(f"two {self._unit}", 2, [None], finish_step=last)
         self._two_workers = outcome.steps
         self._warn(*hazards.find_worker_hazards(outcome))
         if self._reference.workers == 2:
@@ -288,7 +296,7 @@ class _ScriptCheck:
             "stop and resume", reference.workers, [*stops, None], finish_step=last
         )
         error = resumed.find_error()
-        starts = sum(row["step"] == 1 for row in resumed.steps)
+        starts = sum(row["step"] == 1 and not row["shard"] for row in resumed.steps)
         if error is None and starts > reference.workers and not self._setup["sync_rule"]:
             detail = "the resumed run started again from the first step"
             error = Difference(step=stops[0] + 1, quantity=ERROR, detail=detail)
@@ -313,7 +321,8 @@ class _ScriptCheck:
             # A worker that trains alone has had two micro-batches per step only because of the check.
             self._keep_own_batch()
             joined = self._launch("kill and join", 2, [None], **steps)
-        joins = [row["step"] for row in joined.steps if row["worker"] not in ("w0", "w1")]
+        first = {f"w{number}" for number in range(2 * self._config.replica_size)}
+        joins = [row["step"] for row in joined.steps if row["worker"] not in first]
         error = joined.find_error(is_kill_planned=True)
         if self._agrees(self._reference, joined, error, min(joins, default=None)) and not joins:
             text = f"No worker joined within {last} steps, so joins are not checked. Raise --steps."
@@ -333,8 +342,8 @@ class _ScriptCheck:
         config = replace(
             self._config,
             run_dir=directory / "run",
-            start=workers,
-            minimum=minimum,
+            start=workers * self._config.replica_size,
+            minimum=minimum * self._config.replica_size,
             max_restarts=int("kill_step" in instructions),
         )
         try:
@@ -363,6 +372,8 @@ class _ScriptCheck:
                 f"Under {rule} the weights depend on the workers by design. To compare them, check "
                 "the script with the default sync rule too.",
             )
+        if self._config.replica_size > 1:  # Sums of more than two terms depend on their order.
+            self._skipped_across_workers |= {LOSS, STATE}
         if not self._setup["has_fixed_order"]:
             self._skip(
                 {SAMPLES, LOSS, STATE},

@@ -22,8 +22,6 @@ from shoal.fleet.step.batch_policy import Proportional
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.training_step import TrainingStep
 
-_REPLACEMENT = "w2"
-_SURVIVOR = "w1"
 _WAIT_SECONDS = 600.0
 # A joiner connects while the others train, so the survivor pauses before these steps.
 _JOIN_PAUSES_SECONDS = (0.25, 0.25, 0.25, 0.25, 1.0, 2.0, 4.0, 8.0)
@@ -40,6 +38,9 @@ class FleetTracer:
     def __init__(self, trace: TraceWriter) -> None:
         self._trace = trace
         self._instructions = trace.instructions
+        self._replica_size = int(os.environ.get("SHOAL_REPLICA_SIZE", "1"))
+        self._survivor = f"w{self._replica_size}"  # the other holder of w0's shard
+        self._replacement = f"w{2 * self._replica_size}"
         self._fleet: Fleet | None = None
         self._schedulers: list[Any] = []
         self._pauses = iter(_JOIN_PAUSES_SECONDS)
@@ -111,7 +112,8 @@ class FleetTracer:
         self._trace.write(
             "setup",
             micro_batch=batching.micro_batch,
-            global_batch=batching.policy.global_batch(batching.local_batch, 2),
+            global_batch=batching.policy.global_batch(batching.local_batch, 2 * self._replica_size),
+            replica_size=self._replica_size,
             accumulates=batching.micro_batch < batching.local_batch
             or not isinstance(batching.policy, Proportional),
             epoch_samples=source.length,
@@ -138,8 +140,8 @@ class FleetTracer:
     def _await_survivor(self, session: WorkerSession) -> None:
         """Keep the replacement from joining before the planned step."""
         join = self._instructions.join_step
-        if join is not None and self._trace.worker == _REPLACEMENT:
-            self._await_row(session, _SURVIVOR, {"waiting", "exit"})
+        if join is not None and self._trace.worker == self._replacement:
+            self._await_row(session, self._survivor, {"waiting", "exit"})
             self._trace.write("joining")
 
     def _await_replacement(self, session: WorkerSession) -> None:
@@ -148,9 +150,12 @@ class FleetTracer:
         is_due = join is not None and session.executor.progress.step + 1 >= join
         # The survivor must get past the kill, or the replacement is never started.
         is_due = is_due and session.executor.progress.step >= (self._instructions.kill_step or 0)
-        if is_due and self._trace.worker == _SURVIVOR:
+        if is_due and self._trace.worker == self._survivor:
             self._trace.write("waiting")
-            if not self._await_row(session, _REPLACEMENT, {"joining", "exit"}) & {"step", "exit"}:
+            if not self._await_row(session, self._replacement, {"joining", "exit"}) & {
+                "step",
+                "exit",
+            }:
                 with session.recorder.busy():
                     time.sleep(next(self._pauses, 0.0))
 
@@ -210,7 +215,11 @@ class FleetTracer:
         if (collectives := session.executor.collectives) is not None:
             attempt["has_collectives"] = collectives.was_called
         rates = [step.lr, *session.executor.rates.unscaled()[1:]]
-        attempt |= {"workers": self._fleet.workers, "rank": self._fleet.rank}
+        attempt |= {
+            "workers": self._fleet.workers // self._replica_size,
+            "rank": self._fleet.rank,
+            "shard": self._fleet.rank % self._replica_size,
+        }
         self._trace.write("step", step=number, loss=step.loss, lr=rates, **attempt)
         if self._instructions.is_survey and number == 1 and session.source is not None:
             data = session.source.reader.settings

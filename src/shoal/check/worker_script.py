@@ -19,7 +19,7 @@ from shoal._support.patches import Patch
 from shoal._support.start_seeds import START_SEED_VARIABLE
 from shoal.check.file_changes import FileChangeRecorder
 from shoal.check.trace import TraceWriter
-from shoal.errors import ShoalError, UsageError
+from shoal.errors import PlannedRestart, ShoalError, UsageError
 from shoal.launcher.worker.generators import seed_generators
 from shoal.launcher.worker.worker_main import (
     RESUMABLE,
@@ -125,6 +125,8 @@ def main() -> None:
     except SystemExit as stop:
         if stop.code not in (None, 0, RESUMABLE):
             trace.write("error", text="", after_training=trace.is_training_over())
+        raise
+    except PlannedRestart:
         raise
     except Exception as error:
         text = str(error)

@@ -35,6 +35,15 @@ def check(
         bool, typer.Option("--json", help="Print one JSON document and send progress to stderr.")
     ] = False,
     is_module: ModuleFlag = False,
+    replica_size: Annotated[
+        int,
+        typer.Option(
+            "--replica-size",
+            min=1,
+            metavar="K",
+            help="Check a model that K workers share. This starts 2 K workers.",
+        ),
+    ] = 1,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume, kills of rank 0 and a join.
 
@@ -59,6 +68,8 @@ def check(
         runner=program.runner,
         arguments=program.arguments,
         run_dir=Path(),
+        start=replica_size,
+        replica_size=replica_size,
     )
     report = check_script(config, steps=steps, announce=announce)
     echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))

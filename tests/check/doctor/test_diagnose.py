@@ -256,6 +256,13 @@ def test_outlook_with_one_worker_and_a_constant_batch() -> None:
     assert now.lr == more.lr == pytest.approx(0.04)
 
 
+def test_a_sharded_run_grows_by_replicas_and_should_have_two(run_dir: Path) -> None:
+    one, two = (changed(workers=workers, replica_size=2) for workers in (2, 4))
+    assert [entry.workers for entry in outlook(two)] == [2, 4, 6]
+    assert found(examined(run_dir, one), "replicas").level == "warn"
+    assert found(examined(run_dir, two), "replicas").level == "ok"
+
+
 def test_capped_batches_stop_growing() -> None:
     entries = outlook(changed(batch_policy={"name": "capped", "samples": 128}))
     assert [entry.global_batch for entry in entries] == [64, 128, 128]

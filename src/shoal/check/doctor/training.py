@@ -44,7 +44,7 @@ class Outlook:
 
 
 def outlook(config: Config) -> list[Outlook]:
-    """Forecast the learning rate with one worker fewer, the current number and one more.
+    """Forecast the learning rate with one replica fewer, the current number and one more.
 
     Uses the scaling rule's recorded state and holds the schedule's factor constant.
 
@@ -74,7 +74,8 @@ def outlook(config: Config) -> list[Outlook]:
     state = rule.from_dict(recorded) if isinstance(recorded, Mapping) else rule.init(now)
     factor = _schedule_factor(config, float(base), rule.multiplier(rule.advance(state, now), now))
     results: list[Outlook] = []
-    for count in (workers - 1, workers, workers + 1):
+    size = _read_replica_size(config)
+    for count in (workers - size, workers, workers + size):
         if count < 1:
             continue
         moment = at(policy.global_batch(local_batch, count))
@@ -127,7 +128,7 @@ def _load_policy(config: Config) -> BatchPolicy:
 def config_checks(config: Config, machine: Machine) -> list[Check]:
     """Run all configuration checks. An unreadable setting is reported as a trap."""
     results = list(version_checks(config, machine))
-    for checks in (batch_checks, norm_checks, scaling_checks):
+    for checks in (batch_checks, replica_checks, norm_checks, scaling_checks):
         try:
             results += list(checks(config))
         except UsageError as error:
@@ -203,6 +204,28 @@ def batch_checks(config: Config) -> Iterator[Check]:
             rule="A step cannot span two epochs",
             fix="Use a smaller local_batch or fewer workers",
         )
+
+
+def _read_replica_size(config: Config) -> int:
+    return get_integer(config, "replica_size") if "replica_size" in config else 1
+
+
+def replica_checks(config: Config) -> Iterator[Check]:
+    """Check that a sharded model outlasts the loss of a worker."""
+    if (size := _read_replica_size(config)) == 1:
+        return
+    replicas = get_integer(config, "workers") // size
+    value = f"{replicas}, of {size} workers each"
+    if replicas > 1:
+        yield ok("replicas", value)
+        return
+    yield Check(
+        name="replicas",
+        level="warn",
+        value=value,
+        rule="With one replica, every failure restarts the run from its checkpoint",
+        fix=f"Use {2 * size} workers, or a smaller --replica-size",
+    )
 
 
 def norm_checks(config: Config) -> Iterator[Check]:

@@ -320,6 +320,7 @@ def describe(
         "micro_batch": batching.micro_batch,
         "global_batch": last.plan.global_batch,
         "workers": last.plan.membership.workers,
+        "replica_size": executor.replica_size,
         "samples": batching.samples,
         "seed": progress.seed,
         "step": progress.step,

@@ -10,6 +10,7 @@ from torch import nn
 from shoal._support.dtensors import is_sharded, replica_meshes
 from shoal._support.patches import Patch, Undo
 from shoal._support.torch_internals import FULLY_SHARD_MODULE, MESH_READER
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.step.sharded import list_fsdp_modules
 
@@ -22,6 +23,12 @@ REFUSAL = Patch(
 
 
 def _ask_for_replica_size(*_: object) -> NoReturn:
+    if RunOverrides.from_environment().is_trial:
+        raise UsageError(
+            "The model is sharded with FSDP. To check it, use `shoal check --replica-size K`. `shoal advise` "
+            "and `shoal study` train each trial in one process, so skip fully_shard for them, with a smaller "
+            "model if need be."
+        )
     raise UsageError(
         "The model is sharded with FSDP. Start the script with `shoal run --replica-size K`, where K "
         "is the number of workers that share one copy of the model, at least 2."
