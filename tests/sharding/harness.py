@@ -145,7 +145,9 @@ class Run:
             assert abs(loss.item() - commit["loss"]) < 1e-4  # It travels as float32.
             loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), lm.MAX_NORM)
+            optimizer.param_groups[0]["lr"] *= commit["multiplier"]
             optimizer.step()
+            optimizer.param_groups[0]["lr"] /= commit["multiplier"]
             scheduler.step()
             optimizer.zero_grad()
             for score in (score for score in scores if score["row"] == commit["row"]):

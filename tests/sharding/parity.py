@@ -110,7 +110,7 @@ if not IS_SHOAL:  # shoal starts from rank 0's buffers.
 if "divide" in MODE:
     model.blocks[1].set_gradient_divide_factor(1.5)
     model.blocks[1].set_force_sum_reduction_for_comms(not IS_SHOAL)  # Gloo has no PREMUL_SUM.
-for block in model.blocks if "compile" in MODE else ():
+for block in model.blocks if "compile" in MODE and IS_SHOAL else ():
     block.compile(backend="aot_eager")
 optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
 average = [parameter.detach().clone() for parameter in model.parameters()]

@@ -50,7 +50,9 @@ def test_survivors_agree_on_a_vote_that_reached_only_some(run):
 
 def test_one_replica_trains_on_while_the_lost_worker_s_partner_is_a_spare(run):
     options = "--replica-size 2 --workers 2:4"
-    run.start(options, FAULTS="1:1:backward", EPOCHS=1, PAUSE=1, POLICY="constant:4")
+    run.start(
+        options, FAULTS="1:1:backward", EPOCHS=1, PAUSE=1, POLICY="constant:4", MODE="per_rank"
+    )
     run.until(lambda last: last["step"] > 1 and last["workers"] == 4)
     history = run.hurry().wait().check(1)
 
@@ -58,10 +60,12 @@ def test_one_replica_trains_on_while_the_lost_worker_s_partner_is_a_spare(run):
     assert run.exits == {"killed": 1, "finished": 4}
     assert [row["names"] for row in run.events("kill")] == [["w1"]]
     assert [row["worker"] for row in run.events("spare")] == ["w2"]
+    expected = {rank: sum(commit["workers"] > rank for commit in history) for rank in range(4)}
+    assert {row["rank"]: row["steps"] for row in run.logs("own_steps")} == expected
 
 
 def test_a_run_grows_from_one_replica_and_ends_with_a_spare(run):
-    run.start("--replica-size 2 --workers 2", EPOCHS=5, PAUSE=0.7, MODE="explicit")
+    run.start("--replica-size 2 --workers 2", EPOCHS=5, PAUSE=0.7, MODE="explicit,scaling")
     run.until(lambda last: True)
     run.command("resize", "run", 4)
     run.until(lambda last: last["workers"] == 4)
@@ -72,7 +76,11 @@ def test_a_run_grows_from_one_replica_and_ends_with_a_spare(run):
         return [worker["shard"] for worker in workers if worker["phase"] == "spare"]
 
     assert until(list_spares, "a spare", 30) == [0]
-    run.hurry().wait().check(5)
+    history = run.hurry().wait().check(5)
+    assert {(commit["workers"], commit["multiplier"]) for commit in history} == {
+        (2, 1),
+        (4, 2**0.5),
+    }
     assert [row["rank"] for row in run.logs("start")].count(0) == 1
     assert not run.events("kill") and "Traceback" not in run.output
 
@@ -97,6 +105,23 @@ MISTAKES = {
 @pytest.mark.parametrize("fault", MISTAKES)
 def test_a_mistake_on_one_worker_is_named(run, fault):
     assert MISTAKES[fault] in run.start(TWO_BY_TWO, FAULTS=fault).wait(2).output
+
+
+def test_state_that_a_checkpoint_would_lose_is_named(run):
+    output = run.start("--replica-size 2 --workers 2", MODE="lost_state").wait().output
+
+    assert "'first.value' differs between w0 and w1" in output
+    assert 'register("average"' in output and 'register("weights"' not in output
+
+
+def test_what_cannot_be_sharded_is_refused_by_name(run):
+    output = run.start("--replica-size 2 --workers 2", "refusals.py").wait(2).output
+
+    assert "only some dimensions of a mesh" in output
+    assert "DTensors of its own, as under tensor parallelism" in output
+    assert "but the model is not sharded" in output
+    assert "does not cover the trained parameter 1.weight" in output
+    assert "Cannot combine --replica-size with a sync rule" in output
 
 
 def test_an_fsdp_script_without_the_flag_is_told_its_name(run):

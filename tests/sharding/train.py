@@ -49,7 +49,16 @@ def validate():
     probe.score(float(lm.loss_of(model, data[:][0])))
 
 
-fleet = shoal.init(model, optimizer, batch_policy=os.environ.get("POLICY", "proportional"))
+scaling = shoal.scaling.SquareRoot(reference_batch=8) if "scaling" in MODE else None
+fleet = shoal.init(
+    model, optimizer, scaling=scaling, batch_policy=os.environ.get("POLICY", "proportional")
+)
+if "lost_state" in MODE:
+    average = model.head.weight.detach().clone()
+    weights = model.state_dict()
+    fleet.register("first", average.to_local().clone())
+if "per_rank" in MODE:
+    own_steps = fleet.register("own_steps", 0, per_rank=True)
 probe.attach(fleet, model, optimizer)
 for epoch in fleet.epochs(EPOCHS):
     sampler.set_epoch(epoch)
@@ -67,6 +76,10 @@ for epoch in fleet.epochs(EPOCHS):
             optimizer.step()
             scheduler.step()
             optimizer.zero_grad()
+        if "lost_state" in MODE:
+            average.lerp_(weights["head.weight"], 0.1)
+        if "per_rank" in MODE:
+            own_steps.value += 1
         probe.after_step()
         if "validate_steps" in MODE:
             validate()
@@ -77,6 +90,8 @@ for epoch in fleet.epochs(EPOCHS):
     probe.after_epoch()
 
 probe.finish()
+if "per_rank" in MODE:
+    probe.log("own_steps", rank=dist.get_rank(), steps=own_steps.value)
 model.to("cpu")
 if "save" in MODE:
     weights, moments = state_dict.get_state_dict(model, optimizer)

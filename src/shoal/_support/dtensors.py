@@ -18,16 +18,15 @@ from shoal.errors import UsageError
 replica_meshes: dict[str, Any] = {}
 """Under ``--replica-size``, the mesh of this process's sharded models, by its device type."""
 
-_PLAIN = frozenset({Tensor, torch.nn.Parameter})
-
 
 def is_sharded(value: object) -> bool:
-    """Whether ``value`` is a ``DTensor``. This does not import its module, which is slow."""
-    if type(value) in _PLAIN:
-        return False
-    return issubclass(
-        type(value), getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
-    )
+    kind = type(value)
+    return kind is not Tensor and is_sharded_class(kind)
+
+
+def is_sharded_class(kind: type) -> bool:
+    """Whether this is ``DTensor`` or a subclass. That does not import its module, which is slow."""
+    return issubclass(kind, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
 
 
 def local_part(value: Any) -> Any:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from shoal._support.dtensors import local_part
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.attributes import GLOBAL_GENERATORS
 from shoal.fleet.state.parts import Ownership, Part
@@ -79,7 +80,7 @@ class Coverage:
                 for name, tensor in attributes.get(table, {}).items():
                     if tensor is not None and name not in unsaved:
                         ids.add(id(tensor))
-                        self._addresses.add(objects.find_address(tensor))
+                        self._addresses.add(objects.find_address(local_part(tensor)))
 
     def _add(self, value: Any, ids: set[int], is_declared: bool) -> list[Any]:
         """Add an object that a declared one leads to, and return those that it leads to."""
@@ -100,7 +101,7 @@ class Coverage:
             return []
         ids.add(id(value))
         if layout.kind is Kind.TENSOR:
-            self._addresses.add(objects.find_address(value))
+            self._addresses.add(objects.find_address(local_part(value)))
             return []
         links = (item for _, item in objects.list_links(value))
         return [*objects.read_fields(value).values(), *links]
@@ -109,7 +110,7 @@ class Coverage:
         """Whether the run's state holds an object, or the memory of a tensor."""
         if id(value) in self._ids:
             return True
-        address = objects.find_address(value)
+        address = objects.find_address(local_part(value))
         return address != 0 and address in self._addresses
 
     def covers(self, change: Change) -> bool:
@@ -277,7 +278,7 @@ def _list_leaves(root: Any) -> Iterator[tuple[str, Any]]:
         elif kind is Kind.ARRAY and value.dtype.kind in "biuf" and value.itemsize <= 8:
             native = value.astype(value.dtype.newbyteorder("="), order="C", subok=False)
             pending.append((path, torch.from_numpy(native)))
-        elif objects.find_address(value) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
+        elif objects.find_address(local_part(value)) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
             pending.append(
                 (path, value.tolist())
             )  # A function may save it with item() or tolist().

@@ -33,6 +33,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from shoal._support.dtensors import is_sharded_class, local_part
 from shoal._support.tensors import byte_view, is_dense
 from shoal._support.torch_internals import MODULE_TABLES, version_of
 from shoal._support.trees import read_bytes
@@ -196,7 +197,8 @@ def _make_layout(owner: type) -> Layout:
 def _classify(owner: type, container: type | None, *, is_iterator: bool) -> Kind:
     module, name = name_class(owner)
     if issubclass(owner, Tensor):
-        return Kind.TENSOR if owner is Tensor or owner is nn.Parameter else Kind.OPAQUE
+        is_known = owner is Tensor or owner is nn.Parameter or is_sharded_class(owner)
+        return Kind.TENSOR if is_known else Kind.OPAQUE
     if issubclass(owner, np.ndarray):
         return Kind.ARRAY if owner is np.ndarray else Kind.OPAQUE
     if any(owner is generator for generator in GENERATORS):
@@ -445,7 +447,7 @@ def digest_content(value: Any) -> object:
     """Return a comparable summary of an object's content, or None if it has none."""
     kind = layout_of(value).kind
     if kind is Kind.TENSOR:
-        return _digest_tensor(value)
+        return _digest_tensor(local_part(value))
     if kind is Kind.ARRAY:
         return _digest_array(value)
     if kind is Kind.RANDOM:

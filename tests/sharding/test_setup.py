@@ -1,0 +1,61 @@
+"""The collectives that a sharded script makes before training."""
+
+import pytest
+import torch
+
+from shoal.distributed.control.setup_payloads import LARGE_BYTES, gather_by_reference
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
+
+TOKEN = "0123456789abcdef"
+CALL = b"broadcast(float32[65536], src=0)\0"
+
+
+def create_handlers():
+    return ControlHandlers(WorkerRegistry(start=2, replica_size=2), dict, dict)
+
+
+@pytest.fixture
+def start_supervisor(monkeypatch, request):
+    def start():
+        handlers = create_handlers()
+        server = ControlServer("127.0.0.1", 0, TOKEN, handlers)
+        request.addfinalizer(handlers.payloads.close)
+        request.addfinalizer(server.close)
+        server.start()
+        monkeypatch.setenv("SHOAL_CONTROL", f"127.0.0.1:{server.port}")
+        monkeypatch.setenv("SHOAL_TOKEN", TOKEN)
+
+    return start
+
+
+def test_a_later_worker_gets_a_large_tensor_and_after_a_takeover_nan(start_supervisor, caplog):
+    payload = CALL + torch.randn(LARGE_BYTES // 4).numpy().tobytes()
+    recorded = []
+
+    def record(part):
+        recorded.append(part)
+        return recorded
+
+    start_supervisor()
+    assert gather_by_reference(record, payload) == [payload]
+    assert len(recorded[0]) < 200
+    assert gather_by_reference(lambda _: recorded, CALL) == [payload]
+
+    start_supervisor()
+    (lost,) = gather_by_reference(lambda _: recorded, CALL)
+    values = torch.frombuffer(bytearray(lost.removeprefix(CALL)), dtype=torch.float32)
+    assert len(lost) == len(payload) and values.isnan().all()
+    assert "gets NaN" in caplog.text
+
+
+def test_an_additional_worker_is_not_rank_0_and_does_not_speak_for_another_shard(monkeypatch):
+    monkeypatch.setattr("shoal.launcher.supervisor.server.WATCH_SECONDS", 0)
+    handlers = create_handlers()
+    names = [handlers.registry.add().name for _ in range(3)]
+    ranks = [handlers.on_setup_position(name)["rank"] for name in names]
+    assert ranks == [0, 1, 1]
+
+    for name, rank in reversed(list(zip(names, ranks, strict=True))):
+        reply = handlers.on_setup_gather("plan", rank, f"from {name}", [], name)
+    assert reply["parts"] == ["from w0", "from w1"]
