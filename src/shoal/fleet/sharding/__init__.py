@@ -1,1 +1,1 @@
-"""What FSDP2 sees of a run with ``--replica-size``: its mesh, and the group behind that."""
+"""The checks and the files of a model that is sharded with ``--replica-size``."""

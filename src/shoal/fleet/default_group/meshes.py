@@ -19,9 +19,9 @@ from shoal._support.patches import Patch, Undo
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.peers import Peers
+from shoal.fleet.default_group.replica_group import ReplicaGroup, ReplicaPeers
 from shoal.fleet.default_group.subgroups import register_group
 from shoal.fleet.script.caller import find_caller
-from shoal.fleet.sharding.group import ReplicaGroup, ReplicaPeers
 
 MESH = Patch(
     "The functions with which `fully_shard` reads `mesh` and `reshard_after_forward`, and with which "
