@@ -1,5 +1,6 @@
 """Resume real sharded runs, and compare all that they store with plain PyTorch."""
 
+import json
 import signal
 from contextlib import closing
 from functools import partial
@@ -94,22 +95,33 @@ def test_a_replica_spans_machines_without_a_shared_directory(tmp_path, monkeypat
     assert not list(cluster.run_dirs[1].glob("checkpoints/*"))
 
 
-def test_a_takeover_resumes_a_replica_from_the_bucket(tmp_path, tmp_path_factory):
+@pytest.mark.parametrize(
+    "signum",
+    [signal.SIGKILL, pytest.param(signal.SIGTERM, marks=pytest.mark.nightly)],
+    ids=["kill", "notice"],
+)
+def test_a_takeover_resumes_a_replica_from_the_bucket(tmp_path, tmp_path_factory, signum):
     with serve_s3(tmp_path_factory.mktemp("s3")) as s3:
-        options = (*SPANNING, "--lease-seconds=3")
+        options = (*SPANNING, "--lease-seconds=3", "--sigterm-is-notice")
         url = f"s3://{BUCKET}/run"
         cluster = BucketCluster(tmp_path, "", *options, url=url, proxies=[s3] * 3, epochs=6)
         with closing(cluster.herd):
             hold_on_two_machines(cluster)
             cluster.until(cluster.count_checkpoints, "the upload")
-            send(cluster.pids(0), signal.SIGKILL)
+            send(cluster.pids(0), signum)
+            if signum == signal.SIGTERM:
+                cluster.until(lambda: cluster.events("hand_over"), "the notice")
+            (tmp_path / "hurry").touch()
             cluster.until(lambda: cluster.events("takeover"), "the takeover")
             cluster.start(2)
             assert cluster.finish(1, 2) == [0, 0]
         copy = tmp_path / "copy"
         mirror.download_checkpoints(cluster.bucket, cluster.bucket.list(), copy, print)
         cluster.bucket.download_to("model.safetensors", copy / "model.safetensors")
-    assert [event["step"] for event in cluster.events("resume")] == [3]
+        (step,) = (event["step"] for event in cluster.events("resume"))
+        manifest, _ = cluster.bucket.read(f"checkpoints/step-{step:012d}/manifest.json")
+    # The script's own checkpoint is from within the third epoch. A notice adds a later one.
+    assert (json.loads(manifest)["history"]["epochs"] > 2) == (signum == signal.SIGTERM)
     check_checkpoint(copy, 6)
     assert_close(load_file(copy / "model.safetensors"), train(6).model.state_dict())
 
@@ -119,7 +131,8 @@ def test_periodic_checkpoints_survive_kills_and_a_preemption(run):
     periodic = "--replica-size 2 --checkpoint-every 0.01"
     run.start(f"{periodic} --workers 4:4", FAULTS="2:1:forward 5:0:stop").wait()
     assert run.events("checkpoint")
-    run.start("--replica-size 3 --workers 3 --resume", FAULTS="8:1:term", FULL=3).wait().check(2)
+    run.start("--replica-size 3 --workers 3 --resume", FAULTS="8:1:term", FULL=3).wait(75)
+    run.start("--workers 1 --resume", MODE="unsharded").wait().check(2)
     first, second = (event["step"] for event in run.events("resume"))
     assert first < 8 <= second
     assert not run.events("checkpoint_failed")
