@@ -256,6 +256,7 @@ def _list_leaves(root: Any) -> Iterator[tuple[str, Any]]:
     seen: dict[int, Any] = {}
     while pending and len(seen) < _MAX_LEAVES:
         path, value = pending.pop()
+        value = local_part(value)
         kind = layout_of(value).kind
         if is_scalar(value):
             yield path, value.item() if hasattr(value, "item") else value
@@ -278,7 +279,7 @@ def _list_leaves(root: Any) -> Iterator[tuple[str, Any]]:
         elif kind is Kind.ARRAY and value.dtype.kind in "biuf" and value.itemsize <= 8:
             native = value.astype(value.dtype.newbyteorder("="), order="C", subok=False)
             pending.append((path, torch.from_numpy(native)))
-        elif objects.find_address(local_part(value)) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
+        elif objects.find_address(value) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
             pending.append(
                 (path, value.tolist())
             )  # A function may save it with item() or tolist().
