@@ -30,11 +30,11 @@ TOKENS = torch.randint(11, (30, 6), generator=torch.Generator().manual_seed(0))
 DATA = [{"input_ids": row, "labels": row.where(row > 1, -100)} for row in TOKENS]
 
 
-def die_once(feature, rank):
+def die_once(feature, rank, number=signal.SIGKILL):
     if feature in FEATURES and torch.distributed.get_rank() == rank:
         with contextlib.suppress(FileExistsError):
             Path(f"died-{feature}").touch(exist_ok=False)
-            os.kill(os.getpid(), signal.SIGKILL)
+            os.kill(os.getpid(), number)
 
 
 def make_model():
@@ -48,6 +48,8 @@ def make_model():
         passes.append(layer.training)
         if passes.count(True) == 8:
             die_once("kill", 0)
+        if passes.count(True) == 2:  # This stops a single replica, which is then resumed.
+            die_once("killterm", 1, signal.SIGTERM)
         if passes.count(True) and not layer.training:
             die_once("killeval", 1)
 
@@ -194,17 +196,20 @@ def run_case(case):
     save(scores, f"scores-{WORKER}.pt")
 
 
-def launch(directory, case):
+def launch(directory, case, resumes):
     from shoal.testing import forked
 
-    os.makedirs(directory / case / "out")
+    os.makedirs(directory / case / "out", exist_ok=resumes)
     os.chdir(directory / case)
     if "plain" in case:
         return run_case(case)
-    if case.startswith("transformers-load"):  # Trainer looks there for its best checkpoint.
+    if case.startswith("transformers-load") and not resumes:
+        # Trainer looks there for its best checkpoint.
         os.symlink(directory / "transformers-plain/out/checkpoint-3", "out/checkpoint-3")
     workers = "2:2" if "single" in case else "4:4"
     options = f"--workers {workers} --replica-size 2 --no-report --patience 40 --run-dir run"
+    if resumes:
+        options += " --resume --workers 3:3 --replica-size 3"
     forked.main(["run", *options.split(), __file__, case])
 
 
@@ -213,7 +218,8 @@ if __name__ == "__main__" and WORKER:
 elif __name__ == "__main__":
     for name in sys.argv[2:]:
         context = torch.multiprocessing.get_context("fork")
-        launcher = context.Process(target=launch, args=(Path(sys.argv[1]), name))
-        launcher.start()
-        launcher.join()
+        for resumes in (False, True) if "killterm" in name else (False,):
+            launcher = context.Process(target=launch, args=(Path(sys.argv[1]), name, resumes))
+            launcher.start()
+            launcher.join()
         (Path(sys.argv[1]) / name / "exit").write_text(str(launcher.exitcode))

@@ -47,7 +47,7 @@ def compare(directory, *cases):
         assert len(list(own.glob("died-*"))) == case.count("kill")
         assert '"crash"' not in (own / "run/events.jsonl").read_text()
         scores = [torch.load(path) for path in own.glob("scores-*")]
-        workers = 2 if "single" in case else 4
+        workers = 3 if "killterm" in case else 2 if "single" in case else 4
         assert_close(scores, [torch.load(plain / "scores-None.pt")] * workers)
         expected = read_files(plain / "out")
         if "load" in case:  # It has not trained the first epoch.
@@ -69,7 +69,7 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
     "cases",
     [
         pytest.param(
-            ["transformers-load-single", "accelerate-load-single", "lightning-load-single"],
+            [f"{name}-load-killterm-single" for name in FRAMEWORKS],
             id="resume",
         ),
         pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
