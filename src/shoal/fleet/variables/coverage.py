@@ -280,9 +280,8 @@ def _list_leaves(root: Any) -> Iterator[tuple[str, Any]]:
             native = value.astype(value.dtype.newbyteorder("="), order="C", subok=False)
             pending.append((path, torch.from_numpy(native)))
         elif objects.find_address(value) and value.numel() <= _SCALAR_TENSOR_ELEMENTS:
-            pending.append(
-                (path, value.tolist())
-            )  # A function may save it with item() or tolist().
+            # A function may save it with item() or tolist().
+            pending.append((path, local_part(value).tolist()))
         elif kind is Kind.INSTANCE and (fields := objects.read_fields(value)):
             pending += [(f"{path}/{name}", item) for (_, name), item in fields.items()]
         else:
