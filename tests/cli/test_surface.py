@@ -13,7 +13,7 @@ SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
   --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
   [-- ARGS]... --out --metric --max-steps --max-trainings --time-limit --link-workers --compare
-check: TRAIN.PY [ARGS]... --steps --json --module/-m
+check: TRAIN.PY [ARGS]... --steps --json --module/-m --replica-size
 doctor: [RUN] --json
 recipes: [NAME] --variant --json
 release: RUN [DEVICE] --json
@@ -25,7 +25,7 @@ reproduce leader: --quick --long --out --json --strict --long-cells --processes 
 reproduce loop: --out --json --strict --seed-base --processes
 reproduce models: --out --json --strict --processes --only
 resize: RUN N --json
-run: TRAIN.PY [ARGS]... --workers --groups --group-by --rebalance --run-dir --resume
+run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance --run-dir --resume
   --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
   --resume-args --resume-from
   --hang-seconds --gather-seconds --drain-seconds --patience --join-timeout --timeout --notice-file
