@@ -48,11 +48,13 @@ class Job:
                 raise RuntimeError(f"The run exited or made no progress. See {self._out / 'log'}.")
             time.sleep(0.2)
 
-    def wait_for_steps(self, steps: int, *, processes: int) -> None:
-        """Wait until this many processes, dead ones included, have each committed ``steps``."""
-        self.wait_until(
-            lambda: sum(len(rows) >= steps for rows in self.read_steps().values()) >= processes
-        )
+    def wait_for_steps(self, steps: int, *, processes: int, since: float = 0.0) -> None:
+        """Wait until this many processes have committed ``steps`` together after the time ``since``."""
+
+        def is_done(rows: list[dict[str, Any]]) -> bool:
+            return sum(row["time"] > since and row["workers"] == processes for row in rows) >= steps
+
+        self.wait_until(lambda: sum(map(is_done, self.read_steps().values())) >= processes)
 
     def read_peak(self) -> float:
         return max(rows[-1]["peak"] for rows in self.read_steps().values())
@@ -139,7 +141,6 @@ def memory_rows(*, pairs: int) -> list[Row]:
 def kill_rows(*, kills: int) -> list[Row]:
     """Time SIGKILL to the first commit without the victim's replica."""
     generator = random.Random(0)
-    killed: set[int] = set()
     pauses = []
     arguments = "--width=256", "--local-batch=16"
     options = [f"--max-restarts={kills}"]
@@ -152,8 +153,7 @@ def kill_rows(*, kills: int) -> list[Row]:
             victim = generator.choice([pid for name, pid in pids.items() if name not in exited])
             killed_at = time.time()
             os.kill(victim, signal.SIGKILL)
-            killed.add(victim)
-            job.wait_for_steps(TIMED_STEPS, processes=6 + len(killed))
+            job.wait_for_steps(TIMED_STEPS, processes=6, since=killed_at)
             pauses.append(_find_first_commit_without(job, victim) - killed_at)
     note = "0.8 M parameters, 3 replicas of 2 shards"
     return [measured("sharded_kill", "seconds to the next commit", pauses, note)]
