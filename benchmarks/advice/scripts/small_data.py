@@ -1,5 +1,6 @@
 """The data of the judged scripts, which load within milliseconds after the first time."""
 
+import argparse
 from pathlib import Path
 from pydoc_data.topics import topics
 
@@ -27,3 +28,10 @@ def load_text(characters, train_samples, validation_samples):
     pieces = numbers.unfold(0, characters, characters)
     order = torch.randperm(len(pieces), generator=torch.Generator().manual_seed(0))
     return pieces[order[-train_samples:]], pieces[order[:validation_samples]]
+
+
+def read_batch(default):
+    """Return ``--batch``, with which reference runs compute a large batch in one pass."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--batch", type=int, default=default)
+    return parser.parse_args().batch
