@@ -126,6 +126,21 @@ for x in fleet.steps(X, local_batch=32, max_steps=24):
     if fleet.step() and fleet.step_count % 12 == 0:
         fleet.evaluate(X, score)
 """,
+    "last epoch only": f"""
+fleet = shoal.init(model, optimizer, schedule=shoal.schedules.step([384], 0.5))
+for epoch in fleet.epochs(12):
+    for x in fleet.batches(X, local_batch=32):
+        {STEP}
+    if epoch == 11:
+        fleet.evaluate(X, score)
+""",
+    "own counter": f"""
+fleet = shoal.init(model, optimizer, schedule=shoal.schedules.step([384], 0.5))
+for count, x in enumerate(fleet.steps(X, local_batch=32, max_steps=24), 1):
+    {STEP}
+    if count % 6 == 0:
+        fleet.log({{"val_loss": loss(model, X)}})
+""",
     "one cycle, plain loop": """
 scheduler = lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=24)
 fleet = shoal.init(model, optimizer)
@@ -181,7 +196,10 @@ def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkey
     runs = WholeRuns(server, script, Path("runs.jsonl"), "val/loss")
     own = runs.train_own(32, facts["steps"])
     expected = pytest.approx(descend(kind, 8, 3.0), rel=2e-3)
-    assert runs.train(own, 64, 8, 3.0).value == expected
+    short = runs.train(own, 64, 8, 3.0)
+    assert short.value == expected
+    waiting_steps = {"last epoch only": 1, "own counter": 2}.get(kind, 0)
+    assert short.samples == 8 * 64 + waiting_steps * 32
     assert not Path("after.txt").exists()
     overrides = {"global_batch": 64, "max_steps": 8, "lr_factor": 3.0, "schedule": own.schedule}
     monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps(overrides))

@@ -44,6 +44,13 @@ class BranchStart:
     lr: float = 0.0
 
 
+class LoopPosition(NamedTuple):
+    """What a script sees as ``fleet.step_count``, and as the number from ``fleet.epochs``."""
+
+    step: int
+    epoch: int
+
+
 @dataclass(frozen=True, kw_only=True)
 class TrialRequest:
     """One run of a script.
@@ -52,6 +59,9 @@ class TrialRequest:
         metric: The one that a :class:`Command` can ask for.
         record_every: If set, the script trains as it does alone: it may stop early, and the end of its
             loop is reported. Reports have the optimizer's settings at this interval of steps.
+        validates_at: Where the script's own run reported the metric. A trial that cannot evaluate on
+            request shows the script this position, so that it need not train on until it gets there.
+        waiting_batch: The global batch of the steps that a command's ``patience`` allows.
     """
 
     directory: Path
@@ -61,6 +71,8 @@ class TrialRequest:
     metric: str | None = None
     branch: BranchStart | None = None
     record_every: int = 0
+    validates_at: LoopPosition | None = None
+    waiting_batch: int | None = None
 
 
 class Command(NamedTuple):
@@ -89,6 +101,7 @@ class TrialReport:
         facts: In the first report, what the script's first step shows about it.
         step, samples: Those committed so far.
         metric_step: The step at which the request's metric was last reported.
+        validates_at: Where it was first reported after the first step.
         settings: The optimizer's in the recorded steps, which count from 0.
         trained_bytes: The size of the parameters that are not frozen.
         has_ended: Whether the script's loop is over.
@@ -103,6 +116,7 @@ class TrialReport:
     step: int = 0
     samples: int = 0
     metric_step: int = -1
+    validates_at: LoopPosition | None = None
     settings: Mapping[int, Settings] = field(default_factory=dict[int, Settings])
     trained_bytes: int = 0
     has_ended: bool = False

@@ -23,12 +23,20 @@ from shoal.fleet.fleet import NO_OBJECT, Fleet
 from shoal.fleet.overrides.run_overrides import extend_one_cycle
 from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.weights import load_model_state
+from shoal.fleet.step.batch_policy import Constant
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep
+from shoal.fleet.step.plan import Batching
 from shoal.fleet.training_step import TrainingStep
 from shoal.scaling.recorded import Settings, list_default_lrs, read_settings
 from shoal.scaling.schedules import linear_decay
-from shoal.study.scripts.process import BranchStart, Command, TrialReport, TrialRequest
+from shoal.study.scripts.process import (
+    BranchStart,
+    Command,
+    LoopPosition,
+    TrialReport,
+    TrialRequest,
+)
 
 Evaluate = Callable[[], Mapping[str, float]]
 
@@ -63,11 +71,13 @@ class _GoalMetric:
 
     Attributes:
         step: The step at which it was last reported.
+        first: Where it was first reported, apart from the interruption after the first step.
         repeat: Computes it on request, if that is possible.
         unverified: The script's own evaluation since the last step, if any.
     """
 
     step: int = -1
+    first: LoopPosition | None = None
     repeat: Callable[[], Mapping[str, float] | None] | None = None
     unverified: _Evaluation | None = None
     has_tried_repeat: bool = False
@@ -104,6 +114,7 @@ class TrialFleet(Fleet):
         _TRIAL.set(init, "Fleet", cls)
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
+        self._command: Command | None = None
         super().__init__(*arguments, **options)
         if self._rounds is not None or TrialFleet.instance is not None:
             raise UsageError(
@@ -111,7 +122,6 @@ class TrialFleet(Fleet):
                 "omits sync= and any further shoal.init, and pass it."
             )
         TrialFleet.instance = self
-        self._command: Command | None = None
         self._has_reported = False
         self._resumed_at = 0.0
         self._trainer: Any = None
@@ -121,8 +131,23 @@ class TrialFleet(Fleet):
         self._interrupts = False
         self._interrupted: BatchSource | None = None
         self._repeats_epoch = False
+        self._shown_epoch_end: int | None = None
         self._next_record = 0
         self._session.on_step.append(self._record_loss)
+
+    @property
+    def _trained_steps(self) -> int:
+        return super().step_count
+
+    @property
+    def step_count(self) -> int:
+        """The trained steps, or a step at which the script validates if a command needs that now."""
+        command, position = self._command, self._request.validates_at
+        if command is None or position is None or not command.evaluate:
+            return self._trained_steps
+        if self._goal_metric.repeat is not None or self._trained_steps < command.step:
+            return self._trained_steps
+        return position.step + self._trained_steps - command.step
 
     def _record_loss(self, step: CommittedStep) -> None:
         self._goal_metric.unverified = None
@@ -132,15 +157,18 @@ class TrialFleet(Fleet):
                 self._first_loss = step.loss
 
     def _record_settings(self, *_: Any) -> None:
-        if self.step_count >= self._next_record:  # A script that accumulates skips some steps.
-            self._next_record = self.step_count + self._request.record_every
+        if self._trained_steps >= self._next_record:  # A script that accumulates skips some steps.
+            self._next_record = self._trained_steps + self._request.record_every
             groups = self._session.executor.optimizer.param_groups
-            self._unreported.settings[self.step_count] = read_settings(groups)
+            self._unreported.settings[self._trained_steps] = read_settings(groups)
 
     def _note_values(self, values: Mapping[str, float]) -> None:
         self._unreported.values |= values
         if self._request.metric in values:
-            self._goal_metric.step = self.step_count
+            self._goal_metric.step = self._trained_steps
+            if self._goal_metric.first is None and self._trained_steps > 1:
+                epoch = self._session.epochs.current or 0
+                self._goal_metric.first = LoopPosition(self._trained_steps, epoch)
 
     def has_diverged(self) -> bool:
         """Whether the weights are not finite, or the last loss is over ten times the first."""
@@ -174,25 +202,34 @@ class TrialFleet(Fleet):
 
     def _report_end(self) -> None:
         while self._request.record_every and self._session.source is not None:
-            is_due = self._goal_metric.step < self.step_count
-            command = Command(self.step_count, evaluate=is_due)
+            is_due = self._goal_metric.step < self._trained_steps
+            command = Command(self._trained_steps, evaluate=is_due)
             self._channel.send(self._build_report(self._session.source, command, has_ended=True))
             self._wait()
 
     def epochs(self, *arguments: Any, **options: Any) -> Iterator[int]:
         def repeat_interrupted(epochs: Iterator[int]) -> Iterator[int]:
             for epoch in epochs:
-                yield epoch
+                yield self._show_epoch(epoch)
                 while self._repeats_epoch:
                     self._repeats_epoch = False
-                    yield epoch
+                    yield self._show_epoch(epoch)
                 self._interrupted = None
 
         return repeat_interrupted(super().epochs(*arguments, **options))
 
+    def _show_epoch(self, epoch: int) -> int:
+        """After the end of the training, return an epoch in which the script validates."""
+        position = self._request.validates_at
+        if position is None or self._command is None or not self._command.patience:
+            return epoch
+        if self._shown_epoch_end is None:
+            self._shown_epoch_end = self._trained_steps + 1
+        return position.epoch
+
     def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         is_in_epoch = self._session.epochs.current is not None
-        self._interrupts = bool(self._request.metric) and is_in_epoch and not self.step_count
+        self._interrupts = bool(self._request.metric) and is_in_epoch and not self._trained_steps
         return super().batches(dataset, **options)
 
     def source(self, dataset: Any, **options: Any) -> BatchSource:
@@ -227,8 +264,13 @@ class TrialFleet(Fleet):
         if self._goal_metric.unverified is not None:
             self._verify(self._goal_metric.unverified)
             self._goal_metric.unverified = None
+        if self._trained_steps == self._shown_epoch_end:
+            self._shown_epoch_end = 0  # Once is enough.
+            self._interrupts = self._awaits_report
         while not self._interrupt(source):
-            if self.step_count < self._command.step or self._awaits_report:
+            if self._trained_steps < self._command.step or self._awaits_report:
+                if self._command.patience and self._request.waiting_batch:
+                    _set_batch(source, self._request.waiting_batch)
                 return super().begin_step(source)
             self._channel.send(self._build_report(source, self._command))
             self._wait()
@@ -240,7 +282,7 @@ class TrialFleet(Fleet):
 
     def _interrupt(self, source: BatchSource) -> bool:
         """End the loop over the batches if that is due. The epoch's body will run again."""
-        if not (self._interrupts and self.step_count):
+        if not (self._interrupts and self._trained_steps):
             return False
         self._interrupts = False
         if (epoch := self.epoch) != self._session.epochs.current:
@@ -267,7 +309,7 @@ class TrialFleet(Fleet):
         step, patience = self._command.step, self._command.patience
         if patience:
             is_missing = self._goal_metric.repeat is None and self._goal_metric.step < step
-            return is_missing and self.step_count < step + patience
+            return is_missing and self._trained_steps < step + patience
         epoch = self._session.epochs.current
         is_over = epoch is not None and self._progress.epoch > epoch
         is_last = self._session.wants_stop  # The script would go on to its saving code.
@@ -296,7 +338,9 @@ class TrialFleet(Fleet):
         self, source: BatchSource, command: Command, *, has_ended: bool = False
     ) -> TrialReport:
         seconds = time.perf_counter() - self._resumed_at
-        if command.evaluate and self._goal_metric.repeat is not None:
+        # A trainer's early stopping would count a further validation in the script's own run.
+        would_interfere = self._trainer is not None and self._request.record_every and not has_ended
+        if command.evaluate and self._goal_metric.repeat is not None and not would_interfere:
             self._note_values(self._goal_metric.repeat() or {})  # A trainer logs them instead.
         if command.save is not None:
             torch.save(self._session.replica.snapshot()["model"], command.save)
@@ -309,9 +353,10 @@ class TrialFleet(Fleet):
             can_evaluate=self._goal_metric.repeat is not None,
             is_ambiguous=self._goal_metric.is_ambiguous,
             facts={} if self._has_reported else self._describe(source),
-            step=self.step_count,
+            step=self._trained_steps,
             samples=self.samples_seen,
             metric_step=self._goal_metric.step,
+            validates_at=self._goal_metric.first,
             settings=self._unreported.settings,
             trained_bytes=sum(p.nbytes for p in self._model.parameters() if p.requires_grad),
             has_ended=has_ended,
@@ -372,13 +417,24 @@ class TrialFleet(Fleet):
                 executor.optimizer.param_groups, rates, saved, strict=False
             ):
                 group["lr"] = (
-                    branch.lr * shape(8 * self.step_count) * (rate / rates[0] if rates[0] else 1)
+                    branch.lr
+                    * shape(8 * self._trained_steps)
+                    * (rate / rates[0] if rates[0] else 1)
                 )
                 group.update({key: old[key] for key in ("momentum", "betas") if key in old})
 
         for optimizer in split(executor.optimizer):
             _TRIAL.track(optimizer.register_step_pre_hook(set_rates).remove)
         extend_one_cycle()
+
+
+def _set_batch(source: BatchSource, global_batch: int) -> None:
+    source.batching = Batching(
+        policy=Constant(global_batch),
+        samples=source.batching.samples,
+        local_batch=source.batching.local_batch,
+        micro_batch=source.batching.micro_batch,
+    )
 
 
 def _list_modules(directory: Path) -> tuple[list[str], list[str]]:

@@ -6,7 +6,7 @@ import hashlib
 import json
 import math
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
@@ -17,11 +17,14 @@ from shoal._support.journal import Journal, read
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.recorded import RecordedSchedule, Settings
-from shoal.study.scripts.process import TrialReport, TrialRequest, TrialServer
+from shoal.study.scripts.process import LoopPosition, TrialReport, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
 
 _PARTS = 20  # The training loss is that of the last two.
 _RECORDED_STEPS = 4096
+_LATE_SHARES = (0.86, 0.88, 0.9, 0.92, 0.94, 0.96, 0.98)
+_FEWEST_LATE_VALUES = 3
+_DECAYED_SHARE = 0.3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,6 +38,8 @@ class WholeRun:
         train_loss: The mean over the last tenth of the steps. Both are inf after a divergence.
         reported: The names of all metrics.
         schedule: In the script's own run, its ``RecordedSchedule`` as a dict.
+        validates_at: In the script's own run, a step and an epoch at which it reported the metric.
+        late_value: The mean of several evaluations in the last steps, if they were taken.
     """
 
     global_batch: int
@@ -46,6 +51,13 @@ class WholeRun:
     train_loss: float
     reported: list[str] = field(default_factory=list[str])
     schedule: dict[str, Any] | None = None
+    validates_at: Sequence[int] | None = None
+    late_value: float | None = None
+
+    @property
+    def patience_steps(self) -> int:
+        """The steps of this run's batch for which a run of another length may wait for the metric."""
+        return self.steps // 4 + 1 if self.value is not None else 0
 
 
 class WholeRuns:
@@ -54,6 +66,8 @@ class WholeRuns:
     Args:
         metric: The name of the value to measure at the end, such as ``val/loss``.
         check: Receives the steps done and planned, between parts of a run. It may raise to interrupt.
+        averages: Whether to measure ``late_value`` if the script's rate does not decay. A single
+            evaluation of such a run depends much on its last few batches.
     """
 
     def __init__(
@@ -63,12 +77,15 @@ class WholeRuns:
         journal: Path,
         metric: str,
         check: Callable[[int, int], object] = lambda step, steps: None,
+        *,
+        averages: bool = False,
     ) -> None:
         self.server = server
         self.script = script
         self.journal = journal
         self.metric = metric
         self.check = check
+        self.averages = averages
 
         self._identity = (script.fingerprint(), script.path, script.arguments, metric)
         rows: list[Any] = read(journal) if journal.exists() else []
@@ -83,57 +100,85 @@ class WholeRuns:
             UsageError: It diverges, or what it trains changes on the way.
         """
         overrides = RunOverrides(seed=seed, max_steps=limit, is_trial=True)
-        return self._train(overrides, global_batch, steps, 0)
+        return self._train(overrides, global_batch, steps, None)
 
     def train(
         self, own: WholeRun, global_batch: int, steps: int, lr_factor: float, seed: int = 0
     ) -> WholeRun:
         """Train with the whole schedule of the ``own`` run, spread over ``steps``."""
-        patience = own.steps // 4 + 1 if own.value is not None else 0
         overrides = RunOverrides(
             global_batch=global_batch,
             lr_factor=lr_factor,
             seed=seed,
-            max_steps=steps + patience + 1,
+            max_steps=steps + own.patience_steps + 1,
             schedule=own.schedule,
             schedule_steps=steps,
             is_trial=True,
         )
-        return self._train(overrides, global_batch, steps, patience)
+        return self._train(overrides, global_batch, steps, own)
 
-    def _train(self, overrides: RunOverrides, batch: int, steps: int, patience: int) -> WholeRun:
+    def _train(
+        self, overrides: RunOverrides, batch: int, steps: int, own: WholeRun | None
+    ) -> WholeRun:
         text = json.dumps([self._identity, steps, overrides.to_dict()], sort_keys=True)
         key = hashlib.sha256(text.encode()).hexdigest()[:16]
         if key not in self._runs:
-            self._runs[key] = self._run(overrides, batch, steps, patience)
+            self._runs[key] = self._run(overrides, batch, steps, own)
             with Journal(self.journal) as journal:
                 journal.append({"key": key, **asdict(self._runs[key])})
         return self._runs[key]
 
-    def _run(self, overrides: RunOverrides, batch: int, steps: int, patience: int) -> WholeRun:
-        script, is_own = self.script, overrides.schedule is None
+    def _collect_reports(
+        self, overrides: RunOverrides, steps: int, own: WholeRun | None
+    ) -> list[TrialReport]:
+        """Train a run of another length than the ``own`` one, or without it the script's own run."""
+        script = self.script
+        patience = own.patience_steps if own else 0
         request = TrialRequest(
             directory=script.directory,
             command=(script.path, *script.arguments),
             start_seed=overrides.seed or 0,
             overrides=overrides,
-            metric=self.metric if is_own or patience else None,
-            record_every=-(-steps // _RECORDED_STEPS) if is_own else 0,
+            metric=self.metric if own is None or patience else None,
+            record_every=0 if own else -(-steps // _RECORDED_STEPS),
+            validates_at=LoopPosition(*own.validates_at) if own and own.validates_at else None,
+            waiting_batch=own.global_batch if own else None,
         )
+        evaluated = {steps} if patience else set[int]()
+        if self.averages and (own is None or (patience and own.late_value is not None)):
+            evaluated |= {round(share * steps) for share in _LATE_SHARES}
         reports = [TrialReport(loss=0.0)]
         with closing(self.server.start(request)) as trial:
             while math.isfinite((last := reports[-1]).loss) and not last.has_ended:
-                if last.step >= steps and not is_own:
+                if own and last.step >= steps:
                     break
                 self.check(last.step, steps)
                 part = last.step * _PARTS // steps + 1
-                reports.append(trial.advance(-(-part * steps // _PARTS)))
-            if patience and math.isfinite(last.loss):
-                is_due = last.metric_step < steps
-                reports.append(trial.advance(steps, evaluate=is_due, patience=patience))
-        if is_own:
-            _check_own_run(script, reports)
-            steps = last.step
+                stop = min([-(-part * steps // _PARTS), *(n for n in evaluated if n > last.step)])
+                if own is None and stop in evaluated and _has_decayed(reports):
+                    evaluated.clear()
+                reports.append(trial.advance(stop, evaluate=stop in evaluated))
+            if patience and math.isfinite(last.loss) and last.metric_step < steps:
+                reports.append(trial.advance(steps, evaluate=True, patience=patience))
+        return reports
+
+    def _average_late_values(self, reports: list[TrialReport], steps: int) -> float | None:
+        values = [
+            report.values[self.metric]
+            for report in reports
+            if self.metric in report.values and report.metric_step >= round(_LATE_SHARES[0] * steps)
+        ]
+        if not self.averages or len(values) < _FEWEST_LATE_VALUES or _has_decayed(reports):
+            return None
+        return statistics.fmean(values)
+
+    def _run(
+        self, overrides: RunOverrides, batch: int, steps: int, own: WholeRun | None
+    ) -> WholeRun:
+        reports = self._collect_reports(overrides, steps, own)
+        if is_own := own is None:
+            _check_own_run(self.script, reports)
+            steps = reports[-1].step
         values = {name: value for report in reports for name, value in report.values.items()}
         parts = [
             (report.step - before.step, report)
@@ -159,7 +204,16 @@ class WholeRuns:
             value=values[self.metric] if reports[-1].metric_step >= steps else None,
             train_loss=sum(count * loss for count, loss in late) / sum(count for count, _ in late),
             schedule=RecordedSchedule.fit(rows, steps).to_dict() if is_own else None,
+            validates_at=reports[-1].validates_at if is_own else None,
+            late_value=self._average_late_values(reports, steps),
         )
+
+
+def _has_decayed(reports: list[TrialReport]) -> bool:
+    """Whether the last recorded rate is far below the peak."""
+    rows = [row for report in reports for row in report.settings.values()]
+    rates = [max(group.get("lr", 0.0) for group in row) for row in rows]
+    return bool(rates) and rates[-1] < _DECAYED_SHARE * max(rates)
 
 
 def _check_own_run(script: StudiedScript, reports: list[TrialReport]) -> None:
