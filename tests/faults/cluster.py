@@ -179,7 +179,8 @@ class Cluster:
         """
         weights = load_file(self.directory / "counts.safetensors")
         repeated = weights["repeated"] != 0
-        if self.mode in ("all-reduce", "powersgd", "parameter-server"):  # these add up updates
+        adds_up_updates = self.mode in ("all-reduce", "powersgd", "parameter-server", "sharded")
+        if adds_up_updates:
             repeated |= weights["trained"] > 1.5
         missed = int((weights["trained"] <= 0).sum())
         if self.mode.startswith("leader"):

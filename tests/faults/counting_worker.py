@@ -147,7 +147,10 @@ def watch_epochs():
 
 
 class Counter(nn.Module):
-    """Has two weights for each sample of each epoch. Averaging leaves a positive weight positive."""
+    """Has two weights for each sample of each epoch. Averaging leaves a positive weight positive.
+
+    A sharded counter has a row for each shard, so that every step changes all shards.
+    """
 
     def __init__(self, size):
         super().__init__()
@@ -155,7 +158,7 @@ class Counter(nn.Module):
         self.repeated = nn.Parameter(torch.zeros(size))
 
     def forward(self, indices):
-        return (self.trained[indices] + self.repeated[indices]).mean()
+        return (self.trained[..., indices] + self.repeated[..., indices]).mean()
 
 
 class CountingOptimizer(torch.optim.SGD):
@@ -172,7 +175,7 @@ class CountingOptimizer(torch.optim.SGD):
             repeated += counts * trained
             trained += counts
             if self.unreported is not None:
-                self.unreported += counts.nonzero().flatten().tolist()
+                self.unreported += counts.nonzero()[:, -1].tolist()
 
 
 def hang_in_a_sum(trigger):
@@ -212,6 +215,7 @@ def main(directory, mode, epochs, data="tensor", step_seconds="0.25"):
         from torch.distributed.fsdp import fully_shard
 
         shoal.init_process_group()
+        model = Counter((int(os.environ["SHOAL_REPLICA_SIZE"]), epochs * SAMPLES))
         fully_shard(
             model, mesh=torch.distributed.init_device_mesh("cpu", (int(os.environ["WORLD_SIZE"]),))
         )
