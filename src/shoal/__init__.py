@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from shoal.fleet.default_group import init_process_group
     from shoal.fleet.fleet import Fleet
     from shoal.fleet.init import init
-    from shoal.fleet.step.batch_policy import Capped, Constant, Proportional
+    from shoal.fleet.step.batch_policy import Capped, Constant, Growing, Proportional
     from shoal.scaling import schedules
 
 _EXPORTS = {
@@ -42,7 +42,7 @@ _EXPORTS = {
     "shoal.fleet.default_group": ["init_process_group"],
     "shoal.fleet.fleet": ["Fleet"],
     "shoal.fleet.init": ["init"],
-    "shoal.fleet.step.batch_policy": ["Capped", "Constant", "Proportional"],
+    "shoal.fleet.step.batch_policy": ["Capped", "Constant", "Growing", "Proportional"],
     "shoal.scaling": ["schedules"],
 }
 __getattr__, __dir__, __all__ = export_lazily(__name__, _EXPORTS)  # pyright: ignore[reportUnsupportedDunderAll]

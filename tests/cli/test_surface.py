@@ -32,7 +32,7 @@ run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance
   --report/--no-report --json --data --smoke --advice --lease-seconds --ray --ray-resource
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
   --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
-  --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule
+  --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule --batch-growth
 simulate: FILE --out --json
 status: RUN --watch --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json

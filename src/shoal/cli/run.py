@@ -21,7 +21,7 @@ from shoal.cli.options import ModuleFlag
 from shoal.cli.torchrun import UNSUPPORTED, TorchrunOptions, is_listening, share_token
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address
-from shoal.distributed.control.overrides import RunOverrides
+from shoal.distributed.control.overrides import RunOverrides, parse_growth
 from shoal.distributed.control.security import enable_tls
 from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
@@ -589,6 +589,18 @@ def run(
             rich_help_panel=_TRAINING,
         ),
     ] = None,
+    batch_growth: Annotated[
+        str | None,
+        typer.Option(
+            "--batch-growth",
+            metavar="SHARES",
+            help=(
+                "Double the batch at these shares of the run's samples, such as 0.05,0.15,0.35, to end "
+                "at --global-batch. Workers start when the batch needs them."
+            ),
+            rich_help_panel=_TRAINING,
+        ),
+    ] = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -601,7 +613,11 @@ def run(
             "--ray starts a new fleet, and --join adds to a running one. Omit one of them."
         )
     overrides = RunOverrides(
-        global_batch=global_batch, lr_factor=lr_factor, seed=seed, max_steps=max_steps
+        global_batch=global_batch,
+        batch_growth=() if batch_growth is None else parse_growth(batch_growth),
+        lr_factor=lr_factor,
+        seed=seed,
+        max_steps=max_steps,
     )
     if schedule is not None:
         overrides = _add_schedule(overrides, schedule)

@@ -476,7 +476,7 @@ class Accelerator(FleetAccelerator):
             return
         # Accelerate divides by the full accumulation, also in an epoch's last and shorter step.
         count, processes = self._run.count_shares(self._step)
-        factor = math.ceil(count / processes) / self._run.accumulation
+        factor = math.ceil(count / processes) / self._run.step_accumulation
         self._step.backward(loss if factor == 1 else loss * factor, weight=self._run.batch_size)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: Any, norm_type: Any = 2) -> Any:
@@ -501,10 +501,16 @@ class Accelerator(FleetAccelerator):
         if not self.sync_gradients:
             run.fleet._loop.undo_rest_of_step()  # Such as the update of a teacher.
             return True
+        local_batches = run.local_batches
         reference_steps = run.advance(self._step_batches)
         if run.fleet.loss_scale < loss_scale:
             return True
-        self._scheduler_steps = self.processes * (1 if self._max_steps else reference_steps)
+        if self._max_steps:
+            self._scheduler_steps = self.processes * run.limited_scheduler_steps
+        elif run.growth is not None:  # As if each local batch had a process.
+            self._scheduler_steps = run.local_batches - local_batches
+        else:
+            self._scheduler_steps = self.processes * reference_steps
         return False
 
     def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:

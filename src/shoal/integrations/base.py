@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass
+from fractions import Fraction
 from functools import cache, partial
 from importlib.util import find_spec
 from typing import Any, Protocol
@@ -33,10 +34,11 @@ from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import Fleet
+from shoal.fleet.growth import BatchGrowth
 from shoal.fleet.init import init
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
-from shoal.fleet.step.batch_policy import Constant, batch_policy
+from shoal.fleet.step.batch_policy import Growing, batch_policy, find_imposed_policy
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.rank_entries import Framework, RankEntries
@@ -197,7 +199,7 @@ class TrainerRun:
     """Connect one framework trainer to a fleet: :meth:`open`, :meth:`join`, then :meth:`epochs`.
 
     Attributes:
-        accumulation: batches in a step of one worker alone.
+        accumulation: batches in a step of one worker alone. If the batch grows, in a final step.
         planned_workers: the workers of a reference step. A run keeps the number that it began with.
         framework_trainer: the object that a study asks to validate, if there is one.
         epoch_batches: batches in an epoch; infinite for a stream without a length.
@@ -224,10 +226,10 @@ class TrainerRun:
         )
         self.overrides = RunOverrides.from_environment()
         self.framework_trainer: Any = None
-        if (global_batch := self.overrides.global_batch) is not None:
-            self._policy = Constant(global_batch)
-            _fit_batch_size(loader, global_batch)
+        self._policy = find_imposed_policy(self.overrides) or self._policy
         is_loader = isinstance(loader, DataLoader)
+        self._given_local_batch = _read_batch_size(loader) * accumulation if is_loader else 1
+        self._fit_loader(loader)
         refuse(
             {
                 f"training a framework on this {type(loader).__name__}": (
@@ -270,6 +272,8 @@ class TrainerRun:
         if self.limit_batches < math.inf:
             self._limit_steps = math.ceil(limit_batches / self.accumulation)
             self.epoch_batches = min(self.epoch_batches, self._limit_steps * self.accumulation)
+            if isinstance(self._policy, Growing):
+                self.epoch_batches = self.limit_batches
         self.position = EpochPosition()
         self._first_position = EpochPosition()
         self._first_step = 0
@@ -279,6 +283,16 @@ class TrainerRun:
         self.zeroed: set[int] = set()
         self._received: Any = None
         self._saves_as_primary = True
+
+    def _fit_loader(self, loader: DataLoader[Any]) -> None:
+        if isinstance(self._policy, Growing):
+            _fit_batch_size(loader, self._policy.batches[0])
+        elif self.overrides.global_batch is not None:
+            _fit_batch_size(loader, self.overrides.global_batch)
+
+    @property
+    def growth(self) -> BatchGrowth | None:
+        return self.fleet._session.growth
 
     @property
     def manual_update_conflict(self) -> str:
@@ -343,13 +357,16 @@ class TrainerRun:
 
     def use_loader(self, loader: DataLoader[Any]) -> None:
         self.loader = loader
-        if self.overrides.global_batch is not None:
-            _fit_batch_size(loader, self.overrides.global_batch)
+        self._fit_loader(loader)
         if self._limit_steps is None:
             self.epoch_batches = count_batches(loader)
         self.source = self.fleet.source(
             loader, local_batch=self._local_batch, limit_steps=self._limit_steps
         )
+        if self.growth is not None:
+            self.growth.local_batch = self._given_local_batch
+            if self._limit_steps is not None:
+                self.source.limit_samples = int(self.limit_batches) * self.batch_size
 
     def start_at(
         self, step: int, epoch: int, batches: int = 0, *, is_validation_pending: bool = False
@@ -544,7 +561,37 @@ class TrainerRun:
     @property
     def step_batches(self) -> int:
         """Batches in a full step. A limit on an epoch's batches applies to each worker, as in DDP."""
+        if self.growth is not None:
+            return self.step_accumulation
         return self._batches_per_step(1 if self._limit_steps else self.fleet.workers)
+
+    @property
+    def step_accumulation(self) -> int:
+        """Batches that one worker alone would have in the open step, if it is a full one."""
+        if self.growth is None:
+            return self.accumulation
+        return self.growth.step_batch // self.batch_size
+
+    @property
+    def earlier_batches(self) -> int:
+        """Batches that one process of an equal DDP run has trained in this epoch."""
+        if self.growth is None:
+            return self.position.steps * self.accumulation
+        return self.position.batches
+
+    @property
+    def local_batches(self) -> int:
+        """The script's own local batches that this epoch has completed, over all workers."""
+        rounded = math.floor if self.batches_left else math.ceil
+        return rounded(self.position.batches * self.batch_size / self._given_local_batch)
+
+    @property
+    def limited_scheduler_steps(self) -> int:
+        """How far the last step advances a scheduler that is planned for the run's step limit."""
+        if self.growth is None:
+            return 1
+        count, step = self.growth.count_scheduler_steps, self.fleet.step_count
+        return count(step) - count(step - 1)
 
     @property
     def reference_batches(self) -> int:
@@ -575,6 +622,12 @@ class TrainerRun:
             return batches - batches % (self.step_batches // self.accumulation)
         return batches
 
+    def count_growing_steps(self, epochs: float) -> int:
+        """Spread the batch's growth over ``epochs``, and predict the step count at their end."""
+        assert self.growth is not None
+        self.growth.epochs = Fraction(str(epochs))
+        return self.growth.predict_steps(self.source)
+
     def count_shares(self, step: TrainingStep) -> tuple[int, int]:
         """Return the batches that are averaged in ``step``, and the processes of an equal DDP step.
 
@@ -604,6 +657,9 @@ class TrainerRun:
     @property
     def _reference_steps(self) -> int:
         steps = math.ceil(self.position.batches / self.reference_batches)
+        if self.growth is not None and self.batches_left:
+            # All of the smaller steps that make up a reference step have its rate.
+            steps = self.position.batches // self.reference_batches
         return steps if self.epoch_batches == math.inf else min(steps, self.epoch_steps)
 
     def state_dict(self) -> dict[str, Any]:

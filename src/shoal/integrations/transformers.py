@@ -397,7 +397,7 @@ class ShoalTrainer(Trainer):
         reference_steps = run.advance(step_batches)
         has_overflowed = run.fleet.loss_scale < loss_scale
         if is_stepped and not has_overflowed:
-            for _ in range(1 if args.max_steps > 0 else reference_steps):
+            for _ in range(run.limited_scheduler_steps if args.max_steps > 0 else reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
         state.epoch = run.position.epoch + run.position.batches / run.epoch_batches
@@ -443,6 +443,9 @@ class ShoalTrainer(Trainer):
         """Predict the step count of a run whose length is in epochs, for the current workers."""
         run = self._run
         if self.args.max_steps > 0:
+            return
+        if run.growth is not None:
+            self.state.max_steps = run.count_growing_steps(self.args.num_train_epochs)
             return
         epochs, rest = divmod(self._reference_steps, run.epoch_steps)
         epochs -= max(0, run.position.epoch)

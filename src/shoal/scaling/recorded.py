@@ -104,7 +104,11 @@ class RecordedSchedule:
 
     def at(self, step: int, steps: int) -> Settings:
         """Return the settings of ``step``, from 0, in a run of ``steps``. The last ones stay."""
-        values = [float(np.interp((step + 0.5) / steps, *shape)) for shape in self.shapes]
+        return self.at_share((step + 0.5) / steps)
+
+    def at_share(self, share: float) -> Settings:
+        """Return the settings of a step whose middle is at this share of the run."""
+        values = [float(np.interp(share, *shape)) for shape in self.shapes]
         return [{key: peak * values[i] for key, (peak, i) in g.items()} for g in self.groups]
 
 

@@ -6,6 +6,7 @@ import json
 import math
 import os
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from typing import Any
 
 from shoal.errors import UsageError
@@ -19,11 +20,12 @@ class RunOverrides:
 
     Attributes:
         global_batch: a constant global batch, in place of the batch policy. The scaling rule follows it.
+        batch_growth: the shares of the run's samples at which the batch doubles, up to ``global_batch``.
         lr_factor: multiplies every learning rate, on top of schedules and the scaling rule.
         seed: the seed of ``shoal.init``, and the start seed.
         max_steps: the run's length, in place of its epochs, steps or samples. ``schedule=`` spans it.
         schedule: a ``RecordedSchedule`` as a dict, in place of the script's rates and scaling rule.
-        schedule_steps: the steps that ``schedule`` spans; ``max_steps`` by default.
+        schedule_steps: the steps that ``schedule`` and ``batch_growth`` span; ``max_steps`` by default.
         epoch_steps: end each epoch after at most this many steps, as ``limit_steps`` does.
         stop_step: preempt this launch after that step. The workers leave, usually one step later, by a
             checkpoint and an exit inside the training loop. Schedules keep their length.
@@ -33,6 +35,7 @@ class RunOverrides:
     """
 
     global_batch: int | None = None
+    batch_growth: tuple[float, ...] = ()
     lr_factor: float | None = None
     seed: int | None = None
     max_steps: int | None = None
@@ -49,6 +52,11 @@ class RunOverrides:
         for name in ("global_batch", "max_steps", "epoch_steps", "stop_step"):
             if (count := getattr(self, name)) is not None and count < 1:
                 raise UsageError(f"--{name.replace('_', '-')} must be at least 1, got {count}.")
+        object.__setattr__(self, "batch_growth", tuple(self.batch_growth))  # JSON has only lists.
+        if self.batch_growth:
+            if self.global_batch is None:
+                raise UsageError("--batch-growth needs --global-batch, the batch that it ends at.")
+            check_growth(self.global_batch, self.batch_growth)
         if self.lr_factor is not None and not 0 < self.lr_factor < math.inf:
             raise UsageError(f"--lr-factor must be finite and above 0, got {self.lr_factor:g}.")
         if self.seed is not None and not 0 <= self.seed < 2**64:
@@ -61,12 +69,37 @@ class RunOverrides:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that are set."""
-        return {name: value for name, value in asdict(self).items() if value is not None}
+        return {name: value for name, value in asdict(self).items() if value not in (None, ())}
 
     @classmethod
     def from_environment(cls) -> RunOverrides:
         """Return the overrides that the launcher gave this worker."""
         return cls(**json.loads(os.environ.get(OVERRIDES_VARIABLE) or "{}"))
+
+
+def parse_growth(text: str) -> tuple[float, ...]:
+    """Parse the shares at which a batch doubles, such as ``0.05,0.15,0.35``."""
+    try:
+        return tuple(float(share) for share in text.split(","))
+    except ValueError:
+        raise UsageError(
+            f"Invalid batch growth {text!r}. Give the shares of the run's samples at which the batch "
+            "doubles, such as 0.05,0.15,0.35."
+        ) from None
+
+
+def check_growth(final_batch: int, shares: tuple[float, ...]) -> None:
+    """Raise UsageError unless a batch that doubles at ``shares`` can end at ``final_batch``."""
+    if not all(earlier < later for earlier, later in pairwise((0, *shares, 1))):
+        raise UsageError(
+            "The shares at which the batch doubles must ascend, above 0 and below 1, as in "
+            f"0.05,0.15,0.35. Got {','.join(map(str, shares))}."
+        )
+    if final_batch % (ratio := 2 ** len(shares)):
+        raise UsageError(
+            f"A batch that doubles {len(shares)} time(s) cannot end at {final_batch}. Use a multiple of "
+            f"{ratio}, or fewer doublings."
+        )
 
 
 def is_under_torchrun() -> bool:

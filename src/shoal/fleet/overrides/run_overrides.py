@@ -22,7 +22,7 @@ from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep
 from shoal.scaling.base import SGD_FAMILY, optimizer_kind
 from shoal.scaling.measured import ADVICE_FILE, Measured, TrainingAdvice
-from shoal.scaling.recorded import RecordedSchedule, list_default_lrs
+from shoal.scaling.recorded import RecordedSchedule, Settings, list_default_lrs
 from shoal.scaling.schedules import Schedule
 
 _log = logging.getLogger(__name__)
@@ -45,7 +45,15 @@ def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
             f"The schedule replaces the rates of a script with lr {schedule.default_lrs}, but this one "
             f"has {own}. Change the rate with --lr-factor, or run `shoal advise` on this script."
         )
-    session.executor.rates.imposed = lambda: schedule.at(session.executor.progress.step, steps)
+
+    def find_settings() -> Settings:
+        step = session.executor.progress.step
+        if session.growth is None:
+            return schedule.at(step, steps)
+        start, stop = (session.growth.policy.share_at_step(n, steps) for n in (step, step + 1))
+        return schedule.at_share(float(start + stop) / 2)
+
+    session.executor.rates.imposed = find_settings
     extend_one_cycle()
 
 

@@ -32,6 +32,8 @@ def measure_progress(session: WorkerSession, global_batch: int) -> Fraction | No
     by more than a step. As in a plain loop, an epoch's short last step counts as a whole one.
     """
     progress, source = session.progress, session.source
+    if session.growth is not None and source is not None:
+        return session.growth.measure_progress(source)
     cursor = session.executor.progress.cursor  # includes the local steps since the last round
     shares = [
         Fraction(done, limit)
@@ -84,6 +86,31 @@ class StretchedClock(SchedulerClock):
         if self._batch:  # The run was started without scheduler_steps.
             self._counted_samples //= self._batch
             self._batch = 0
+
+
+class GrowthClock(SchedulerClock):
+    """Steps schedulers by the samples of a growing batch. The default reference batch is the final one."""
+
+    def __init__(
+        self, schedulers: Sequence[Any], reference_batch: int, session: WorkerSession
+    ) -> None:
+        assert session.growth is not None
+        super().__init__(schedulers, reference_batch or session.growth.policy.samples)
+        self._growth = session.growth
+
+    def count_per_step(self, scheduler: Any, global_batch: int) -> float | None:
+        pace = super().count_per_step(scheduler, global_batch)
+        if pace is None or (steps := self._growth.max_steps) is None:
+            return pace
+        return global_batch * steps / self._growth.policy.count_samples(steps)
+
+    def advance(self, samples: int, plan: StepPlan | None = None) -> None:
+        if not self.counts_steps:
+            return super().advance(samples)
+        count, step = self._growth.count_scheduler_steps, self._growth.position.step
+        for _ in range(count(step) - count(step - 1)):
+            self._step(0)
+        self._counted_samples = samples
 
 
 def find_decay_steps(scheduler: Any) -> int | None:

@@ -62,6 +62,7 @@ class RunRecorder:
         total_samples: int | None,
         plan: StepPlan | None,
         last: CommittedStep | None,
+        wanted_workers: int | None = None,
     ) -> None:
         """Set the values that :meth:`phase` reports."""
         status: dict[str, float | int | str] = {
@@ -77,6 +78,8 @@ class RunRecorder:
             status["estimated_samples"] = self._estimated_samples[progress.cursor]
         if plan is not None:
             status["global_batch"] = plan.global_batch
+        if wanted_workers is not None:
+            status["wanted_workers"] = wanted_workers
         if last is not None:
             status |= {"lr": last.lr, "lr_target": last.lr_target, "loss": last.loss}
             status["compute_seconds"] = self._compute_seconds

@@ -67,7 +67,7 @@ def split_free(source: BatchSource, free: Coverage, *, steps: int, workers: int)
         remaining = iter(batches)
         spans = [list(islice(remaining, count)) for count in plan.counts]
         return LeaseSplit(spans=spans, sizes=plan.sizes, steps=plan.steps)
-    global_batch = batching.policy.global_batch(batching.local_batch, workers)
+    global_batch = batching.global_batch(workers)
     is_limited = steps and source.ends_early
     plan = plan_leases(
         source.count_next(steps * global_batch, workers) if is_limited else free.size,
@@ -156,7 +156,7 @@ class ShardAssignment:
         multiple: int = 1,
     ) -> LeaseSplit:
         """Give each worker up to ``steps`` steps of its shard, in multiples of ``multiple`` samples."""
-        global_batch = batching.policy.global_batch(batching.local_batch, len(names))
+        global_batch = batching.global_batch(len(names))
         # Give every worker a batch, since no other worker would train its shard.
         least = min(global_batch, batching.micro_batch)
         sizes = [n or least for n in step_sizes(global_batch, batching.micro_batch, len(names))]

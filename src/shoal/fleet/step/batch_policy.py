@@ -1,10 +1,14 @@
-"""Batch policies: how the global batch depends on the number of workers."""
+"""Batch policies: how the global batch depends on the number of workers, or on progress."""
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from dataclasses import dataclass
+from fractions import Fraction
+from itertools import accumulate, pairwise
 from typing import Protocol
 
+from shoal.distributed.control.overrides import RunOverrides, check_growth, parse_growth
 from shoal.errors import UsageError
 from shoal.scaling.measured import Measured, TrainingAdvice
 
@@ -68,6 +72,91 @@ class Capped:
 
 
 @dataclass(frozen=True)
+class Growing:
+    """The global batch doubles as the run advances, and ends at ``samples``.
+
+    The workers share its micro-batches, as under :class:`Constant`, and ``shoal run`` keeps one worker for
+    each ``local_batch`` of it. Without ``scaling=``, the optimizer's learning rate is that of the final
+    batch, and a step uses ``sqrt(global_batch / samples)`` of it. The run needs a known length.
+
+    A run whose length is in steps takes exactly that many. An epoch's short last step then counts as a
+    whole one. ``limit_steps`` counts steps of the final batch, so that all epochs have the same samples.
+
+    Args:
+        samples: the final global batch, a multiple of ``2 ** len(doubles_at)``.
+        doubles_at: ascending shares of the run's samples, above 0 and below 1.
+
+    Example:
+        >>> policy = Growing(64, doubles_at=(0.25, 0.5))
+        >>> policy.batches, policy.split_steps(40)
+        ((16, 32, 64), [20, 10, 10])
+        >>> policy.count_samples(40), policy.count_steps(1280)
+        (1280, 40)
+    """
+
+    samples: int
+    doubles_at: tuple[float, ...] = (0.05, 0.15, 0.35)
+    name: str = "growing"
+
+    def __post_init__(self) -> None:
+        _check_samples("Growing(samples)", self.samples)
+        try:
+            object.__setattr__(self, "doubles_at", tuple(map(float, self.doubles_at)))
+        except (TypeError, ValueError):
+            raise UsageError(
+                f"doubles_at must be a sequence of numbers, such as (0.1, 0.3), got {self.doubles_at!r}."
+            ) from None
+        check_growth(self.samples, self.doubles_at)
+
+    @property
+    def batches(self) -> tuple[int, ...]:
+        """The global batches, from the first to the final one."""
+        return tuple(self.samples // 2**n for n in range(len(self.doubles_at), -1, -1))
+
+    def global_batch(self, local_batch: int, workers: int) -> int:
+        """Return the final batch."""
+        return self.samples
+
+    def batch_at(self, share: float) -> int:
+        """Return the batch of a step that starts after this share of the run's samples."""
+        return self.batches[bisect_right(self.doubles_at, share)]
+
+    def batch_at_step(self, step: int, steps: int) -> int:
+        """Return the batch of ``step``, counted from 0, in a run of ``steps``."""
+        return self.batches[bisect_right(self._list_doubling_steps(steps), step)]
+
+    def share_at_step(self, step: int, steps: int) -> Fraction:
+        """Return the share of the samples that precede ``step`` in a run of ``steps``, at most 1."""
+        return Fraction(self.count_samples(steps, until=step), self.count_samples(steps))
+
+    def split_steps(self, steps: int) -> list[int]:
+        """Return how many of a run's ``steps`` have each of :attr:`batches`."""
+        limits = (0, *self._list_doubling_steps(steps), steps)
+        return [stop - start for start, stop in pairwise(limits)]
+
+    def count_samples(self, steps: int, *, until: int | None = None) -> int:
+        """Count the samples of a run of ``steps``, or of its first ``until`` steps."""
+        left = steps if until is None else until
+        samples = 0
+        for batch, count in zip(self.batches, self.split_steps(steps), strict=True):
+            samples += batch * min(count, left)
+            left -= min(count, left)
+        return samples
+
+    def count_steps(self, samples: float) -> int:
+        """Count the steps of a run of about that many samples."""
+        return max(1, round(samples * sum(self._list_steps_per_sample())))
+
+    def _list_steps_per_sample(self) -> list[float]:
+        spans = zip(pairwise((0, *self.doubles_at, 1)), self.batches, strict=True)
+        return [(stop - start) / batch for (start, stop), batch in spans]
+
+    def _list_doubling_steps(self, steps: int) -> list[int]:
+        *earlier, total = accumulate(self._list_steps_per_sample())
+        return [round(steps * part / total) for part in earlier]
+
+
+@dataclass(frozen=True)
 class Advised:
     """The global batch is proportional up to the most workers that pay, and others are released."""
 
@@ -123,8 +212,17 @@ def _check_samples(what: str, samples: int) -> None:
         raise UsageError(f"{what} must be a positive integer, got {samples}.")
 
 
+def find_imposed_policy(overrides: RunOverrides) -> Constant | Growing | None:
+    """Return the policy that the launcher puts in place of the script's, if any."""
+    if overrides.global_batch is None:
+        return None
+    if overrides.batch_growth:
+        return Growing(overrides.global_batch, overrides.batch_growth)
+    return Constant(overrides.global_batch)
+
+
 def batch_policy(policy: BatchPolicy | str, scaling: object = None) -> BatchPolicy:
-    """Parse ``"proportional"``, ``"constant:N"``, ``"capped:N"`` or ``"advised"``, unless it is a policy.
+    """Parse the ``batch_policy`` argument of ``shoal.init``, unless it is a policy.
 
     Raises:
         UsageError: The name is unknown, N is not a positive integer, or ``scaling`` has no advice.
@@ -141,7 +239,10 @@ def batch_policy(policy: BatchPolicy | str, scaling: object = None) -> BatchPoli
     name, _, number = policy.partition(":")
     if name == "proportional" and not number:
         return Proportional()
-    if name in ("constant", "capped"):
+    final, has_shares, shares = number.partition(":")
+    if name == "growing" and final.isdecimal():
+        return Growing(int(final), parse_growth(shares)) if has_shares else Growing(int(final))
+    if name in ("constant", "capped", "growing"):
         if not number.isdecimal():
             raise UsageError(
                 f"Invalid batch_policy {policy!r}: {name} needs its global batch in samples. "
@@ -149,7 +250,8 @@ def batch_policy(policy: BatchPolicy | str, scaling: object = None) -> BatchPoli
             )
         return Constant(int(number)) if name == "constant" else Capped(int(number))
     raise UsageError(
-        f"Unknown batch_policy {policy!r}. Use 'proportional', 'constant:N', 'capped:N' or 'advised'."
+        f"Unknown batch_policy {policy!r}. Use 'proportional', 'constant:N', 'capped:N', "
+        "'growing:N' or 'advised'."
     )
 
 

@@ -222,7 +222,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _list_untrained(self) -> Coverage:
         batching = self._source.batching
-        wanted = batching.policy.global_batch(batching.local_batch, self.membership.workers)
+        wanted = batching.global_batch(self.membership.workers)
         return self.samples.list_next(self._source, wanted)
 
     def _cut(self, untrained: Coverage, membership: Membership) -> tuple[StepPlan, Coverage]:

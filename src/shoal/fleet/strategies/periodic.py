@@ -464,7 +464,7 @@ class PeriodicStrategy(SyncStrategy):
         self._apply_requests()
         self._finite_losses = set()
         workers = max(1, len(quorum.staying))
-        self._global_batch = batching.policy.global_batch(batching.local_batch, workers)
+        self._global_batch = batching.global_batch(workers)
         with self._reading():
             self._begin_period(workers, has_steps=self._advance_epoch(workers))
         self._end_sync_point()

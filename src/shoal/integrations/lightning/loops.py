@@ -325,12 +325,12 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         run, trainer = self.trainer_run, self.trainer
         run.workers.follow()
         self._follow_step_count()
-        self._window = run.accumulation
+        self._window = run.step_accumulation
         if 0 < run.batches_left < math.inf:
-            done = run.position.steps * run.accumulation
-            left = math.ceil(run.batches_left * run.accumulation / run.step_batches)
+            done = run.earlier_batches
+            left = math.ceil(run.batches_left * run.step_accumulation / run.step_batches)
             trainer.fit_loop.max_batches = min(done + left, run.limit_batches)
-            self._window = min(left, run.accumulation)
+            self._window = min(left, run.step_accumulation)
 
     def _follow_step_count(self) -> None:
         run, steps = self.trainer_run, self.manual_optimization.optim_step_progress
@@ -360,7 +360,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _run_step(self) -> None:
         run, progress = self.trainer_run, self.batch_progress
         self._place = _StepPlace(
-            first=run.position.steps * run.accumulation,
+            first=run.earlier_batches,
             first_total=progress.total.completed,
             batches=run.step_batches,
             ends_epoch=0 < run.batches_left <= run.step_batches,
@@ -396,7 +396,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
     def _run_batches(self) -> Any:
         run, step, fetcher = self.trainer_run, self.step, None
         batches, allowed = step.micro_batches, run.limit_batches - self._place.first
-        if 0 < allowed < len(step) == run.accumulation:
+        if 0 < allowed < len(step) == run.step_accumulation:
             # limit_train_batches ends the epoch inside this step.
             self._window = int(allowed)
             batches = iter(list(batches)[: self._window])
@@ -455,7 +455,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
                 interval = min(interval, after)  # More workers can make an epoch shorter than this.
             batches = [batch for batch in range(before + 1, after + 1) if batch % interval == 0]
         else:  # A fraction of the epoch counts the batches of all workers.
-            processes = self._place.batches / run.accumulation
+            processes = self._place.batches / run.step_accumulation
             before = run.position.batches
             after = run.epoch_batches if self._place.ends_epoch else before + self._place.batches
             after = int(min(after, run.limit_batches))
@@ -585,7 +585,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             name = "an optimizer_zero_grad() that keeps gradients between steps"
             refuse({name: (is_kept, "Set accumulate_grad_batches.")})
         # Lightning has divided by accumulate_grad_batches, and weights a short batch like a full one.
-        loss = loss if self._window == 1 else loss * self._window
+        run = self.trainer_run
+        factor = self._window * run.accumulation // run.step_accumulation
+        loss = loss if factor == 1 else loss * factor
         self.step.backward(
             loss.squeeze() if loss.dim() else loss, weight=self.trainer_run.batch_size
         )
@@ -617,7 +619,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         if not is_committed:
             raise _StepAborted
         reference_steps = run.advance(self._place.batches)
-        self._scheduler_steps = reference_steps if self.max_steps == -1 else 1
+        self._scheduler_steps = (
+            reference_steps if self.max_steps == -1 else run.limited_scheduler_steps
+        )
         self.batch_progress.current.ready = self._place.first + self._window
         self._is_validation_due = self._ends_with_validation or run.is_at_advised_end
 

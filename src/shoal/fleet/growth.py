@@ -1,0 +1,202 @@
+"""Apply a :class:`~shoal.Growing` batch policy to a run.
+
+Invariant: a step's global batch is a function of the committed progress and of the run's length. Nothing
+is stored, so joiners, retried steps and resumed runs find the same batch, with any number of workers.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import TYPE_CHECKING, NamedTuple
+
+from shoal.errors import UsageError
+from shoal.fleet.step.batch_policy import Growing
+from shoal.scaling.schedules import Schedule
+
+if TYPE_CHECKING:
+    from shoal.fleet.session import WorkerSession
+    from shoal.fleet.sources.source import BatchSource
+
+
+class RunPosition(NamedTuple):
+    """The fields of ``TrainingProgress`` that decide the batch."""
+
+    step: int
+    cursor: int
+    epoch: int
+    offset: int
+
+    def advance(self, steps: int, samples: int) -> RunPosition:
+        return RunPosition(
+            self.step + steps, self.cursor + samples, self.epoch, self.offset + samples
+        )
+
+
+class Stage(NamedTuple):
+    """Consecutive steps of one epoch that have the same global batch. The last one may be short."""
+
+    global_batch: int
+    steps: int
+    samples: int
+
+
+class BatchGrowth:
+    """Finds the global batch at a position of the run. Of several limits, the nearest one counts.
+
+    Args:
+        steps: replaces the loop's step limit, for a trial that runs on to its next evaluation.
+
+    Attributes:
+        epochs: replaces the loop's epochs, for a trainer that ends inside its last one.
+        local_batch: replaces the source's, for a trainer whose loader was given a smaller batch size.
+    """
+
+    def __init__(self, policy: Growing, session: WorkerSession, steps: int | None = None) -> None:
+        self.policy = policy
+        self.epochs: Fraction | None = None
+        self.local_batch: int | None = None
+        self._session = session
+        self._steps = steps
+
+    @property
+    def max_steps(self) -> int | None:
+        return self._steps or self._session.max_steps
+
+    @property
+    def position(self) -> RunPosition:
+        progress = self._session.progress
+        return RunPosition(progress.step, progress.cursor, progress.epoch, progress.offset)
+
+    @property
+    def _local_position(self) -> RunPosition:
+        """The position with an estimate of the samples since a sync rule's last round."""
+        position = self.position
+        return position.advance(0, self._session.executor.progress.cursor - position.cursor)
+
+    @property
+    def step_batch(self) -> int:
+        """The global batch of the step that was opened last. A sync rule keeps it for a whole period."""
+        plan = self._session.plan
+        return self.policy.samples if plan is None else plan.global_batch
+
+    def check(self, source: BatchSource) -> None:
+        """Raise UsageError unless the batch can grow over this loop and its data."""
+        if not self.max_steps and self._measure_data(source, self.position) is None:
+            raise UsageError(
+                "A growing batch needs the length of the run. Use fleet.epochs(N) with data that has a "
+                "length or with limit_steps=, or give the loop or the trainer max_steps=N."
+            )
+        first, size = self.policy.batches[0], source.batching.micro_batch
+        if source.reader.settings.is_prebatched and first % size:
+            raise UsageError(
+                f"The global batch starts at {first}, but this DataLoader makes its own batches of "
+                f"{size}. Use fewer doublings or another final batch, to start at a multiple of {size}."
+            )
+
+    def find_batch(self, source: BatchSource, position: RunPosition | None = None) -> int:
+        """Return the global batch of the step at ``position``, by default of the next one."""
+        position = position or self.position
+        batches = []
+        if self.max_steps:
+            batches.append(self.policy.batch_at_step(position.step, self.max_steps))
+        if (share := self._measure_data(source, position)) is not None:
+            batches.append(self.policy.batch_at(float(share)))
+        return max(batches, default=self.policy.samples)
+
+    def _measure_data(self, source: BatchSource, position: RunPosition) -> Fraction | None:
+        """Return the share of the loop's epochs or samples that is done, if it has such a limit."""
+        session = self._session
+        shares = []
+        if session.max_samples:
+            shares.append(Fraction(position.cursor, session.max_samples))
+        total = self.epochs or session.max_epochs
+        if total and (length := source.epoch_samples):
+            epochs = position.epoch + Fraction(min(position.offset, length), length)
+            shares.append(epochs / total)
+        return max(shares, default=None)
+
+    def measure_progress(self, source: BatchSource) -> Fraction:
+        """Return the share of the run's samples that is done."""
+        position = self._local_position
+        share = self._measure_data(source, position) or Fraction(0)
+        if self.max_steps:
+            share = max(share, self.policy.share_at_step(position.step, self.max_steps))
+        return min(share, Fraction(1))
+
+    def count_scheduler_steps(self, step: int) -> int:
+        """Return where a scheduler that is planned for the step limit stands after ``step`` steps."""
+        assert self.max_steps is not None
+        return math.floor(self.max_steps * self.policy.share_at_step(step, self.max_steps))
+
+    def count_wanted_workers(self, source: BatchSource) -> int:
+        """Count the workers that give each at most one local batch of the open step."""
+        return -(-self.step_batch // (self.local_batch or source.batching.local_batch))
+
+    def predict_steps(self, source: BatchSource) -> int:
+        """Return the run's step count at the end of :attr:`epochs`."""
+        length = source.epoch_samples
+        assert self.epochs is not None and length
+        start = self._local_position
+        while start.epoch < self.epochs:
+            samples = math.ceil(length * min(1, self.epochs - start.epoch)) - start.offset
+            steps = sum(stage.steps for stage in self.split(source, start, samples))
+            count = 1 if start.offset else self._count_equal_epochs(source, start)
+            start = RunPosition(
+                start.step + count * steps, start.cursor + count * samples, start.epoch + count, 0
+            )
+        return start.step
+
+    def _count_equal_epochs(self, source: BatchSource, start: RunPosition) -> int:
+        """Count the whole epochs from ``start`` that precede the next doubling, or else return 1."""
+        assert self.epochs is not None
+        stage = self.policy.batches.index(self.find_batch(source, start))
+        end = (*self.policy.doubles_at, 1)[stage] * self.epochs
+        return max(1, math.floor(end) - start.epoch)
+
+    def split_epoch(self, source: BatchSource, samples: int) -> Iterator[Stage]:
+        """Divide the first ``samples`` of the current epoch by their global batch."""
+        now = self.position
+        steps = now.step - self._session.progress.epoch_start_step if now.offset else 0
+        return self.split(source, now.advance(-steps, -now.offset), samples)
+
+    def split(self, source: BatchSource, start: RunPosition, samples: int) -> Iterator[Stage]:
+        """Divide the ``samples`` of one epoch that follow ``start`` by their global batch."""
+        while samples > 0:
+            stage = self._find_stage(source, start, samples)
+            yield stage
+            start = start.advance(stage.steps, stage.samples)
+            samples -= stage.samples
+
+    def _find_stage(self, source: BatchSource, start: RunPosition, samples: int) -> Stage:
+        batch = self.find_batch(source, start)
+
+        def find_later_batch(steps: int) -> int:
+            return self.find_batch(source, start.advance(steps, steps * batch))
+
+        steps = -(-samples // batch)
+        if find_later_batch(steps - 1) != batch:
+            steps = bisect_right(range(steps), batch, key=find_later_batch)
+        return Stage(batch, steps, min(samples, steps * batch))
+
+
+@dataclass(frozen=True)
+class SquareRootSchedule:
+    """A schedule times the square root of the open step's share of the final batch.
+
+    The ``SquareRoot`` rule would not end at the script's rate: a rule sees one worker's batch under a sync
+    rule, and several steps' batches if the script accumulates.
+    """
+
+    schedule: Schedule
+    growth: BatchGrowth
+
+    def resolve(self, total_samples: int) -> SquareRootSchedule:
+        return SquareRootSchedule(self.schedule.resolve(total_samples), self.growth)
+
+    def __call__(self, samples: float) -> float:
+        ratio = self.growth.step_batch / self.growth.policy.samples
+        return math.sqrt(ratio) * self.schedule(samples)

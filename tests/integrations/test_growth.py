@@ -1,0 +1,144 @@
+"""Under --batch-growth, every adapter trains as plain PyTorch does."""
+
+import json
+from functools import partial
+
+import pytest
+import torch
+from torch.nn.functional import mse_loss
+from torch.testing import assert_close
+
+from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.growth_oracle import (
+    BY_EPOCHS,
+    BY_STEPS,
+    OVERRIDES,
+    decay_in_steps,
+    make_decay,
+    make_loader,
+    make_model,
+    make_optimizer,
+    read_weights,
+    train_plain,
+)
+
+pytestmark = pytest.mark.slow
+
+
+def fit_lightning(directory, max_steps, world=None, **options):
+    import lightning
+
+    from shoal.integrations.lightning import ShoalStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = make_model()
+
+        def training_step(self, batch, index):
+            return mse_loss(self.net(batch[0]), batch[1])
+
+        def configure_optimizers(self):
+            optimizer = make_optimizer(self)
+            decay = make_decay(optimizer, self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": decay, "interval": "step"}]
+
+    module = Module()
+    trainer = lightning.Trainer(
+        strategy=ShoalStrategy(world=world),
+        max_epochs=-1 if max_steps else 3,
+        max_steps=max_steps or -1,
+        default_root_dir=directory,
+        barebones=True,
+        **options,
+    )
+    trainer.fit(module, make_loader(8))
+    return read_weights(module), trainer.global_step
+
+
+def fit_trainer(directory, max_steps, world=None, epochs=3):
+    import transformers
+
+    from shoal.integrations.transformers import ShoalTrainer
+
+    class Regression(ShoalTrainer):
+        def get_train_dataloader(self):
+            names = ("x", "y")
+            collate = torch.utils.data.default_collate
+            return make_loader(
+                8, collate_fn=lambda rows: dict(zip(names, collate(rows), strict=True))
+            )
+
+        def compute_loss(self, model, inputs, **_):
+            predicted.add(self.state.max_steps)
+            return mse_loss(model(inputs["x"]), inputs["y"])
+
+    predicted = set()
+    model = make_model()
+    arguments = transformers.TrainingArguments(
+        directory,
+        num_train_epochs=epochs,
+        max_steps=max_steps or -1,
+        max_grad_norm=0,
+        save_strategy="no",
+        disable_tqdm=True,
+        use_cpu=True,
+        report_to=[],
+    )
+    trainer = Regression(
+        model, arguments, optimizers=(make_optimizer(model), None), shoal={"world": world}
+    )
+    trainer.train()
+    assert predicted == {trainer.state.global_step}
+    return read_weights(model), trainer.state.global_step
+
+
+def fit_accelerate(directory, max_steps, world=None):
+    from shoal.integrations.accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, shoal={"world": world})
+    model, loader = make_model(), make_loader(8)
+    optimizer = make_optimizer(model)
+    decay = make_decay(optimizer, max_steps or 3 * len(loader))
+    model, optimizer, loader, decay = accelerator.prepare(model, optimizer, loader, decay)
+    for _ in accelerator.epochs(None if max_steps else 3, max_steps=max_steps):
+        for x, y in loader:
+            accelerator.backward(mse_loss(model(x), y))
+            optimizer.step()
+            decay.step()
+            optimizer.zero_grad()
+    accelerator.fleet.close()
+    return read_weights(model), accelerator.fleet.step_count
+
+
+@pytest.fixture(autouse=True)
+def impose_growth(monkeypatch):
+    monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps(OVERRIDES))
+
+
+@pytest.mark.parametrize("max_steps", [None, 19])
+@pytest.mark.parametrize(
+    ("fit", "planned"), [(fit_lightning, 12), (fit_trainer, 12), (fit_accelerate, 24)]
+)
+def test_alone_and_with_changing_workers(fit, planned, max_steps, tmp_path):
+    batches = BY_STEPS if max_steps else BY_EPOCHS
+    decay = decay_in_steps(max_steps or planned, sum(batches))
+    expected = train_plain(batches, decay), len(batches)
+    assert_close(fit(tmp_path, max_steps), expected)
+    script = ThreadScript(joins={1: 9, 2: 13}, kills={0: 17})
+    killed, *others = run_workers(3, partial(fit, tmp_path, max_steps), script)
+    assert killed == Ended("killed")
+    assert_close(others, [expected] * 2)
+
+
+def test_a_trainer_that_ends_inside_an_epoch(tmp_path):
+    expected = train_plain(BY_STEPS, decay_in_steps(10, 160))
+    assert_close(fit_trainer(tmp_path, None, epochs=2.5), (expected, 19))
+
+
+def test_lightning_limits_the_samples_of_an_epoch(tmp_path):
+    batches = [4] * 8 + [8] * 5 + [16] * 5
+    # Lightning divides an epoch's short last step by the whole accumulation.
+    expected = train_plain(batches, decay_in_steps(9, 144), 48, weighs_short_steps=True)
+    assert_close(fit_lightning(tmp_path, None, limit_train_batches=0.75), (expected, 18))
