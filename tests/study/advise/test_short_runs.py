@@ -200,6 +200,9 @@ def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkey
     assert short.value == expected
     waiting_steps = {"last epoch only": 1, "own counter": 2}.get(kind, 0)
     assert short.samples == 8 * 64 + waiting_steps * 32
+    if kind == "last epoch only":
+        grown = runs.train(own, 64, 9, 3.0, batch_growth=(0.5,))
+        assert grown.samples == 6 * 32 + 3 * 64 + 32 and grown.value is not None
     assert not Path("after.txt").exists()
     overrides = {"global_batch": 64, "max_steps": 8, "lr_factor": 3.0, "schedule": own.schedule}
     monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps(overrides))

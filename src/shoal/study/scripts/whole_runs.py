@@ -103,11 +103,21 @@ class WholeRuns:
         return self._train(overrides, global_batch, steps, None)
 
     def train(
-        self, own: WholeRun, global_batch: int, steps: int, lr_factor: float, seed: int = 0
+        self,
+        own: WholeRun,
+        global_batch: int,
+        steps: int,
+        lr_factor: float,
+        seed: int = 0,
+        batch_growth: Sequence[float] = (),
     ) -> WholeRun:
-        """Train with the whole schedule of the ``own`` run, spread over ``steps``."""
+        """Train with the whole schedule of the ``own`` run, spread over ``steps``.
+
+        With ``batch_growth``, the batch doubles at those shares of the samples, up to ``global_batch``.
+        """
         overrides = RunOverrides(
             global_batch=global_batch,
+            batch_growth=tuple(batch_growth),
             lr_factor=lr_factor,
             seed=seed,
             max_steps=steps + own.patience_steps + 1,
