@@ -162,6 +162,18 @@ def test_len_and_enumerate_count_the_batches_of_each_epoch(max_steps, lengths):
     train(loop=loop)
 
 
+def test_a_scheduler_that_the_script_steps_is_reported(caplog):
+    model = make_model()
+    optimizer = make_optimizer(model)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 19)
+    with shoal.init(model, optimizer, batch_policy=POLICY) as fleet:
+        for x, y in over_steps(fleet):
+            fleet.backward(mse_loss(model(x), y))
+            if fleet.step():
+                scheduler.step()
+    assert caplog.text.count("follows steps instead of samples") == 1
+
+
 @given(st.integers(1, 10**6), st.sets(st.integers(1, 99), max_size=4))
 def test_steps_and_samples_agree(steps, percents):
     policy = shoal.Growing(64, [percent / 100 for percent in sorted(percents)])

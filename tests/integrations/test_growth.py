@@ -22,11 +22,15 @@ from tests.fleet.growth_oracle import (
     read_weights,
     train_plain,
 )
+from tests.integrations.support import plan_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:::lightning", "ignore:You're resuming from a checkpoint"),
+]
 
 
-def fit_lightning(directory, max_steps, world=None, **options):
+def fit_lightning(directory, max_steps, world=None, decay=make_decay, **options):
     import lightning
 
     from shoal.integrations.lightning import ShoalStrategy
@@ -41,8 +45,8 @@ def fit_lightning(directory, max_steps, world=None, **options):
 
         def configure_optimizers(self):
             optimizer = make_optimizer(self)
-            decay = make_decay(optimizer, self.trainer.estimated_stepping_batches)
-            return [optimizer], [{"scheduler": decay, "interval": "step"}]
+            scheduler = decay(optimizer, self.trainer.estimated_stepping_batches)
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
     module = Module()
     trainer = lightning.Trainer(
@@ -121,7 +125,9 @@ def impose_growth(monkeypatch):
 @pytest.mark.parametrize(
     ("fit", "planned"), [(fit_lightning, 12), (fit_trainer, 12), (fit_accelerate, 24)]
 )
-def test_alone_and_with_changing_workers(fit, planned, max_steps, tmp_path):
+def test_alone_with_changing_workers_and_resumed(
+    fit, planned, max_steps, tmp_path, caplog, monkeypatch
+):
     batches = BY_STEPS if max_steps else BY_EPOCHS
     decay = decay_in_steps(max_steps or planned, sum(batches))
     expected = train_plain(batches, decay), len(batches)
@@ -130,6 +136,31 @@ def test_alone_and_with_changing_workers(fit, planned, max_steps, tmp_path):
     killed, *others = run_workers(3, partial(fit, tmp_path, max_steps), script)
     assert killed == Ended("killed")
     assert_close(others, [expected] * 2)
+
+    monkeypatch.setenv("SHOAL_RUN_DIR", str(tmp_path / "run"))
+    assert run_workers(1, partial(fit, tmp_path, max_steps), ThreadScript(leaves={0: 11})) == [
+        Ended("left", 75)
+    ]
+    assert list(tmp_path.glob("run/checkpoints/step-*"))
+    monkeypatch.setenv("SHOAL_RESUME", "1")
+    assert_close(fit(tmp_path, max_steps), expected)
+    assert "schedule" not in caplog.text
+
+
+def test_a_schedule_is_reported_only_if_it_misses_the_end(tmp_path, monkeypatch, caplog):
+    pytest.importorskip("shoal.integrations.lightning")
+    monkeypatch.delenv(OVERRIDES_VARIABLE)
+    plan_for(2, monkeypatch)
+    cosine = torch.optim.lr_scheduler.CosineAnnealingLR
+
+    def fit(world, decay=cosine):
+        return fit_lightning(tmp_path, None, world, decay)
+
+    for exchange in (2, 3):  # The survivor advances the schedule in every other step.
+        assert run_workers(2, fit, ThreadScript(kills={0: exchange}))[0] == Ended("killed")
+    assert "schedule" not in caplog.text
+    run_workers(2, partial(fit, decay=lambda optimizer, steps: cosine(optimizer, steps // 2)))
+    assert "ends before the run does" in caplog.text and "shoal.init" not in caplog.text
 
 
 def test_a_trainer_that_ends_inside_an_epoch(tmp_path):

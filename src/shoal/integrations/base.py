@@ -36,6 +36,7 @@ from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.growth import BatchGrowth
 from shoal.fleet.init import init
+from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
 from shoal.fleet.step.batch_policy import Growing, batch_policy, find_imposed_policy
@@ -318,6 +319,7 @@ class TrainerRun:
         is_manual: bool = False,
         scaler: Any = None,
         repeats_epoch_end: bool = False,
+        paces_schedulers: bool = True,
         **defaults: Any,
     ) -> None:
         """Create the fleet. ``defaults`` are arguments of ``shoal.init`` that the options override.
@@ -326,6 +328,7 @@ class TrainerRun:
             is_manual: whether the script's optimizers, and its loss ``scaler``, make the updates.
             repeats_epoch_end: whether the loop is the script's, so that a resume runs all the code after
                 an epoch's batches again.
+            paces_schedulers: whether the adapter decides how often the ``schedulers`` step.
         """
         check_unwrapped(model)
         self._trainer = trainer
@@ -347,6 +350,7 @@ class TrainerRun:
                 self.updates.attach(self.fleet._session)
             self.use_loader(self.loader)
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
+            self._adapt_length_check(self._schedulers if paces_schedulers else [])
             self.rank_entries = RankEntries(
                 self, trainer, self.fleet._session, self.workers.isolating
             )
@@ -354,6 +358,23 @@ class TrainerRun:
             self.rank_entries.attach()
             for index, scheduler in enumerate(self._schedulers):
                 self.fleet.register(f"trainer.scheduler.{index}", scheduler)
+
+    def _adapt_length_check(self, paced: Sequence[Any]) -> None:
+        for check in self.fleet._session.on_step:
+            if isinstance(check, ScheduleLengthCheck):
+                check.is_measurable = lambda one: one not in paced or self._has_steady_pace
+                check.advice = "Plan it for the run's steps, and let the framework step it."
+
+    @property
+    def _has_steady_pace(self) -> bool:
+        """Whether every step advances the schedulers equally, and in line with the run's progress.
+
+        With 3 of 4 planned workers, only 3 steps in 4 do. A sync rule also repeats a lost worker's samples.
+        """
+        if self.growth is not None and self.growth.max_steps:
+            return False
+        is_exact = self.workers.step_together or self.fleet.step_count <= self._first_step + 2
+        return is_exact and self.step_batches == self.reference_batches
 
     def use_loader(self, loader: DataLoader[Any]) -> None:
         self.loader = loader

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from fractions import Fraction
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -135,10 +135,16 @@ class ScheduleLengthCheck:
 
     The pace of a scheduler that the script steps is measured between two steps of one epoch, so
     per-epoch schedulers have none. It is measured again after the global batch has changed.
+
+    Attributes:
+        is_measurable: whether a scheduler's last step shows its pace. An adapter sets it.
+        advice: replaces the arguments of ``shoal.init`` in a warning, since an adapter takes none.
     """
 
     def __init__(self, session: WorkerSession) -> None:
         self._session = session
+        self.is_measurable: Callable[[Any], bool] = lambda scheduler: True
+        self.advice = ""
         # Weak, because the script may replace a scheduler, which must then disappear.
         self._decays: WeakKeyDictionary[Any, int] | None = None
         self._checked_batch = 0
@@ -170,26 +176,35 @@ class ScheduleLengthCheck:
         steps_left = (1 - share) / (share - previous[2])
         clock = session.executor.rates.clock
         for (scheduler, planned), before, now in zip(decays, previous[1], positions, strict=False):
+            if not self.is_measurable(scheduler):
+                continue
             if clock is not None and (pace := clock.count_per_step(scheduler, batch)):
                 final = now + steps_left * pace
+            elif now > before and session.growth and batch < session.growth.policy.samples:
+                problem = "follows steps instead of samples, because the script steps it while the batch grows"
+                self._warn(scheduler, planned, problem, step.plan)
+                continue
             elif now > before:  # The script has yet to step it for this step.
                 final = now + (steps_left + 1) * (now - before)
             else:
                 continue
             if abs(final - planned) > max(_TOLERANCE * planned, session.max_epochs or 1):
-                self._warn(scheduler, planned, round(final), step.plan)
+                outcome = (
+                    "the run ends before it does"
+                    if final < planned
+                    else "it ends before the run does"
+                )
+                problem = (
+                    f"is planned for {planned} steps, but at a global batch of {batch} it will get "
+                    f"about {round(final)}, so {outcome}"
+                )
+                self._warn(scheduler, planned, problem, step.plan)
 
-    def _warn(self, scheduler: Any, planned: int, final: int, plan: StepPlan) -> None:
+    def _warn(self, scheduler: Any, planned: int, problem: str, plan: StepPlan) -> None:
         self._decays = WeakKeyDictionary()
         if 0 in plan.membership.ranks:
-            _log.warning(
-                "The %s schedule is planned for %d steps, but at a global batch of %d it will get about "
-                "%d, so %s. To stretch it over the run, pass scheduler= and scheduler_steps=%d to "
-                "shoal.init, and do not step it yourself.",
-                type(scheduler).__name__,
-                planned,
-                plan.global_batch,
-                final,
-                "the run ends before it does" if final < planned else "it ends before the run does",
-                planned,
+            advice = self.advice or (
+                f"To stretch it over the run, pass scheduler= and scheduler_steps={planned} to "
+                "shoal.init, and do not step it yourself."
             )
+            _log.warning("The %s schedule %s. %s", type(scheduler).__name__, problem, advice)

@@ -410,6 +410,7 @@ class ShoalStrategy(SingleDeviceStrategy):
             [config.scheduler for config in self.lr_scheduler_configs],
             is_manual=is_manual,
             scaler=scaler,
+            paces_schedulers=trainer.lightning_module.automatic_optimization,
             device=self.root_device,
             resume=True if checkpoint else None,
             precision="fp16" if self._scales_loss else "fp32",
