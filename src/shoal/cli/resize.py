@@ -18,7 +18,10 @@ def resize(
     workers: Annotated[int, typer.Argument(metavar="N", help="The new number of workers.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
-    """Resize a running fleet. When it shrinks, the newest workers leave gracefully."""
+    """Resize a running fleet. When it shrinks, the newest workers leave gracefully.
+
+    Under a growing batch, the size then stays until the run stops.
+    """
     reply = call_run(run, "resize", {"workers": workers})
     if as_json:
         echo(json.dumps(reply))

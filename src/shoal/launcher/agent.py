@@ -48,6 +48,7 @@ from shoal.launcher.membership.restart_policy import (
 )
 from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
+from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.storage.lease import RUNNING_FRACTION
 from shoal.launcher.supervisor.exit_handler import advise_on, describe_failure
 from shoal.launcher.worker.processes import last_traceback
@@ -118,6 +119,7 @@ class SupervisorLink:
         orders: Its last reply to a poll.
         table, setup, mode: The copies of its table of workers, its set-up exchange and the run's mode.
             They outlast it.
+        demand: The fleet's wanted size, which outlasts it too.
         valid_until: The end of its lease, once the primary runs the final code.
         reset_at: When it closed or refused a connection, if it has not answered since.
         awaits_result: A worker has run the script's current fleet to its end.
@@ -133,6 +135,7 @@ class SupervisorLink:
         self.orders: dict[str, Any] = {}
         self.table: dict[str, Any] = {"version": -1, "workers": []}
         self.setup: dict[str, Any] = {}
+        self.demand: dict[str, Any] = {}
         self.mode = Mode.UNDECIDED
         self.valid_until = math.inf
         self.reset_at = math.inf
@@ -156,6 +159,7 @@ class SupervisorLink:
     def store_orders(self, orders: dict[str, Any]) -> None:
         self.awaits_result &= orders["fleet"] == self.orders.get("fleet", orders["fleet"])
         self.orders = orders
+        self.demand = orders["demand"]
         self.mode = Mode(orders["mode"])
         self.valid_until = self.polled_at + orders.get("valid_seconds", math.inf)
         self.answered_at = time.monotonic()
@@ -314,6 +318,7 @@ class NodeAgent:
         self._devices = machine.workers.devices
         self._exits = _WorkerExits(config, self._devices)
         self._is_leaving = False
+        self._held = 0  # workers that a growing batch does not need yet
         self._kill_at = math.inf
 
     @property
@@ -443,6 +448,7 @@ class NodeAgent:
             self._report_exit(*self._exits.unreported.popitem())
         self._exits.restarting.clear()
         self._exits.postponed = 0
+        self._held = 0
         self._devices.end_backoffs()
         usable = config.start - len(self._devices.set_aside)
         self.has_given_up = False
@@ -510,6 +516,8 @@ class NodeAgent:
         if count > 0 and self.is_answered and not self.is_stopping:
             self._exits.postponed -= count
             self._replace_worker(count)
+        if self._held and self.is_answered and not self.is_stopping:
+            self._start_held()
         if self.processes:
             return False
         if self.is_stopping and not self.config.takeover:
@@ -521,7 +529,13 @@ class NodeAgent:
         if self.needs_workers or self._exits.unreported or has_postponed:
             return False
         is_known = not self.is_standby and self.link.orders["exit_code"] is not None
-        return is_known or self._exits.own_code != RESUMABLE or not self.link.awaits_result
+        is_waiting = self.link.awaits_result or self._held > 0
+        return is_known or self._exits.own_code != RESUMABLE or not is_waiting
+
+    def _start_held(self) -> None:
+        if count := min(self._held, self.link.orders.pop("room", 0)):
+            self._held -= count
+            self._replace_worker(count)
 
     def give_up(self) -> None:
         """Tell the workers to write a checkpoint and exit."""
@@ -618,6 +632,9 @@ class NodeAgent:
             ) from None
 
     def _start(self, registration: dict[str, Any]) -> None:
+        if held := registration["held"]:
+            self._held += held
+            self._machine.print(f"Holding back {count_workers(held)} until the run wants more.")
         for name, group in zip(registration["names"], registration["groups"], strict=True):
             self.config = replace(self.config, machine_group=group)
             # A launch that was lost early may have issued the name too.
@@ -673,6 +690,8 @@ class NodeAgent:
             "host": platform.node(),
             "agent": link.agent_id,
         }
+        if self._held:
+            body["held"] = self._held
         if self._devices.set_aside:
             body["set_aside"] = list(self._devices.set_aside.values())
         if self.is_standby:

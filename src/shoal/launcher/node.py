@@ -302,6 +302,7 @@ class _Node:
                 token=agent.link.token or rundir.new_token(),
                 supervisor_state=agent.supervisor_state if agent.processes else None,
                 is_early=view.is_early,
+                demand=self.agent.link.demand,
             )
         except LeaseLost:
             return None

@@ -37,6 +37,7 @@ def write_run_page(
     headline = summarize_run(run)
     tooltips = [_describe_event(row) for row in run.events]
     times = [t for t in list_finite((*run.events, *run.evaluations), "time") if t > 86_400]
+    periods = [row for row in as_list(run.summary.get("wanted_workers")) if isinstance(row, dict)]
 
     def render(width: float, prefix: str) -> str:
         return render_svg(
@@ -56,6 +57,7 @@ def write_run_page(
         csv_every=_csv_every(run),
         events=Table([row for row in run.events if row["kind"] != "checkpoint"], _EVENT_COLUMNS),
         attempts=Table(list(run.attempts), _ATTEMPT_COLUMNS),
+        periods=Table(periods, _PERIOD_COLUMNS),
         noise=format_noise(run.noise_scale) if run.noise_scale else [],
         leaders=_count_by((row for row in run.rounds if row["kind"] == "round"), "leader"),
         kinds=_count_by((*run.events, *run.rounds), "kind"),
@@ -149,6 +151,15 @@ def _format_value(value: object) -> str:
         return ", ".join(_format_value(part) for part in value)
     return str(value)
 
+
+_PERIOD_COLUMNS: list[Column[Row]] = [
+    Column("From step", _read("step"), format_count),
+    Column("Set by", lambda row: row.get("reason")),
+    Column("Wanted workers", _read("wanted"), format_count),
+    Column("Mean workers", _read("mean_workers"), format_number),
+    Column("Duration", _read("seconds"), format_duration),
+    Column("Worker-hours", _read("worker_hours"), format_number),
+]
 
 _ATTEMPT_COLUMNS: list[Column[Row]] = [
     Column("Ended at", _read("seconds"), format_elapsed),

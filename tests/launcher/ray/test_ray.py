@@ -15,6 +15,7 @@ import pytest
 from shoal._support.journal import read
 from shoal.cli import main
 from tests.launcher import supervised
+from tests.launcher.test_demand import ASKING, GROWTH
 from tests.launcher.test_multi_host import EPOCHS, SAMPLES, TRAIN
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(600)]
@@ -138,6 +139,21 @@ def test_fleet_follows_nodes_without_restarting_survivors(tmp_path):
         for name in ("w1", "w2"):
             assert json.loads((site.shared / f"end-{name}").read_text()) == [EPOCHS] * SAMPLES
         assert json.loads((site.shared / "stdout").read_text())["exit_code"] == 0
+
+
+@pytest.mark.nightly
+def test_actors_are_requested_when_the_batch_asks_for_them(tmp_path):
+    with Site(tmp_path) as site:
+        site.write_script(ASKING)
+        site.cluster.add_node(num_cpus=2)
+        run = site.run("--workers=1:8", *GROWTH, "train.py")
+        site.until_count("through", 1)
+        assert len(site.events("worker_placed")) == 1
+        assert "of 8 workers" not in str(site.events("note"))
+        (site.shared / "more-1").touch()
+        site.until_count("through", 2)
+        (site.shared / "finish").touch()
+        assert run.wait(SECONDS) == 0
 
 
 @pytest.mark.nightly

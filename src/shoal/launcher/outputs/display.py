@@ -190,6 +190,12 @@ def describe_event(row: Row, minimum: int = 1) -> str:
         return (
             f"Stopping after {row['signal']}. The ranks get SIGTERM, and SIGKILL at another Ctrl-C."
         )
+    if kind == "wanted_workers" and row["reason"] == "resize":
+        return (
+            f"The fleet stays at {count_workers(row['wanted'])}, and no longer follows the batch."
+        )
+    if kind == "wanted_workers" and row["reason"] == "batch" and row["wanted"]:
+        return f"The global batch at step {row['step']} asks for {count_workers(row['wanted'])}."
     if kind == "worker_exited":
         return _describe_exit(row)
     sentence = _EVENT_SENTENCES.get(str(kind), "")
@@ -231,7 +237,13 @@ def describe_finish(summary: Row) -> str:
         restarts = f"{len(attempts) - 1} restart{'' if len(attempts) == 2 else 's'}"
         return f"Finished in {format_duration(summary['seconds'])}, with {restarts}."
     steps, samples, seconds = (summary[key] for key in ("steps", "samples_used", "seconds"))
-    return f"Finished after {steps:,} steps on {samples:,} samples, in {format_duration(seconds)}."
+    text = f"Finished after {steps:,} steps on {samples:,} samples, in {format_duration(seconds)}."
+    if periods := summary.get("wanted_workers"):
+        wanted = " → ".join(str(period["wanted"]) for period in periods)
+        actual = " → ".join(f"{period['mean_workers']:.1f}" for period in periods)
+        hours = summary["worker_hours"]
+        text += f" It wanted {wanted} workers and had {actual}, for {hours:.4g} worker-hours."
+    return text
 
 
 def count_workers(count: object) -> str:

@@ -48,6 +48,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "mode": next((e["mode"] for e in reversed(events) if e.get("kind") == "mode"), None),
         "restarts": sum(event.get("kind") == "restart" for event in events),
         "workers": [],
+        "wanted_workers": live.get("wanted_workers") if live else None,
         "set_aside": live.get("set_aside", []) if live else [],
     }
     if live is not None:
@@ -134,6 +135,8 @@ def format_status(status: dict[str, Any]) -> str:
         parts.append(f"{format_duration(status['remaining_seconds'])} left")
     if status["goodput"] is not None:
         parts.append(f"goodput {status['goodput']:.0%}")
+    if wanted := status.get("wanted_workers"):
+        parts.append(f"wanted workers {wanted}")
     lines = [" · ".join(parts)]
     if status["read_error"]:
         lines.append(f"{status['read_error']} These are the last values that were read.")

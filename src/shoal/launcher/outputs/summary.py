@@ -29,6 +29,7 @@ from shoal.launcher.outputs.lineage import (
 )
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
+from shoal.launcher.outputs.worker_time import summarize_worker_time
 from shoal.launcher.rundir import read_events
 
 Row = Mapping[str, Any]
@@ -162,6 +163,7 @@ def build_summary(
         **({"samples_approximate": True} if _select(events, "partition") else {}),
         "loss": last.get("loss"),
         **_summarize_pauses(events, chain),
+        **summarize_worker_time(events),
         "restarts_of_survivors": sum(event.get("survivor") is True for event in events),
         "respawns": len(_select(events, "respawn")),
         "events": [_without(event, "worker") for event in changes],

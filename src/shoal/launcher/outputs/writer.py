@@ -95,12 +95,12 @@ class RunOutputs:
     def _announce(self) -> None:
         config = self.config
         where = config.location
-        self.print(f"Starting {count_workers(config.start)}. The run directory is {where}.")
+        self.print(f"Starting {count_workers(config.first_workers)}. The run directory is {where}.")
         if config.minimum > config.start:
             self.print(
                 f"Training starts once other machines bring the run to {config.minimum} workers."
             )
-        if max(config.start, config.minimum) == config.replica_size > 1:
+        if max(config.first_workers, config.minimum) == config.replica_size > 1:
             self.print(
                 "The run starts with a single replica, so a failure restarts all workers from the last "
                 f"checkpoint. With {2 * config.replica_size} workers, a failure would cost one step."

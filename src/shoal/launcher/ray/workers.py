@@ -53,7 +53,7 @@ def run_on_ray(
         config = replace(config, train_script=cluster.locate(config.train_script))
         files = [config.train_script] if config.train_script.is_file() else []
         with contextlib.closing(ActorPool(cluster, request, files)) as pool:
-            pool.gather(config.start, config.gather_seconds)
+            pool.gather(config.first_workers, config.gather_seconds)
             if cluster.ships_code:
                 LiveDisplay(stream).print(
                     f"Workers run in temporary copies of {Path.cwd()}. Files that they write to "

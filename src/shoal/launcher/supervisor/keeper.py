@@ -451,7 +451,11 @@ class FleetKeeper:
                 self._unrecorded.remove(member)
                 member.pid = process and process.pid
                 self.outputs.record(
-                    "worker_started", worker=member.name, pid=member.pid, **member.group_field
+                    "worker_started",
+                    worker=member.name,
+                    pid=member.pid,
+                    start_seconds=round(self.registry.clock() - member.started_at, 3),
+                    **member.group_field,
                 )
 
     def _watch_script(self, now: float, *, force: bool = False) -> None:
