@@ -26,7 +26,7 @@ from tests.integrations.support import plan_for
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore:::lightning", "ignore:You're resuming from a checkpoint"),
+    pytest.mark.filterwarnings("ignore:::lightning"),
 ]
 
 
@@ -118,7 +118,14 @@ def fit_accelerate(directory, max_steps, world=None):
 
 @pytest.fixture(autouse=True)
 def impose_growth(monkeypatch):
+    from accelerate.state import AcceleratorState
+    from lightning.pytorch.utilities import rank_zero_only
+
+    monkeypatch.setattr(rank_zero_only, "rank", 0)
+    AcceleratorState._reset_state(reset_partial_state=True)
     monkeypatch.setenv(OVERRIDES_VARIABLE, json.dumps(OVERRIDES))
+    yield
+    AcceleratorState._reset_state(reset_partial_state=True)
 
 
 @pytest.mark.parametrize("max_steps", [None, 19])
