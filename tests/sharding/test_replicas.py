@@ -47,6 +47,13 @@ def test_replicas_stay_within_their_machines():
     assert rank(*first, request(2, 0, "b"), *last) == ["w0", "w5", "w3", "w4"]
 
 
+def test_a_spare_is_surplus_only_if_another_shard_would_add_a_replica():
+    workers = [request(0, 0), request(1, 1), request(2, 0)]
+    assert replicas.find_surplus(quorum(*workers)) is None
+    assert replicas.find_surplus(quorum(*workers, request(3, 0))) == "w3"
+    assert replicas.find_surplus(quorum(*workers, request(3, 0, position=Position(-1, "")))) == "w2"
+
+
 def test_the_survivors_of_two_machines_form_a_replica():
     assert rank(request(1, 1, "a"), request(2, 0, "b")) == ["w2", "w1"]
 

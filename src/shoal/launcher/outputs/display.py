@@ -204,7 +204,7 @@ def describe_event(row: Row, minimum: int = 1) -> str:
 
 def _describe_exit(row: Row) -> str:
     if row.get("reason") == "no-replica":
-        return f"Worker {row['worker']} starts again, because it has lost the rest of its replica."
+        return f"Worker {row['worker']} has exited, because it has lost the rest of its replica."
     is_unexpected = row.get("reason") in ("crash", "killed", "lost", "elsewhere")
     if row.get("code") in (None, SUCCESS, RESUMABLE) or not is_unexpected:
         return ""
