@@ -3,6 +3,7 @@
 import contextlib
 import errno
 import json
+import sys
 import threading
 from functools import partial
 
@@ -233,6 +234,33 @@ def test_another_holder_replaces_a_writer_that_died(tmp_path, monkeypatch):
     monkeypatch.setattr(sharded_checkpoint, "CLAIM_SECONDS", 0.0)
     write(tmp_path, 1, 2)
     check(tmp_path, 1)
+
+
+def test_a_waiting_holder_replaces_a_publisher_that_died(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(sharded_checkpoint, "check_lease", sys.exit)  # just before the rename
+        patch.setattr(threading, "excepthook", lambda _: None)
+        write_part(tmp_path, 1, 0, 2)
+        write_part(tmp_path, 1, 1, 2)
+    assert load(tmp_path) is None
+    state = copy_snapshot(make_state(1, 1, 2), share_frozen=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(sharded_checkpoint, "CLAIM_SECONDS", 0.0)
+        open_store(tmp_path, 1, 2).back_up(state.copy, state["progress"])
+    check(tmp_path, 1)
+    open_store(tmp_path, 1, 2).back_up(lambda: pytest.fail("a needless copy"), state["progress"])
+
+
+def test_a_shard_that_writes_alone_is_told_why(tmp_path, monkeypatch):
+    monkeypatch.setattr(sharded_checkpoint, "PATIENCE_SECONDS", 0.0)
+    store, events = open_store(tmp_path, 0, 2), []
+    store.on_event = events.append
+    for step in 1, 2, 3:
+        state = copy_snapshot(make_state(step, 0, 2), share_frozen=True)
+        store.write(state.copy, step, wait=step == 3)
+    periodic, awaited = events
+    assert periodic["step"] == 1 and "only 1 of 2 shards" in periodic["error"]
+    assert "call fleet.checkpoint() on all workers" in awaited["error"]
 
 
 def test_all_holders_may_write_at_once(tmp_path):

@@ -135,8 +135,8 @@ class SupervisorCheckpoints(CheckpointStore):
     def abandon(self, draft: str, error: str) -> None:
         self._call("abandon", draft, error)
 
-    def publish(self, pending: str, step: int) -> None:
-        self._call("publish", pending, step)
+    def publish(self, draft: str, step: int) -> None:
+        self._call("publish", draft, step)
 
     def empty(self, pending: str) -> None:
         self._call("empty", pending)

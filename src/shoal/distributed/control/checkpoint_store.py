@@ -7,9 +7,9 @@ different histories therefore never meet in one::
         shard-0.1/        a draft: attempt 1 at shard 0, claimed by creating the directory
         shard-0.0.failed  attempt 0 has ended with an error, which the file holds
         shard-1/          a finished part, which never changes
-        whole/            the draft of the worker that has found all parts finished
+        whole.0/          attempt 0 at the checkpoint, by a worker that has found all parts finished
 
-Invariant: ``step-N`` appears by one rename of ``whole``, once that has every part's files. A writer that
+Invariant: ``step-N`` appears by one rename of a ``whole.N``, once that has every part's files. A writer that
 dies at any point leaves only hidden files, which a later checkpoint removes.
 """
 
@@ -86,7 +86,7 @@ class CheckpointStore(Protocol):
         ...
 
     def claim(self, draft: str) -> bool:
-        """Create a draft, and return False if another worker has."""
+        """Create a draft, and return False if it exists. A claim whose reply was lost stalls."""
         ...
 
     def reuse(self, draft: str, name: str) -> dict[str, Any] | None:
@@ -101,8 +101,8 @@ class CheckpointStore(Protocol):
         """Remove a draft, and tell those who wait for it why."""
         ...
 
-    def publish(self, pending: str, step: int) -> None:
-        """Move the parts' files to ``whole``, make that the step's checkpoint, and remove old ones."""
+    def publish(self, draft: str, step: int) -> None:
+        """Add the parts' files to ``draft``, make that the step's checkpoint, and remove old ones."""
         ...
 
     def empty(self, pending: str) -> None:
@@ -217,19 +217,22 @@ class CheckpointDirectory(CheckpointStore):
         shutil.rmtree(path, ignore_errors=True)
         atomic_write(path.with_name(f"{path.name}.failed"), error, fsync=False)
 
-    def publish(self, pending: str, step: int) -> None:
-        source = self._locate_pending(pending)
-        whole = source / WHOLE
+    def publish(self, draft: str, step: int) -> None:
+        whole = self._locate_pending(draft)
+        source = whole.parent
         _sync_files(whole)
-        files = read_manifest(whole)["files"]
+        manifest = read_manifest(whole)
+        files = manifest["files"]
         for part in filter(_is_part, _list_entries(source)):
             for file in _list_entries(part):
                 if file.name in files:
-                    file.replace(whole / file.name)
+                    _link_or_move(file, whole / file.name)
         for name, entry in files.items():
             _check_size(whole / name, entry)
         sync_path(whole)
         self._check_lease()
+        if self.read_history(step) == manifest["history"]:  # This attempt was taken over.
+            return
         final = self.directory / name_step(step)
         # An existing one is damaged, of another history, or from before the epoch's loop body ended.
         if final.exists():
@@ -306,6 +309,15 @@ def _check_file(file: Path, entry: dict[str, Any]) -> None:
     with file.open("rb") as stream:
         if hashlib.file_digest(stream, "sha256").hexdigest() != entry["sha256"]:
             raise ValueError(f"{file.name} has the wrong checksum")
+
+
+def _link_or_move(file: Path, target: Path) -> None:
+    """A link leaves the part intact for another attempt, but some file systems have none."""
+    target.unlink(missing_ok=True)
+    try:
+        os.link(file, target)
+    except OSError:
+        file.replace(target)
 
 
 def _list_entries(directory: Path) -> list[Path]:

@@ -27,7 +27,6 @@ from shoal.distributed.control.checkpoint_store import (
     BLOCK_BYTES,
     MANIFEST,
     SHARDED_FORMAT,
-    WHOLE,
     CheckpointStore,
 )
 from shoal.distributed.transfer.serialization import build_state, split_state
@@ -181,16 +180,16 @@ class PartWriter:
 
 
 def describe_whole(
-    store: CheckpointStore, pending: str, shards: int, history: Mapping[str, Any]
+    store: CheckpointStore, pending: str, draft: str, shards: int, history: Mapping[str, Any]
 ) -> None:
     """Write the ``.metadata`` and the manifest of a pending checkpoint whose parts are all finished."""
     files: dict[str, Any] = {}
     for shard in sorted(map(name_part, range(shards))):  # in the order in which they are moved
         files |= _read_json(store, f"{pending}/{shard}/{_PART_MANIFEST}")
     metadata = ShardedFiles.from_pending(store, pending, shards).build_metadata()
-    files[_METADATA] = _write_file(store, f"{pending}/{WHOLE}/{_METADATA}", pickle.dumps(metadata))
+    files[_METADATA] = _write_file(store, f"{draft}/{_METADATA}", pickle.dumps(metadata))
     manifest = {"format": SHARDED_FORMAT, "shards": shards, "history": history, "files": files}
-    _write_file(store, f"{pending}/{WHOLE}/{MANIFEST}", json.dumps(manifest, indent=1).encode())
+    _write_file(store, f"{draft}/{MANIFEST}", json.dumps(manifest, indent=1).encode())
 
 
 # Reading
