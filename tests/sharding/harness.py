@@ -1,5 +1,6 @@
 """Run train.py under `shoal run`, and repeat its committed steps with plain PyTorch in one process."""
 
+import copy
 import json
 import os
 import subprocess
@@ -50,6 +51,7 @@ class Run:
         self.processes = WorkerProcesses(directory, {"OMP_NUM_THREADS": "1"})
         (directory / "output.txt").touch()
         self.reference = {}
+        self.by_step = {}
         with warnings.catch_warnings(action="ignore"):  # about the missing process group
             dcp.save(lm.initial().state_dict(), checkpoint_id=directory / "initial", no_dist=True)
 
@@ -140,6 +142,7 @@ class Run:
         model, tokens = lm.initial(), lm.data()[:][0]
         optimizer, scheduler = lm.optimize(model)
         scores = self.logs("score")
+        self.by_step = {0: copy.deepcopy(model.state_dict())}
         for commit in history:
             loss = lm.loss_of(model, tokens[commit["index"]])
             assert abs(loss.item() - commit["loss"]) < 1e-4  # It travels as float32.
@@ -150,6 +153,7 @@ class Run:
             optimizer.param_groups[0]["lr"] /= commit["multiplier"]
             scheduler.step()
             optimizer.zero_grad()
+            self.by_step[commit["step"]] = copy.deepcopy(model.state_dict())
             for score in (score for score in scores if score["row"] == commit["row"]):
                 assert abs(score["loss"] - lm.loss_of(model, tokens).item()) < TOLERANCE, score
         self.reference = model.state_dict()

@@ -66,6 +66,7 @@ def build(seed, **options):
 def backward(tokens, index):
     if "no_sync" in MODE:
         model.set_requires_gradient_sync(index % PASSES == PASSES - 1)
+        model.set_is_last_backward(index % PASSES == PASSES - 1)
     with torch.no_grad():
         target = teacher(tokens)
     loss = (model(tokens) - target).square().mean() / PASSES

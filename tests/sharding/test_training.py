@@ -22,13 +22,46 @@ TWO_BY_TWO = "--replica-size 2 --workers 4:4"
 def test_a_kill_at_any_place_of_a_step_restarts_only_that_worker(run):
     places = ["forward", "backward", "unreduced", "reduced", "clip", "vote", "voted", "update"]
     faults = " ".join(f"{1 + 2 * i + i // 3}:{i % 4}:{place}" for i, place in enumerate(places))
-    run.start(TWO_BY_TWO, FAULTS=faults, EPOCHS=3, MODE="evaluate,validate,save").wait().check(3)
+    run.start(
+        TWO_BY_TWO, FAULTS=faults, EPOCHS=3, MODE="evaluate,validate,save,count"
+    ).wait().check(3)
 
     assert run.exits == {"killed": len(places), "finished": 4}
     assert not run.events("resume")
+    assert "unequal shares of this step" in run.output
     dcp_to_torch_save(run.directory / "saved", run.directory / "saved.pt")
     run.check_weights(torch.load(run.directory / "saved.pt")["model"])
     run.check_weights(torch.load(run.directory / "whole.pt"))
+
+
+def test_the_script_s_files_hold_true_weights_wherever_a_worker_is_lost(run):
+    """In a save inside a step, as the writer whose replacement repeats the epoch's top, and between steps."""
+    faults = "1:1:dcp 4:0:backward 7:3:dcp"
+    run.start(TWO_BY_TWO, FAULTS=faults, EPOCHS=1, MODE="saves").wait().check(1)
+
+    assert len(run.logs("fault")) == 3 and "crash" not in run.exits
+    assert len(list(run.directory.glob("dcp-*"))) == 5
+    heads = list(run.directory.glob("head-*"))
+    assert len(heads) == 10
+    for path in heads:
+        expected = run.by_step[int(path.stem.split("-")[-1])]["head.weight"]
+        torch.testing.assert_close(torch.load(path), expected)
+    for name in "top-0", "open-0", "open-1", "open-2", "end-7":
+        dcp_to_torch_save(run.directory / f"dcp-{name}", run.directory / "saved.pt")
+        saved = torch.load(run.directory / "saved.pt")
+        torch.testing.assert_close(saved, dict(run.by_step[int(name[-1])]))
+
+
+def test_random_branches_agree_within_a_replica_or_are_refused(run):
+    output = run.start(TWO_BY_TWO, "branches.py").wait(2).output
+
+    assert "Epoch 0 equals plain PyTorch" in output
+    assert "counts each of them 2 times" in output
+    assert "ran different layers of the sharded model" in output
+
+
+def test_a_frozen_teacher_is_sharded_without_the_flag(run):
+    assert run.start("--workers 2", "teacher.py").wait().exits == {"finished": 2}
 
 
 def test_an_hsdp_script_accumulates_unequal_shares_over_sockets(run):
@@ -126,6 +159,31 @@ def test_what_cannot_be_sharded_is_refused_by_name(run):
 
 def test_an_fsdp_script_without_the_flag_is_told_its_name(run):
     assert "shoal run --replica-size K" in run.start("--workers 4", MODE="hsdp").wait(2).output
+
+
+@pytest.mark.nightly
+def test_one_replica_trains_on_after_a_sigterm_to_the_other(run):
+    run.start("--replica-size 2 --workers 2:4", FAULTS="2:1:term").wait().check(2)
+
+    assert run.logs("fault") and not (run.events("resume") or run.events("kill"))
+
+
+@pytest.mark.nightly
+def test_another_holder_writes_the_final_checkpoint_of_a_lost_writer(run):
+    run.start(TWO_BY_TWO, FAULTS="7:1:checkpoint", EPOCHS=1).wait().check(1)
+
+    assert run.exits == {"killed": 1, "finished": 3}
+    assert (run.directory / "run/checkpoints/step-000000000007/manifest.json").exists()
+
+
+@pytest.mark.nightly
+def test_a_surplus_spare_takes_the_shard_that_two_leavers_held(run):
+    variables = {"FAULTS": "1:1:term 1:3:term", "FULL": 6, "EPOCHS": 1, "POLICY": "constant:4"}
+    run.start("--replica-size 2 --workers 2:6", PAUSE=1, **variables)
+    run.until(lambda last: last["workers"] == 4 and run.exits["no-replica"])
+    run.hurry().wait().check(1)
+
+    assert not run.events("resume")
 
 
 @pytest.mark.nightly

@@ -1,6 +1,7 @@
 """An ordinary FSDP2 script. MODE lists its variants, and `probe` only observes it and injects faults."""
 
 import os
+import time
 
 import lm
 import torch
@@ -49,6 +50,15 @@ def validate():
     probe.score(float(lm.loss_of(model, data[:][0])))
 
 
+def save(place):
+    """Write both kinds of file. A repeated call overwrites one, and adds one."""
+    dcp.save(model.state_dict(), checkpoint_id=f"dcp-{place}-{fleet.step_count}")
+    whole = model.head.weight.full_tensor()
+    if dist.get_rank() == 0:
+        torch.save(whole, f"head-{place}-{time.time_ns()}-{fleet.step_count}.pt")
+        torch.save(whole, f"head-{place}-{fleet.step_count}.pt")
+
+
 scaling = shoal.scaling.SquareRoot(reference_batch=8) if "scaling" in MODE else None
 fleet = shoal.init(
     model, optimizer, scaling=scaling, batch_policy=os.environ.get("POLICY", "proportional")
@@ -62,8 +72,12 @@ if "per_rank" in MODE:
 probe.attach(fleet, model, optimizer)
 for epoch in fleet.epochs(EPOCHS):
     sampler.set_epoch(epoch)
+    if "saves" in MODE:
+        save("top")
     for tokens, index in fleet.batches(loader):
         probe.batch(index)
+        if "saves" in MODE and fleet.step_count < 3:
+            save("open")
         loss = lm.loss_of(model, tokens)
         if "explicit" in MODE:
             fleet.backward(loss)
@@ -71,6 +85,10 @@ for epoch in fleet.epochs(EPOCHS):
             if fleet.step():
                 scheduler.step()
         else:
+            if "count" in MODE:
+                count = torch.tensor(len(tokens))
+                dist.all_reduce(count)
+                loss = loss * len(tokens) * dist.get_world_size() / count
             loss.backward()
             torch.nn.utils.clip_grad_norm_(model.parameters(), lm.MAX_NORM)
             optimizer.step()
@@ -87,6 +105,8 @@ for epoch in fleet.epochs(EPOCHS):
         probe.score(fleet.evaluate(data, score, local_batch=20)["loss"])
     if "validate" in MODE:
         validate()
+    if "saves" in MODE:
+        save("end")
     probe.after_epoch()
 
 probe.finish()

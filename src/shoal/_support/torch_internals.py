@@ -10,6 +10,7 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -194,8 +195,25 @@ def list_fsdp_groups(module: Any) -> list[Any]:
 
 def list_unsharded_parameters(module: Any) -> list[nn.Parameter]:
     """Return the tensors into which an FSDP module has ever gathered its parameters."""
-    managed = (each for group in list_fsdp_groups(module) for each in group.fsdp_params)
-    return [each._unsharded_param for each in managed if hasattr(each, "_unsharded_param")]
+    return [copy for group in list_fsdp_groups(module) for _, copy in pair_gathered(group)]
+
+
+def pair_gathered(group: Any) -> list[tuple[nn.Parameter, nn.Parameter]]:
+    """Return each parameter that an FSDP group has ever gathered, with its gathered copy."""
+    gathered = (each for each in group.fsdp_params if hasattr(each, "_unsharded_param"))
+    return [(each.sharded_param, each._unsharded_param) for each in gathered]
+
+
+DCP_SAVER_MODULE = "torch.distributed.checkpoint.state_dict_saver"
+DCP_SAVE = "_save_state_dict"
+"""The function behind ``save``, ``async_save`` and ``save_state_dict``."""
+DTENSOR_RANDOM_MODULE = "torch.distributed.tensor._random"
+RNG_TRACKER = "_rng_tracker"
+
+
+def create_rng_tracker(region: Callable[..., Any]) -> Any:
+    """Return an ``RNG_TRACKER`` that runs random operations in the context ``region(spec, generator)``."""
+    return SimpleNamespace(distribute_region_enabled=True, _distribute_region=region)
 
 
 def premul_factor_of(operator: Any) -> float:

@@ -19,7 +19,7 @@ from torch import Tensor
 from shoal.distributed.base import Work
 from shoal.distributed.elastic.process_group import ElasticProcessGroup, Wait
 from shoal.distributed.elastic.rendezvous import Rendezvous
-from shoal.errors import ExchangeFailed, ShoalError
+from shoal.errors import ExchangeFailed, ShoalError, UsageError
 
 Operation = Callable[[ElasticProcessGroup, float], Wait]
 """Starts a collective, given the group of all members and the time limit."""
@@ -110,23 +110,42 @@ class ShardCollectives:
         """Fail the exchange for all members."""
         self._exchange.fail_exchange(reason)
 
-    def vote(self) -> None:
+    def confirm(self) -> Work:
+        """Start to wait on the host until the results of the GPU's queued collectives are known to be right."""
+        nothing = torch.zeros(1, dtype=torch.int64, device="cpu")
+        return self._exchange.start_collective(ElasticProcessGroup.confirm_subgroups, nothing)
+
+    def vote(self, passes: int = 0) -> None:
         """Return if every survivor commits this exchange, and raise ``ExchangeFailed`` if none does.
 
         Call it only when the commit needs no other worker any more.
+
+        Args:
+            passes: A 32-bit checksum of the model's passes, which must be equal within each replica.
         """
         rendezvous = self._rendezvous
         assert rendezvous.holder is not None and rendezvous.membership is not None
         history = int(rendezvous.holder.position().lineage[:8], 16)
-        total = torch.tensor([history], device="cpu")
-        self._exchange.start_collective(ElasticProcessGroup.confirm_subgroups, total).wait()
+        # The terms of a replica add up to zero if its workers agree.
+        replica = rendezvous.membership.ranks[0] // self.replica_size
+        term = passes * (replica + 1)
+        weight = 1 if self.shard else 1 - self.replica_size
+        total = torch.tensor([history, weight * term], device="cpu")
+        self.confirm().wait()
         try:
             self._exchange.all_reduce(total).wait()
         except ExchangeFailed:
             if not rendezvous.resolve_doubt():
                 raise
             return
-        if int(total) != history * rendezvous.membership.workers:
+        if total[1]:
+            raise UsageError(
+                "The workers of a replica ran different layers of the sharded model, or got gradients for "
+                "different parameters, so FSDP mixed them up. The step was not committed. Draw random "
+                "branches on the CPU, with one seed on all workers. For branches that depend on the data, "
+                "shard only the enclosing module, and call its set_reduce_scatter_unused_params(True)."
+            )
+        if int(total[0]) != history * rendezvous.membership.workers:
             raise ShoalError(
                 "The shards of the model have different histories. Resume the run from its checkpoint."
             )

@@ -14,7 +14,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from shoal._support.torch_internals import create_work_from_future, name_of_group
+from shoal._support.torch_internals import (
+    create_work_from_future,
+    list_composable_modules,
+    name_of_group,
+)
 from shoal._support.trees import read_bytes
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import Peers, warn_about_missing
@@ -44,6 +48,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     Attributes:
         transport: Under torchrun, the group that torch would have made the default.
         on_shutdown: Called by ``destroy_process_group``.
+        on_sum: Called before a reduction that adds.
         shard, replica_size: This worker's part of a sharded model, on a group of all workers.
     """
 
@@ -53,6 +58,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         self.on_read = on_read
         self.transport: dist.ProcessGroup | None = None
         self.on_shutdown: Callable[[], None] = lambda: None
+        self.on_sum: Callable[[Peers], None] = lambda peers: None
         self.shard = 0
         self.replica_size = 1
         self._last_name = ""
@@ -82,7 +88,7 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     @property
     def _device_types(self) -> list[torch.device]:  # pyright: ignore[reportIncompatibleVariableOverride]
         """torch's functions for sharded state dicts ask for these. The group has no backends of its own."""
-        return [torch.device("cpu")] if self.replica_size > 1 else []
+        return [torch.device("cpu")] if self.replica_size > 1 or list_composable_modules() else []
 
     def barrier(self, opts: Any = None) -> Any:
         self._gather_bytes("barrier()", b"")
@@ -225,6 +231,8 @@ class ElasticDefaultGroup(dist.ProcessGroup):
         if op_name not in _OPERATORS:
             raise UsageError(f"Cannot reduce with {op_name}. Use one of {', '.join(_OPERATORS)}.")
         call, peers = f"{name}({_describe(tensor)}, {op_name})", self.peers()
+        if op_name == "SUM":
+            self.on_sum(peers)
         operator, total = _OPERATORS[op_name], None
         if operator is torch.add and tensor.dtype in SUM_DTYPES and tensor.nbytes > INLINE_BYTES:
             total = peers.sum(call, tensor)

@@ -7,13 +7,16 @@ this worker's coordinate is its shard.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import importlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from shoal._support import torch_internals
+from shoal._support import start_seeds, torch_internals
 from shoal._support.dtensors import replica_meshes
 from shoal._support.patches import Patch, Undo
 from shoal.errors import UsageError
@@ -21,6 +24,7 @@ from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.peers import Peers
 from shoal.fleet.default_group.replica_group import ReplicaGroup, ReplicaPeers
 from shoal.fleet.default_group.subgroups import register_group
+from shoal.fleet.default_group.sum_warnings import SumWarnings
 from shoal.fleet.script.caller import find_caller
 
 MESH = Patch(
@@ -28,6 +32,11 @@ MESH = Patch(
     "`DeviceMesh` creates groups",
     active="under `--replica-size`, from `shoal.init_process_group()` to `destroy_process_group()`",
     purpose="A model is sharded over one replica, whose workers change.",
+)
+SHARD_DRAWS = Patch(
+    "DTensor's tracker of random state",
+    active="under `--replica-size` on CPUs, from an unseeded script's first `fully_shard`",
+    purpose="The launcher gives all workers one seed, so the shards of a weight would start out equal.",
 )
 
 
@@ -61,6 +70,12 @@ class _DimensionPeers:
         if self._block == 1:
             return [payload]
         parts = self._find_all().gather(call, payload)
+        row = self._stride if self._is_outermost else self._block
+        if len(parts) % row:
+            raise UsageError(
+                f"The script's mesh has rows of {row} ranks, which {len(parts)} workers do not fill. Pass "
+                f"--replica-size {row}, or make this collective on the default group."
+            )
         return [parts[rank] for rank in self.list_ranks()]
 
     def sum(self, call: str, tensor: Tensor) -> None:
@@ -101,6 +116,9 @@ class _Meshes:
             torch_internals.find_fully_shard_module(), torch_internals.MESH_READER
         )
         self._group = ReplicaGroup(ReplicaPeers(default.peers, shard, replica_size))
+        self.warnings = SumWarnings(replica_size)
+        default.on_sum = self.warnings.check_sum
+        self._group.on_sum = self.warnings.note_replica_sum
         register_group(self._group, _GroupRanks(self._group, self._list_replica), self._new_group)
 
     def _list_replica(self) -> range:
@@ -117,6 +135,11 @@ class _Meshes:
                 f"dimensions has the ranks {list(ranks)}. Use init_device_mesh."
             )
         group = ElasticDefaultGroup(lambda: peers, self._default.on_read)
+        is_replica = list(ranks) == list(self._list_replica())
+        if len(ranks) == self._default.peers().position()[1] or not is_replica:
+            group.on_sum = self._default.on_sum
+        else:
+            group.on_sum = self._group.on_sum
         return register_group(group, _GroupRanks(group, peers.list_ranks), self._new_group)
 
     def read_mesh(self, mesh: Any, dp_mesh_dims: Any = None) -> Any:
@@ -129,7 +152,28 @@ class _Meshes:
         if mesh.device_type not in replica_meshes:
             created = torch_internals.create_mesh(mesh.device_type, self._group, "shoal_replica")
             replica_meshes[mesh.device_type] = created
+            SHARD_DRAWS.undo()  # A GPU needs torch's own tracker.
+            if list(replica_meshes) == ["cpu"] and _has_launchers_seed():
+                module = importlib.import_module(torch_internals.DTENSOR_RANDOM_MODULE)
+                tracker = torch_internals.create_rng_tracker(self._drawing_shard)
+                SHARD_DRAWS.set(module, torch_internals.RNG_TRACKER, tracker)
         return self._read_mesh(replica_meshes[mesh.device_type])
+
+    @contextmanager
+    def _drawing_shard(self, spec: Any, generator: object = None) -> Iterator[None]:
+        """Give each shard its own draws, and leave the generator equal on all workers."""
+        if not (spec.is_sharded() and _has_launchers_seed()):
+            yield
+            return
+        seeds = torch.randint(2**32, (self._replica_size,), device="cpu")
+        with torch.random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(int(seeds[self._shard]))
+            yield
+
+
+def _has_launchers_seed() -> bool:
+    seed = start_seeds.read_start_seed()
+    return seed is not None and torch.initial_seed() == start_seeds.derive_seeds(seed).torch
 
 
 def _read_reshard_setting(reshard_after_forward: bool | int, mesh_info: Any) -> Any:
@@ -145,6 +189,8 @@ def install_meshes(default: ElasticDefaultGroup) -> list[Undo]:
     meshes = _Meshes(default, default.shard, default.replica_size)
     module = torch_internals.find_fully_shard_module()
     return [
+        SHARD_DRAWS.undo,
+        meshes.warnings.watch_local_reads(),
         MESH.set(device_mesh, "new_group", meshes.create_group),
         MESH.set(module, torch_internals.MESH_READER, meshes.read_mesh),
         MESH.set(module, torch_internals.RESHARD_READER, _read_reshard_setting),

@@ -23,12 +23,16 @@ from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.step.collectives import StepCollectives, mismatch_error
-from shoal.fleet.training_step import StepState
+from shoal.fleet.training_step import StepState, TrainingStep
 
 _log = logging.getLogger(__name__)
 
 SetupGather = Callable[[bytes], Sequence[bytes | None]]
 """All-gathers outside a fleet. A worker that is gone has None, and one that skipped the call ``b""``."""
+
+
+class PeersChanged(Exception):
+    """A collective in :meth:`FleetPeers.requiring_all` lacked some worker."""
 
 
 class Peers(Protocol):
@@ -137,6 +141,10 @@ class FleetPeers:
         # An adapter sets this for code that runs on one worker, or on all with the same data.
         self.is_local: Callable[[], bool] = lambda: False
         self._has_warned = False
+        self._required_token: str | None = None
+        self.replica_exchanges = (
+            0  # The script's calls between steps that :meth:`run_exchange` has made.
+        )
 
     def enable(self) -> None:
         """Make room for the script's collectives in every step. All workers must do so."""
@@ -192,7 +200,28 @@ class FleetPeers:
         if (collectives := self._open_collectives()) is None:
             return self._gather_between_steps(call, payload, size)
         with self._waiting(call):
-            return collectives.gather(call, payload, size) or [payload] * size
+            parts = collectives.gather(call, payload, size)
+        self._check_required(is_complete=bool(parts))
+        return parts or [payload] * size
+
+    @contextmanager
+    def requiring_all(self) -> Generator[None]:
+        """Enclose gathers that raise ``PeersChanged`` unless all the present members take part."""
+        self._required_token = self._strategy.membership.token
+        try:
+            yield
+        finally:
+            self._required_token = None
+
+    def _check_required(self, *, is_complete: bool) -> None:
+        token = self._required_token
+        if token is not None and not (is_complete and token == self._strategy.membership.token):
+            raise PeersChanged
+
+    @property
+    def step(self) -> TrainingStep | None:
+        """The step that the script's loop holds, which may have ended."""
+        return self._loop.step
 
     def sum(self, call: str, tensor: Tensor) -> Tensor | None:
         collectives = None if self.session.is_alone or self.is_local() else self._open_collectives()
@@ -243,10 +272,12 @@ class FleetPeers:
         if self.session.has_left_with_replica:
             return self._gather_after_leave(call, payload)
         if self.session.is_detached and not self.session.owes_boundary:
+            self._check_required(is_complete=False)
             if self.session.is_alone_in_failed_step:
                 self._warn_if_partial(call, 1)
             return [payload] * expected
         parts = self._run_round(call, payload, lambda: None) or [payload]
+        self._check_required(is_complete=len(parts) >= expected)
         if len(parts) < expected:
             warn_about_missing(call, len(parts), expected)
         else:
@@ -258,6 +289,7 @@ class FleetPeers:
         """Between steps, repeat ``collective`` until its exchange succeeds. Return False without peers."""
         session = self.session
         if not session.is_detached and self._run_round(call, b"", collective):
+            self.replica_exchanges += 1
             return True
         if not session.has_left_with_replica:
             return False
@@ -302,7 +334,7 @@ class FleetPeers:
 
     def _warn_if_partial(self, call: str, present: int) -> None:
         combines_values = call.startswith(("all_", "reduce", "gather", "an average"))
-        if combines_values and not (self.is_local() or self.is_in_step):
+        if combines_values and not (self.is_local() or self.is_in_step or self._required_token):
             self.session.warn_if_step_is_partial(call, present)
             self.session.warn_if_epoch_is_partial(call)
 

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 class ReplicaPeers:
     """The workers of this worker's replica."""
 
-    is_in_step = True  # Their number never changes.
+    is_in_step = True  # As in a step, their number cannot change during a call.
 
     def __init__(self, find_all: Callable[[], Peers], shard: int, replica_size: int) -> None:
         self._find_all = find_all
@@ -39,6 +39,12 @@ class ReplicaPeers:
 
     def position(self) -> tuple[int, int]:
         return self._shard, self._replica_size
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the replica has left the run, so that no vote follows its collectives."""
+        peers = self._find_all()
+        return isinstance(peers, FleetPeers) and peers.session.has_left_with_replica
 
     def run(self, call: str, collective: Callable[[ShardedModel], object]) -> bool:
         """Run ``collective`` in an exchange, perhaps several times. Return False outside a fleet."""
@@ -94,7 +100,8 @@ class ReplicaPeers:
 def _warn_about_missing_replica(place: str) -> None:
     _log.warning(
         "This worker has just joined, and its replica is past the code at %s. The weights that it gathers "
-        "there are NaN. Evaluate and save the model after a step or an epoch, not before one.",
+        "there are NaN, and the files that it writes are taken back. Evaluate and save the model after "
+        "a step or an epoch, not before one.",
         place,
     )
 
@@ -116,11 +123,25 @@ class ReplicaGroup(ElasticDefaultGroup):
         self._replica = peers
 
     def all_gather_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
-        call = f"a gather of {output.numel()} sharded values"
-        own = tensor.detach().contiguous()
-        if not self._replica.run(call, lambda model: model.all_gather(output.data, own)):
-            return super().all_gather_single(output, tensor, opts)
+        self._all_gather(output, tensor, confirm=self._replica.has_left)
         return complete([output])
+
+    def all_gather_single_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
+        """``full_tensor()`` arrives here. The script may save its result before the next vote."""
+        for output, tensor in zip(outputs, inputs, strict=True):
+            self._all_gather(output, tensor, confirm=True)
+        return complete(outputs)
+
+    def _all_gather(self, output: Tensor, tensor: Tensor, *, confirm: bool) -> None:
+        own = tensor.detach().contiguous()
+
+        def gather(model: ShardedModel) -> None:
+            model.all_gather(output.data, own)
+            if confirm:
+                model.confirm(output)
+
+        if not self._replica.run(f"a gather of {output.numel()} sharded values", gather):
+            super().all_gather_single(output, tensor)
 
     def reduce_scatter_single(self, output: Tensor, tensor: Tensor, opts: Any = None) -> Any:
         operator = name_operator(opts)
@@ -137,4 +158,5 @@ class ReplicaGroup(ElasticDefaultGroup):
         return complete([output])
 
     _allgather_base = all_gather_single
+    allgather_into_tensor_coalesced = all_gather_single_coalesced
     _reduce_scatter_base = reduce_scatter_single

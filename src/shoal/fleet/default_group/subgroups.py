@@ -80,6 +80,7 @@ def create_subgroup(
     own_rank, size = default.peers().position()
     if ranks is None or sorted(ranks) == list(range(size)):
         group = ElasticDefaultGroup(default.peers, default.on_read)
+        group.on_sum = default.on_sum
         group.shard = default.shard
         group.replica_size = default.replica_size
         mapping: dict[int, int] = _AllRanks(group)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from torch import nn
 
@@ -18,11 +18,11 @@ REFUSAL = Patch(
     "The function with which `fully_shard` reads `mesh`",
     active="under `shoal run` without `--replica-size`, from `shoal.init_process_group()` to "
     "`destroy_process_group()`",
-    purpose="It names the missing option.",
+    purpose="It names the missing option if the mesh has subgroups.",
 )
 
 
-def _ask_for_replica_size(*_: object) -> NoReturn:
+def _ask_for_replica_size() -> NoReturn:
     if RunOverrides.from_environment().is_trial:
         raise UsageError(
             "The model is sharded with FSDP. To check it, use `shoal check --replica-size K`. `shoal advise` "
@@ -35,12 +35,19 @@ def _ask_for_replica_size(*_: object) -> NoReturn:
     )
 
 
-def refuse_fully_shard() -> list[Undo]:
-    """If the script has imported FSDP, do not let it get as far as loading its weights."""
+def refuse_hsdp() -> list[Undo]:
+    """Refuse a mesh whose groups have no transport. A frozen model may be sharded over the default group."""
     module = sys.modules.get(FULLY_SHARD_MODULE)
     if not hasattr(module, MESH_READER):
         return []
-    return [REFUSAL.set(module, MESH_READER, _ask_for_replica_size)]
+    read = getattr(module, MESH_READER)
+
+    def read_mesh(mesh: Any, *args: Any, **kwargs: Any) -> Any:
+        if max(mesh.shape) < mesh.size():
+            _ask_for_replica_size()
+        return read(mesh, *args, **kwargs)
+
+    return [REFUSAL.set(module, MESH_READER, read_mesh)]
 
 
 def check_sharding(model: nn.Module, replica_size: int) -> None:

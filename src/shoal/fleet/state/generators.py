@@ -6,6 +6,9 @@ and on a *key* for each generator, which is read from the state that the script 
 that the script seeded equally are equal on all workers, and others differ, as under DDP. No state is
 carried from one place to the next, so joiners, idle workers and resumed runs need none.
 
+The workers of a sharded model must take the same random branches, as in LayerDrop. There, the host's generators
+that the script has seeded follow their keys during a pass too.
+
 A step of ``fleet.updates`` has no position in any data, so it is seeded once, from its number and the keys.
 The script may draw its batches there, so the generators that it has not seeded also get the rank.
 """
@@ -24,6 +27,7 @@ from shoal.fleet.state.progress import TrainingProgress
 
 # Streams of `sample_seed`, above those that data sets use.
 _MICRO_BATCH, _BATCHES_END, _UPDATE, _EPOCH_START, _LOOP_END, _STEP = range(2**32, 2**32 + 6)
+_SHARDED_PASS = _STEP + 1
 
 
 class GeneratorKeys(NamedTuple):
@@ -43,10 +47,12 @@ class GlobalGenerators:
 
     Attributes:
         seeds_whole_steps: whether :meth:`start_step` takes the place of the seeds within a step.
+        shares_host_draws: whether the model is sharded.
     """
 
     def __init__(self, progress: TrainingProgress, device: torch.device) -> None:
         self.seeds_whole_steps = False
+        self.shares_host_draws = False
         self._progress = progress
         self._accelerator = None if device.type == "cpu" else torch.get_device_module(device)
         self._loop_keys: GeneratorKeys | None = None
@@ -72,7 +78,9 @@ class GlobalGenerators:
         ``epoch`` is None without ``fleet.epochs``. A joiner then cannot reproduce that state, so the
         first keys stay.
         """
-        self._loop_keys = self._loop_keys or self._read_keys()
+        if self._loop_keys is None:
+            self.start_loop()
+        assert self._loop_keys is not None
         self._epoch_keys = self._loop_keys if epoch is None else self._read_keys()
         self._epoch = epoch
 
@@ -85,7 +93,7 @@ class GlobalGenerators:
     def _list_unseeded(self) -> list[str]:
         """Name the generators that still have the launcher's seed, which is equal on all workers."""
         start_seed = start_seeds.read_start_seed()
-        if start_seed is None or not self.seeds_whole_steps:
+        if start_seed is None or not (self.seeds_whole_steps or self.shares_host_draws):
             return []
         seeds = start_seeds.derive_seeds(start_seed)
         keys = self._read_keys()
@@ -101,8 +109,15 @@ class GlobalGenerators:
         own = {name: sample_seed(0, 0, rank, _STEP) for name in self._unseeded}
         self._seed(self._epoch_keys._replace(**own), 0, self._progress.step, _STEP)
 
-    def start_micro_batch(self, position: int) -> None:
-        if not self.seeds_whole_steps:
+    def start_micro_batch(self, position: int, index: int) -> None:
+        """Seed for this worker's pass number ``index`` of the step, whose data begins at ``position``."""
+        if self.seeds_whole_steps:
+            return
+        if self.shares_host_draws:
+            key = sample_seed(0, self._progress.epoch, position, _MICRO_BATCH)
+            own = dict.fromkeys([*self._unseeded, "accelerator"], key)
+            self._seed(self._epoch_keys._replace(**own), index, self._progress.step, _SHARDED_PASS)
+        else:
             self._seed(_NO_KEYS, self._progress.epoch, position, _MICRO_BATCH)
 
     def start_update(self) -> None:

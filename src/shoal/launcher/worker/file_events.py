@@ -38,8 +38,8 @@ _CACHES = {
 }
 _FILE_EVENTS = Patch(
     "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
-    active="During the set-up of a worker that enters a run in progress, and in the processes of "
-    "`shoal check` and of a study's trials",
+    active="During the set-up of a worker that enters a run in progress, while a sharded model has "
+    "stand-ins for its weights, and in the processes of `shoal check` and of a study's trials",
     purpose="Keeps a file before the script overwrites or deletes it, and stops uploads after a check.",
 )
 

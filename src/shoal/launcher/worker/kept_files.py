@@ -74,6 +74,7 @@ class KeptFiles:
         self._presence: int | None = None
         self._restored: list[Path] = []
         self._superseded: list[Path] = []
+        self._withdrawn: list[Path] = []
         self._failures: list[str] = []
         self._has_other_versions = False
 
@@ -175,20 +176,31 @@ class KeptFiles:
             self._restored.append(path)
         self._name_record(path).unlink()
 
-    def take_message(self) -> str:
+    def withdraw(self, path: Path) -> None:
+        """Move a new file to the other versions."""
+        try:
+            self._move_aside(path, path)
+            self._withdrawn.append(path)
+        except OSError as error:
+            self._failures.append(f"Could not remove the invalid {_shorten(path)} ({error}).")
+
+    def take_message(self, cause: str = "Set-up ran again") -> str:
         """Describe what was done since the last call. Files that set-up wrote unchanged are omitted."""
         sentences = []
         if self._restored:
             names = _list_names(self._restored)
-            sentences.append(f"Set-up ran again and changed the run's files. Put back: {names}.")
+            sentences.append(f"{cause} and changed the run's files. Put back: {names}.")
         if self._superseded:
             names = _list_names(self._superseded)
-            sentences.append(f"Set-up ran again, and training has since rewritten {names}.")
+            sentences.append(f"{cause}, and training has since rewritten {names}.")
+        if self._withdrawn:
+            sentences.append(f"{cause}. Removed what it wrote: {_list_names(self._withdrawn)}.")
         if self._has_other_versions:
             sentences.append(f"The other versions are in {_shorten(self._other_versions)}.")
         sentences += self._failures
         self._restored = []
         self._superseded = []
+        self._withdrawn = []
         self._failures = []
         self._has_other_versions = False
         return " ".join(sentences)

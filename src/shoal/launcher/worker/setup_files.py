@@ -96,8 +96,16 @@ class SetupGuard:
         file_events.remove_listener(self)
         if os.getpid() != self._pid:
             return
+        self._put_back()
+        if message := self._describe():
+            _log.warning("%s", message)
+
+    def _describe(self) -> str:
+        return self._kept.take_message()
+
+    def _put_back(self) -> None:
         self._note_finished_changes()
-        descriptors = {path: _find_writers(file) for path, (_, file) in self._open.items()}
+        descriptors = {path: find_writers(file) for path, (_, file) in self._open.items()}
         _flush({number for numbers in descriptors.values() for number in numbers})
         for path, numbers in descriptors.items():
             if (record := self._kept.read(path)) is not None and record.link:
@@ -106,8 +114,6 @@ class SetupGuard:
         self._kept.leave()
         for backup, path in self._renamed.items():
             _separate(backup, path)
-        if message := self._kept.take_message():
-            _log.warning("%s", message)
 
     def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         pending = self._pending
@@ -214,7 +220,7 @@ class SetupGuard:
                 self._open.pop(path, None)
                 paths.add(path)
         for path in paths:
-            if path.is_file() and (writers := _find_writers(file := path.stat())):
+            if path.is_file() and (writers := find_writers(file := path.stat())):
                 self._open[path] = (writers[0], file)
                 continue
             with self._kept.locked():
@@ -237,7 +243,7 @@ def _refers_to(descriptor: int, file: os.stat_result) -> bool:
         return False
 
 
-def _find_writers(file: os.stat_result) -> list[int]:
+def find_writers(file: os.stat_result) -> list[int]:
     """Return this process's descriptors that can write to a file."""
     return [
         descriptor

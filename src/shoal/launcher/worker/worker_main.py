@@ -24,6 +24,7 @@ from shoal._support.heap import list_instances, list_types
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
 from shoal._support.setup_end import end_setup
+from shoal._support.stand_ins import on_stand_ins
 from shoal._support.start_seeds import read_start_seed
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.integrations.transformers_device import use_own_gpu
@@ -35,6 +36,7 @@ from shoal.launcher.worker.import_watch import after_import
 from shoal.launcher.worker.script_link import ScriptLink
 from shoal.launcher.worker.setup_files import protect_run_files
 from shoal.launcher.worker.stacks import print_stack_on_signal
+from shoal.launcher.worker.stand_in_files import guard_files
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer as Buffer
@@ -264,6 +266,7 @@ def main(script: str, arguments: list[str]) -> int:
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
     sys.path[0] = find_import_root(script)
     protect_run_files()
+    on_stand_ins[:] = [guard_files]
     try:
         if "SHOAL_CONTROL" in os.environ:
             arguments = [*arguments, *_link.start(read_start_seed())]

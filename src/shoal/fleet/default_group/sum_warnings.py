@@ -1,0 +1,86 @@
+"""Warn about a sharded script's own sums over all workers that may differ from those under torchrun.
+
+Only the script knows what such a sum means, so neither case can be corrected.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from typing import Any
+
+import torch
+
+from shoal._support.patches import Patch, Undo
+from shoal.fleet.default_group.peers import FleetPeers, Peers
+from shoal.fleet.script.caller import describe_frame, find_caller, list_frames
+from shoal.fleet.training_step import StepState
+
+_log = logging.getLogger(__name__)
+
+TO_LOCAL = Patch(
+    "`DTensor.to_local`",
+    active="under `--replica-size`, from `shoal.init_process_group()` to `destroy_process_group()`",
+    purpose="A warning names the line if a sum over several replicas follows.",
+)
+
+
+class SumWarnings:
+    """Gives each warning once."""
+
+    def __init__(self, replica_size: int) -> None:
+        self._replica_size = replica_size
+        self._local_read = ""
+        self._has_warned_about_shards = False
+        self._has_warned_about_shares = False
+
+    def watch_local_reads(self) -> Undo:
+        from torch.distributed.tensor import DTensor
+
+        read = DTensor.to_local
+
+        @functools.wraps(read)
+        def to_local(*args: Any, **kwargs: Any) -> Any:
+            if not (torch.compiler.is_compiling() or self._has_warned_about_shards):
+                _, *libraries, script = list_frames()
+                if not libraries:
+                    self._local_read = describe_frame(script)
+            return read(*args, **kwargs)
+
+        return TO_LOCAL.set(DTensor, "to_local", to_local)
+
+    def note_replica_sum(self, peers: Peers) -> None:
+        self._local_read = ""
+
+    def check_sum(self, peers: Peers) -> None:
+        replicas = peers.position()[1] // self._replica_size
+        if self._local_read and replicas > 1:
+            self._has_warned_about_shards = True
+            _log.warning(
+                "The sum at %s covers %d replicas. If it adds up the shards from to_local() at %s, it "
+                "counts each of them %d times. For that, pass group=parameter.device_mesh.get_group().",
+                find_caller(),
+                replicas,
+                self._local_read,
+                replicas,
+            )
+        self._local_read = ""
+        if not self._has_warned_about_shares and _precedes_weighted_pass(peers):
+            self._has_warned_about_shares = True
+            _log.warning(
+                "The workers have unequal shares of this step, so shoal weights their losses by samples. "
+                "If the sum at %s normalizes the loss, as a count of tokens does, this step's gradient is "
+                'inexact. Pass drop_last=True, or use fleet.backward(loss, weight=tokens, reduction="sum").',
+                find_caller(),
+            )
+
+
+def _precedes_weighted_pass(peers: Peers) -> bool:
+    """Whether a plain ``loss.backward()`` is still to come in a step with fillers or unequal batches."""
+    if not isinstance(peers, FleetPeers) or not peers.session.executor.reducer.keeps_gradients:
+        return False
+    if peers.step is None or peers.step.state is not StepState.ACCUMULATING:
+        return False
+    plan = peers.step.plan
+    has_fillers = plan.counted_shares != plan.all_shares
+    return has_fillers or (plan.stop - plan.start) % sum(plan.all_shares) > 0

@@ -1,0 +1,49 @@
+"""Take back the files that a script writes while it has stand-ins for a sharded model's weights.
+
+The script cannot know that a step has failed, or that it repeats the top of an epoch without its replica. It
+may save what it has gathered there, and delete older saves. It sees those changes until the step boundary.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from shoal.launcher.worker.file_events import Change
+from shoal.launcher.worker.setup_files import SetupGuard, find_writers
+
+
+class StandInGuard(SetupGuard):
+    """Also moves new files aside. Rows that the script appends to a log stay."""
+
+    def before_change(self, change: Change) -> None:
+        # Other threads, such as a checkpoint's, write what they got earlier.
+        if threading.current_thread() is threading.main_thread():
+            super().before_change(change)
+
+    def _put_back(self) -> None:
+        moved = {new for new, old in self._renamed.items() if old in self._created}
+        for path in sorted(self._created | moved):
+            is_tree = path in self._renamed and path.is_dir() and not path.is_symlink()
+            if is_tree or (path.is_file() and _is_written(path)):
+                self._kept.withdraw(path)
+        super()._put_back()
+
+    def _describe(self) -> str:
+        return self._kept.take_message("The script ran without the rest of its replica")
+
+
+def _is_written(path: Path) -> bool:
+    """An empty file is a lock or a signal, and an open one a log."""
+    status = path.stat()
+    return status.st_size > 0 and not find_writers(status)
+
+
+def guard_files() -> Callable[[], None]:
+    """Begin to keep files of any age, and return the function that puts them back."""
+    run_dir = Path(os.environ["SHOAL_RUN_DIR"]).resolve()
+    guard = StandInGuard(run_dir, 0.0, f"{os.environ['SHOAL_WORKER']}-invalid")
+    guard.begin()
+    return guard.end
