@@ -13,6 +13,7 @@ from pathlib import Path
 import accelerate
 import lightning.pytorch as L
 import torch
+import torchmetrics
 import transformers
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.utils.data import DataLoader
@@ -65,6 +66,10 @@ class Module(L.LightningModule):
     def __init__(self):
         super().__init__()
         self.net = make_model()
+        self.samples = torchmetrics.SumMetric()
+        if "parts" in FEATURES:  # Each batch trains one of two heads, and none the third.
+            self.heads = torch.nn.ModuleList(torch.nn.Linear(6, 3) for _ in range(3))
+            self.teacher = torch.nn.Linear(6, 3).requires_grad_(False)
 
     def configure_model(self):
         if "own" in FEATURES and not isinstance(self.net, FSDPModule):
@@ -81,8 +86,24 @@ class Module(L.LightningModule):
             loss = self.net(**batch).loss
         else:  # Weights are used both outside and inside `forward`.
             loss = self(self.net.model.embed_tokens(batch["input_ids"]), batch["labels"])
+        if "parts" in FEATURES:
+            tokens = batch["input_ids"]
+            self.teacher.weight.data.copy_(self.heads[0].weight.data)
+            loss = loss + self.heads[int(tokens.sum()) % 2](tokens / 10).square().mean()
+        self.samples.update(2)
         self.log("train", loss, on_step=False, on_epoch=True, batch_size=2)
+        self.log("sum", loss, on_step=False, on_epoch=True, reduce_fx="sum")
+        self.log("samples", self.samples, on_step=False, on_epoch=True)
         return loss
+
+    def on_validation_epoch_end(self):
+        if "parts" in FEATURES and not self.trainer.sanity_checking:
+            self.heads[1].bias.data.zero_()
+            self.log("probe", self.teacher(torch.ones(6)).sum())
+
+    def on_save_checkpoint(self, checkpoint):
+        if "parts" in FEATURES:
+            checkpoint["logged"] = dict(self.trainer.callback_metrics)
 
     def validation_step(self, batch):
         self.log("val", self.net(**batch).loss, batch_size=2)
@@ -158,6 +179,8 @@ def run_accelerate():
     model, optimizer, loader, validation = accelerator.prepare(
         model, make_optimizer(parameters), DataLoader(DATA, 2), DataLoader(DATA[:10], 2)
     )
+    parameters[-1].requires_grad_(False)
+    assert [p.shape for p in parameters] == [p.shape for p in model.parameters()]
     start = int("load" in FEATURES)
     if start:
         accelerator.load_state("../accelerate-plain/out/0")

@@ -27,6 +27,8 @@ def read_files(directory):
         elif path.suffix == ".ckpt":
             checkpoint = torch.load(path)
             found[name] = checkpoint["state_dict"], checkpoint["optimizer_states"][0]["state"]
+            if "logged" in checkpoint:
+                found[f"logged in {name}"] = checkpoint["logged"]
         elif path.stem == "optimizer":
             found[name] = torch.load(path)["state"]
         elif path.suffix == ".pt" and path.stem != "scheduler":
@@ -35,7 +37,10 @@ def read_files(directory):
 
 
 def compare(directory, *cases):
-    references = {c: c.split("-")[0] + "-plain" + "-lora" * ("lora" in c) for c in cases}
+    references = {
+        c: c.split("-")[0] + "-plain" + "-lora" * ("lora" in c) + "-parts" * ("parts" in c)
+        for c in cases
+    }
     script = Path(__file__).with_name("sharded.py")
     command = [sys.executable, script, directory, *set(references.values()), *cases]
     variables = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
@@ -53,13 +58,19 @@ def compare(directory, *cases):
         if "load" in case:  # It has not trained the first epoch.
             expected = {k: v for k, v in expected.items() if "0" not in k and "-3" not in k}
         assert len(expected) >= 3
-        assert_close(read_files(own / "out"), expected)
+        found = read_files(own / "out")
+        if case == "lightning-parts-kill":
+            # That epoch's totals lack the lost worker's two batches, and hold nothing of the failed step.
+            assert found.pop("logged in epoch=1.ckpt")["samples"] == 30 - 4
+            del expected["logged in epoch=1.ckpt"]
+        assert_close(found, expected)
 
 
 @pytest.mark.processes
 @pytest.mark.timeout(400)
 def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
-    compare(tmp_path, *(f"{name}-kill" for name in FRAMEWORKS), "lightning-own-load-single")
+    killed = ("lightning-parts-kill", "transformers-kill", "accelerate-kill")
+    compare(tmp_path, *killed, "lightning-own-load-single")
 
 
 @pytest.mark.nightly

@@ -210,6 +210,23 @@ class Averaging(Trainer):
         self.average = torch.load(Path(path, "average.pt"))
 
 
+def test_a_later_base_class_loads_its_files_at_a_resume():
+    loaded = []
+
+    class Loading(Trainer):
+        def _load_optimizer_and_scheduler(self, path):
+            loaded.append(path)
+            super()._load_optimizer_and_scheduler(path)
+
+    class Both(ShoalTrainer, Loading):
+        pass
+
+    for resume in False, True:
+        kind = partial(Both, shoal={"run_dir": "run", "resume": resume})
+        build(None, kind=kind, data=DATA[:32]).train()
+        assert any(loaded) == resume
+
+
 def test_what_survives_trainers_resume_survives_a_resume_and_a_join():
     class Stop(TrainerCallback):
         def on_step_end(self, args, state, control, **_):

@@ -58,7 +58,7 @@ from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
-from shoal.integrations.sharding import shard_model, shard_optimizer
+from shoal.integrations.sharding import end_evaluation, shard_model, shard_optimizer
 from shoal.integrations.whole_state import showing_ties, write_gathered, write_unsharded
 from shoal.integrations.workers import Workers
 
@@ -522,6 +522,7 @@ class Accelerator(FleetAccelerator):
                     yield batch
             finally:
                 self.is_in_pass = False
+                end_evaluation()
             return
         self._stop_after_break()
         workers = self.workers
@@ -535,6 +536,7 @@ class Accelerator(FleetAccelerator):
             self._open_passes.append(own)
             stack.callback(self._open_passes.remove, own)
             stack.enter_context(workers.showing(output))
+            stack.callback(end_evaluation)
             stack.enter_context(self.fleet.long_operation())
             if rounds.is_split:
                 stack.enter_context(overriding(self, _rounds=rounds))

@@ -13,17 +13,20 @@ from torch.optim import Optimizer
 
 from shoal._support.dtensors import is_sharded
 from shoal._support.patches import Patch
+from shoal._support.trees import map_tensors
 from shoal.errors import UsageError
 from shoal.fleet import default_group
 from shoal.fleet.default_group.overrides import broadcast_module
 from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.state.weights import unwrap_compiled
+from shoal.fleet.step.sharded import reshard_models
+from shoal.integrations.base import is_sharded_run
 from shoal.integrations.whole_state import accept_whole_state, accept_whole_weights
 
 _REPLACED = Patch(
     "The class of each parameter that an adapter has replaced with a sharded one",
     active="Under `--replica-size`",
-    purpose="Its `grad` is that of the sharded parameter, so an earlier list of parameters can be clipped.",
+    purpose="It stands for the sharded parameter, so an earlier list of parameters can be clipped or frozen.",
 )
 
 LayerClasses = type | str | Sequence[type | str] | None
@@ -60,6 +63,12 @@ def shard_model(model: nn.Module, device: torch.device, layers: LayerClasses) ->
         if hasattr(model, "generate"):
             register_fsdp_forward_method(model, "generate")
     accept_whole_weights(model)
+
+
+def end_evaluation() -> None:
+    """Show the script its parameters again, and not the copies that the last pass has gathered."""
+    if is_sharded_run():
+        reshard_models()
 
 
 def _check_parameters(model: nn.Module) -> None:
@@ -120,17 +129,25 @@ def _count_uses(module: nn.Module) -> Counter[int]:
 
 
 class _ReplacedParameter(nn.Parameter):
-    """A parameter that FSDP has replaced. The script may still clip a list of them that it made earlier."""
+    """A parameter that FSDP has replaced. The script may still use a list of them that it made earlier."""
 
     sharded: nn.Parameter
+    has_values: bool
 
-    @property
-    def grad(self) -> torch.Tensor | None:
-        return self.sharded.grad
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        # An attribute arrives as a method of its descriptor.
+        name = getattr(getattr(func, "__self__", None) or func, "__name__", "")
+        is_forwarded = name in ("grad", "requires_grad", "requires_grad_")
 
-    @grad.setter
-    def grad(self, value: torch.Tensor | None) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        self.sharded.grad = value
+        def replace(tensor: Any) -> Any:
+            if not isinstance(tensor, cls):
+                return tensor
+            is_current = tensor.has_values and not tensor.sharded.requires_grad
+            return tensor if is_current and not is_forwarded else tensor.sharded
+
+        args, kwargs = map_tensors(replace, (args, kwargs or {}))
+        return nn.Parameter.__torch_function__(func, types, args, kwargs)
 
 
 def _shard_unit(unit: nn.Module, mesh: Any) -> None:
@@ -142,10 +159,13 @@ def _shard_unit(unit: nn.Module, mesh: Any) -> None:
     fully_shard(unit, mesh=mesh)
     for name, sharded in unit.named_parameters():
         if (original := originals.get(name)) is not None:
-            _REPLACED.set(original, "__class__", _ReplacedParameter)
-            original.sharded = sharded
-            if original.requires_grad:  # Another model may share a frozen one.
+            original.has_values = (
+                not original.requires_grad
+            )  # Another model may share a frozen one.
+            if not original.has_values:
                 original.data = original.new_empty(0)
+            original.sharded = sharded
+            _REPLACED.set(original, "__class__", _ReplacedParameter)
 
 
 def shard_optimizer(optimizer: Optimizer) -> None:

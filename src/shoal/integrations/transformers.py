@@ -55,7 +55,7 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.state import bucket_files
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
-from shoal.integrations.sharding import LayerClasses, shard_model, shard_optimizer
+from shoal.integrations.sharding import LayerClasses, end_evaluation, shard_model, shard_optimizer
 from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
@@ -551,7 +551,9 @@ class ShoalTrainer(Trainer):
                 shared = SharedPass(self._run.workers, dataloader)
                 if shared.is_split:
                     return evaluate_shares(self, shared, loop, metric_key_prefix)
-            return loop(dataloader)
+            output = loop(dataloader)
+        end_evaluation()
+        return output
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         # A callback may call evaluate() on one worker only, so only the loop's own call is divided.

@@ -52,7 +52,7 @@ _TOTALS = (
 )
 _TRAINER_FILES = (TRAINER_STATE_NAME, TRAINING_ARGS_NAME)
 # These packages load only the model and the optimizer, which the fleet carries.
-_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.", "shoal.")
+_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.")
 
 
 class AddedAttributes:
@@ -177,8 +177,16 @@ class TransformersState:
 
     def list_load_methods(self) -> list[Any]:
         """Return the methods through which a subclass reads files of its own from a checkpoint."""
-        methods = (self._trainer._load_from_checkpoint, self._trainer._load_optimizer_and_scheduler)
-        return [method for method in methods if not method.__module__.startswith(_KNOWN_PACKAGES)]
+        trainer = self._trainer
+        methods = []
+        for name in "_load_from_checkpoint", "_load_optimizer_and_scheduler":
+            # ShoalTrainer's definition calls the next one, which may be the script's.
+            owners = (trainer, *type(trainer).__mro__)
+            modules = (vars(owner)[name].__module__ for owner in owners if name in vars(owner))
+            first = next(module for module in modules if not module.startswith("shoal."))
+            if not first.startswith(_KNOWN_PACKAGES):
+                methods.append(getattr(trainer, name))
+        return methods
 
     def save_checkpoint(self) -> Any:
         trainer = self._trainer

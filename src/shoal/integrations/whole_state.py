@@ -136,7 +136,7 @@ def showing_ties(model: nn.Module) -> Iterator[None]:
     """
     values = {p: torch.empty(p.shape, dtype=p.dtype, device="cpu") for p in _list_sharded([model])}
     for parameter, value in values.items():
-        _select_part(value, parameter).copy_(local_part(parameter.detach()))
+        select_part(value, parameter).copy_(local_part(parameter.detach()))
     with _replacing([model], values):
         state = model.state_dict()
     with overriding(model, state_dict=lambda: state):
@@ -182,11 +182,11 @@ def _shard_like(value: Any, parameter: Any) -> Any:
     is_whole = isinstance(value, Tensor) and not is_sharded(value)
     if not (is_whole and is_sharded(parameter) and value.shape == parameter.shape):
         return value
-    part = torch.empty_like(local_part(parameter)).copy_(_select_part(value.detach(), parameter))
+    part = torch.empty_like(local_part(parameter)).copy_(select_part(value.detach(), parameter))
     return wrap_like(part, parameter)
 
 
-def _select_part(whole: Tensor, parameter: Any) -> Tensor:
+def select_part(whole: Tensor, parameter: Any) -> Tensor:
     mesh = parameter.device_mesh
     dim = parameter.placements[-1].dim
     span = span_of(whole.shape[dim], mesh.get_coordinate()[0], mesh.size())

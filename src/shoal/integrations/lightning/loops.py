@@ -8,8 +8,8 @@ from __future__ import annotations
 import copy
 import math
 import warnings
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, closing, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import repeat
 from typing import Any, cast
@@ -24,6 +24,7 @@ from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse, skip_on_all_workers
 from shoal.integrations.lightning.metrics import (
+    copy_totals,
     find_metrics,
     merge_logged,
     report_logged,
@@ -370,6 +371,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self._window = min(self._window, math.ceil(batches / processes))
         had_ended = progress.is_last_batch
         self._set_batch_progress(0)
+        restore_totals = self._copy_totals(run.workers.is_sharded)
         try:
             fetcher = self._run_batches()
         except StopIteration:
@@ -380,6 +382,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             self.step.abort()  # Lightning makes no update from an incomplete accumulation either.
             return
         except _StepAborted:
+            restore_totals()  # Its passes may have run on stand-ins for the weights.
             self._set_batch_progress(0)
             progress.is_last_batch = had_ended
             return
@@ -422,21 +425,19 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             )
             started = self.batch_progress.total.started
             self._start = _BatchStart(step.backward_calls, started, batch is not None, is_open=True)
+            is_filler = step.backward_calls >= len(step) - step.plan.fillers
+            restore_totals = self._copy_totals(is_filler)
             try:
-                with self._discounting_filler():
-                    self.advance(fetcher)
+                self.advance(fetcher)
+                restore_totals()
             finally:
                 self._start.is_open = False
         return fetcher
 
-    def _discounting_filler(self) -> AbstractContextManager[None]:
-        """Keep a batch that this worker only repeats for its replica out of the epoch's logged means."""
-        if self.step.backward_calls < len(self.step) - self.step.plan.fillers:
-            return nullcontext()
-        log = cast(Any, self._results).log
-        return overriding(
-            self._results, log=lambda *args, **kwargs: log(*args, **kwargs | {"batch_size": 0})
-        )
+    def _copy_totals(self, is_needed: bool) -> Callable[[], None]:
+        if not is_needed:
+            return lambda: None
+        return copy_totals(self._results, self.trainer.lightning_module)
 
     def _plan_validations(self) -> list[int]:
         """Return the batches of this step that a validation follows, except the last one.

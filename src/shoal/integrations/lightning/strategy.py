@@ -53,7 +53,12 @@ from shoal.integrations.lightning.package import (
     callbacks,
     loggers,
 )
-from shoal.integrations.lightning.sharding import check_sharded_options, materialize, run_as_forward
+from shoal.integrations.lightning.sharding import (
+    check_sharded_options,
+    make_layers_callable,
+    materialize,
+    run_as_forward,
+)
 from shoal.integrations.lightning.state import TrainerState, start_from_counters
 from shoal.integrations.lightning.validation import ElasticValidationLoop
 from shoal.integrations.manual_updates import needs_closure
@@ -332,6 +337,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         if self._is_sharded or (is_sharded_run() and module.trainer.state.fn == "fit"):
             materialize(module, self.root_device)
             shard_model(module, self.root_device, self._shard_layers)
+            make_layers_callable(module)
             if module.device == self.root_device:  # Even a move in place swaps sharded tensors.
                 return
         super().model_to_device()

@@ -16,6 +16,7 @@ from shoal.integrations.lightning.metrics import (
     synchronizing,
 )
 from shoal.integrations.lightning.package import PACKAGE, _EvaluationLoop
+from shoal.integrations.sharding import end_evaluation
 from shoal.integrations.workers import SharedPass
 
 # Hooks in which scripts read what they have kept from the validation batches.
@@ -131,6 +132,7 @@ class ElasticValidationLoop(_EvaluationLoop):
                 self.metric_names.add(name)
 
     def on_run_end(self) -> Any:
+        end_evaluation()
         self._note_updates()
         metrics = find_metrics(self.trainer.lightning_module)
         before = {name: metric.update_count for name, metric in metrics.items()}
