@@ -11,15 +11,34 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fractions import Fraction
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from shoal.errors import UsageError
+from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.step.batch_policy import Growing
+from shoal.fleet.step.executor import StepExecutor
+from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.scaling.schedules import Schedule
 
-if TYPE_CHECKING:
-    from shoal.fleet.session import WorkerSession
-    from shoal.fleet.sources.source import BatchSource
+
+class _Session(Protocol):
+    """What the growth reads of a ``WorkerSession``."""
+
+    progress: TrainingProgress
+    executor: StepExecutor
+    plan: StepPlan | None
+    max_epochs: int | None
+    max_steps: int | None
+    max_samples: int | None
+
+
+class _Source(Protocol):
+    """What the growth reads of a batch source."""
+
+    batching: Batching
+
+    @property
+    def epoch_samples(self) -> int | None: ...
 
 
 class RunPosition(NamedTuple):
@@ -55,7 +74,7 @@ class BatchGrowth:
         local_batch: replaces the source's, for a trainer whose loader was given a smaller batch size.
     """
 
-    def __init__(self, policy: Growing, session: WorkerSession, steps: int | None = None) -> None:
+    def __init__(self, policy: Growing, session: _Session, steps: int | None = None) -> None:
         self.policy = policy
         self.epochs: Fraction | None = None
         self.local_batch: int | None = None
@@ -83,7 +102,7 @@ class BatchGrowth:
         plan = self._session.plan
         return self.policy.samples if plan is None else plan.global_batch
 
-    def check(self, source: BatchSource) -> None:
+    def check(self, source: _Source, *, is_prebatched: bool) -> None:
         """Raise UsageError unless the batch can grow over this loop and its data."""
         if not self.max_steps and self._measure_data(source, self.position) is None:
             raise UsageError(
@@ -91,13 +110,13 @@ class BatchGrowth:
                 "length or with limit_steps=, or give the loop or the trainer max_steps=N."
             )
         first, size = self.policy.batches[0], source.batching.micro_batch
-        if source.reader.settings.is_prebatched and first % size:
+        if is_prebatched and first % size:
             raise UsageError(
                 f"The global batch starts at {first}, but this DataLoader makes its own batches of "
                 f"{size}. Use fewer doublings or another final batch, to start at a multiple of {size}."
             )
 
-    def find_batch(self, source: BatchSource, position: RunPosition | None = None) -> int:
+    def find_batch(self, source: _Source, position: RunPosition | None = None) -> int:
         """Return the global batch of the step at ``position``, by default of the next one."""
         position = position or self.position
         batches = []
@@ -107,7 +126,7 @@ class BatchGrowth:
             batches.append(self.policy.batch_at(float(share)))
         return max(batches, default=self.policy.samples)
 
-    def _measure_data(self, source: BatchSource, position: RunPosition) -> Fraction | None:
+    def _measure_data(self, source: _Source, position: RunPosition) -> Fraction | None:
         """Return the share of the loop's epochs or samples that is done, if it has such a limit."""
         session = self._session
         shares = []
@@ -119,7 +138,7 @@ class BatchGrowth:
             shares.append(epochs / total)
         return max(shares, default=None)
 
-    def measure_progress(self, source: BatchSource) -> Fraction:
+    def measure_progress(self, source: _Source) -> Fraction:
         """Return the share of the run's samples that is done."""
         position = self._local_position
         share = self._measure_data(source, position) or Fraction(0)
@@ -132,11 +151,11 @@ class BatchGrowth:
         assert self.max_steps is not None
         return math.floor(self.max_steps * self.policy.share_at_step(step, self.max_steps))
 
-    def count_wanted_workers(self, source: BatchSource) -> int:
+    def count_wanted_workers(self, source: _Source) -> int:
         """Count the workers that give each at most one local batch of the open step."""
         return -(-self.step_batch // (self.local_batch or source.batching.local_batch))
 
-    def predict_steps(self, source: BatchSource) -> int:
+    def predict_steps(self, source: _Source) -> int:
         """Return the run's step count at the end of :attr:`epochs`."""
         length = source.epoch_samples
         assert self.epochs is not None and length
@@ -150,20 +169,20 @@ class BatchGrowth:
             )
         return start.step
 
-    def _count_equal_epochs(self, source: BatchSource, start: RunPosition) -> int:
+    def _count_equal_epochs(self, source: _Source, start: RunPosition) -> int:
         """Count the whole epochs from ``start`` that precede the next doubling, or else return 1."""
         assert self.epochs is not None
         stage = self.policy.batches.index(self.find_batch(source, start))
         end = (*self.policy.doubles_at, 1)[stage] * self.epochs
         return max(1, math.floor(end) - start.epoch)
 
-    def split_epoch(self, source: BatchSource, samples: int) -> Iterator[Stage]:
+    def split_epoch(self, source: _Source, samples: int) -> Iterator[Stage]:
         """Divide the first ``samples`` of the current epoch by their global batch."""
         now = self.position
         steps = now.step - self._session.progress.epoch_start_step if now.offset else 0
         return self.split(source, now.advance(-steps, -now.offset), samples)
 
-    def split(self, source: BatchSource, start: RunPosition, samples: int) -> Iterator[Stage]:
+    def split(self, source: _Source, start: RunPosition, samples: int) -> Iterator[Stage]:
         """Divide the ``samples`` of one epoch that follow ``start`` by their global batch."""
         while samples > 0:
             stage = self._find_stage(source, start, samples)
@@ -171,7 +190,7 @@ class BatchGrowth:
             start = start.advance(stage.steps, stage.samples)
             samples -= stage.samples
 
-    def _find_stage(self, source: BatchSource, start: RunPosition, samples: int) -> Stage:
+    def _find_stage(self, source: _Source, start: RunPosition, samples: int) -> Stage:
         batch = self.find_batch(source, start)
 
         def find_later_batch(steps: int) -> int:
