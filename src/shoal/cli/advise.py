@@ -181,7 +181,7 @@ def advise(
         typer.Option(
             "--max-trainings",
             metavar="N",
-            help="Train at most N times a script's samples.",
+            help="Train at most N times a script's samples, its own run included.",
             callback=_check_positive,
         ),
     ] = None,
@@ -208,6 +208,15 @@ def advise(
             help="A run with a sync rule, to refine its period. Repeatable.",
         ),
     ] = None,
+    max_workers: Annotated[
+        int | None,
+        typer.Option(
+            "--max-workers",
+            metavar="N",
+            help="The most workers to consider for a script. Default: 64.",
+            callback=_check_positive,
+        ),
+    ] = None,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal.
 
@@ -229,7 +238,9 @@ def advise(
     deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
     limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     if study.suffix == ".py" and not study.is_dir():
-        from shoal.study.advise.script_runs import advise_from_short_runs, measure_script
+        from shoal.study.advise.script_advice import write_advice
+        from shoal.study.advise.script_options import MAX_WORKERS, AdviceSettings
+        from shoal.study.advise.script_runs import measure_script
         from shoal.study.advise.step_time import parse_link
 
         study_options = (parameters, recipe, curve, goal, name, trials)
@@ -240,26 +251,32 @@ def advise(
             )
         parse_link(link := link or "10gbe")  # Fail before the training.
         out = out or Path("advice") / study.stem
+        settings = AdviceSettings(
+            link=link,
+            local_batch=local_batch,
+            step_seconds=step_seconds,
+            max_workers=max_workers or MAX_WORKERS,
+            **limits,
+        )
         measured = measure_script(
             study,
             arguments or (),
             out,
             log=partial(echo, err=True),
+            settings=settings,
             metric=metric,
             max_steps=max_steps,
             run=run and _download(run, checkpoints=False),
-            max_trainings=max_trainings or math.inf,
+            max_trainings=max_trainings,
             max_seconds=parse_duration(time_limit, "--time-limit") if time_limit else math.inf,
         )
-        document, text = advise_from_short_runs(
-            measured, out, link=link, local_batch=local_batch, step_seconds=step_seconds, **limits
-        )
+        document, text = write_advice(measured, out)
         echo(to_json(document) if as_json else text)
         return
-    if any((arguments, out, metric, max_steps, max_trainings, time_limit)):
+    if any((arguments, out, metric, max_steps, max_trainings, max_workers, time_limit)):
         raise UsageError(
-            "--out, --metric, --max-steps, --max-trainings, --time-limit and further arguments are "
-            "for scripts. Omit them."
+            "--out, --metric, --max-steps, --max-trainings, --max-workers, --time-limit and further "
+            "arguments are for scripts. Omit them."
         )
 
     study = _download(study, checkpoints=probe)

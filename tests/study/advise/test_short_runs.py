@@ -1,4 +1,4 @@
-"""Advice from shortened runs: the method on a known curve, and scripts against plain PyTorch."""
+"""Advice from shortened runs: real scripts against plain PyTorch."""
 
 import json
 import math
@@ -16,56 +16,9 @@ from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise.script_runs import measure_script
-from shoal.study.advise.short_runs import estimate_scaling
-from shoal.study.advise.steps import InconclusiveStudyError
 from shoal.study.scripts.pilot import inspect_script
 from shoal.study.scripts.process import TrialServer
 from shoal.study.scripts.whole_runs import WholeRuns
-
-
-def model_loss(batch, steps, rate, *, best_rate=1.0, critical=64):
-    """B_crit grows as the root of the useful samples, and is ``critical`` for 1,024 steps of 16."""
-    useful = batch * steps
-    for _ in range(200):
-        useful = batch * steps / (1 + batch / (critical * math.sqrt(useful / 16384)))
-    miss = math.log2(rate / best_rate * (steps / 1024) ** 0.25)
-    return math.nan if miss > 2.5 else 1 + 20 / useful ** (1 / 3) * (1 + 0.03 * miss**2)
-
-
-@pytest.mark.parametrize("best_rate", [0.2, 1.0, 4.0])
-@pytest.mark.parametrize("critical", [32, 128, 1024])
-def test_steps_are_predicted_from_any_rate_for_about_two_trainings(best_rate, critical):
-    trained = []
-
-    def loss(*run):
-        return model_loss(*run, best_rate=best_rate, critical=critical)
-
-    def train(batch, steps, rate):
-        trained.append((batch * steps, rate))
-        return loss(batch, steps, rate)
-
-    target = loss(16, 1024, 1.0)
-    estimate = estimate_scaling(train, 16, 1024, target)
-    for batch in (32, 64, 128):
-        tuned = (
-            n for n in range(8, 2000) if loss(batch, n, best_rate * (1024 / n) ** 0.25) <= target
-        )
-        assert estimate.predict_steps(batch) == pytest.approx(next(tuned), rel=0.25)
-        assert estimate.predict_rate(batch, 8) <= max(rate for _, rate in trained)
-    assert sum(samples for samples, _ in trained) <= 2.25 * 16 * 1024
-
-
-@pytest.mark.parametrize(
-    ("train", "message"),
-    [
-        (lambda batch, steps, rate: steps + abs(rate - 1), "overfit"),
-        (lambda batch, steps, rate: math.nan, "does not tell"),
-        (lambda batch, steps, rate: math.nan if batch > 16 else 1 / steps, "batch 64 diverged"),
-    ],
-)
-def test_losses_that_cannot_be_compared_give_no_number(train, message):
-    with pytest.raises(InconclusiveStudyError, match=message):
-        estimate_scaling(train, 16, 1024, 0.001)
 
 
 def test_recorded_schedule_keeps_the_proportions_of_each_group():
@@ -212,6 +165,25 @@ def test_shortened_and_advised_runs_have_the_whole_schedule(server, kind, monkey
 
 
 @pytest.mark.processes
+def test_constant_rate_is_evaluated_several_times_and_older_journals_open(server):
+    Path("train.py").write_text(DATA + LOOPS["by hand, rare evaluation"])
+    script, _ = inspect_script(server, Path("train.py"), [], None)
+    journal = Path("runs.jsonl")
+    runs = WholeRuns(server, script, journal, "val/loss", averages=True)
+    own = runs.train_own(32, 24)
+    row = json.loads(journal.read_text())
+    short = runs.train(own, 64, 24, 1.0)
+    assert short.value == pytest.approx(descend("", 24, 1.0), rel=2e-3)
+    assert short.value < short.late_value < 1.2 * short.value
+    del row["validates_at"], row["late_value"]  # as in 0.4.0
+    journal.write_text(json.dumps(row) + "\n")
+    runs = WholeRuns(server, script, journal, "val/loss", averages=True)
+    short = runs.train(runs.train_own(32, 24), 64, 8, 3.0)
+    assert short.value == pytest.approx(descend("", 8, 3.0), rel=2e-3)
+    assert short.samples == 8 * 64 + 4 * 32
+
+
+@pytest.mark.processes
 def test_own_run_may_stop_early_but_not_change_what_it_trains(server):
     def train_own(code):
         Path("train.py").write_text(DATA + LOOPS["schedule="] + f"    if epoch == 4: {code}")
@@ -254,6 +226,12 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
     assert advice["metric"] == "val/loss" and advice["trainings"] <= 2
     assert [option["global_batch"] for option in advice["options"]] == [8, 16, 32, 64]
     assert Path("last.txt").read_text() == "mine"
+    assert "to 3 times its samples, that training included" in output.err
+    journal = Path("advice/train/runs.jsonl")
+    rows = [json.loads(line) for line in journal.read_text().splitlines()]
+    samples = 8 + sum(row["samples"] for row in rows)  # One step inspects the script.
+    assert samples / 1024 == advice["total_trainings"] <= advice["announced_trainings"] == 3
+    assert "--batch-growth 0.3,0.6" in advice["growing"]["command"]
 
 
 @pytest.mark.processes

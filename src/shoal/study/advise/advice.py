@@ -158,6 +158,11 @@ def advise_workers(
         gain = f"{subject} the goal in {format_duration(seconds[workers])}"
     limit = "gain nothing" if fastest < most else "are beyond this study"
     warnings = list(predictor.warnings)
+    if workers == most:
+        warnings.append(
+            f"The advised count, {workers}, is the largest that the study covers, so more workers may "
+            "pay. Measure and tune larger batch sizes to find out."
+        )
     if (margin := predictor.predict_margin(workers * local_batch)) > _WIDE_MARGIN:
         warnings.append(
             f"The interval is too wide to plan with: the steps may be off by a factor of "

@@ -16,6 +16,7 @@ from typing import Any
 from shoal._support.journal import Journal, read
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
+from shoal.fleet.step.batch_policy import Growing
 from shoal.scaling.recorded import RecordedSchedule, Settings
 from shoal.study.scripts.process import LoopPosition, TrialReport, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
@@ -207,7 +208,9 @@ class WholeRuns:
             reported=sorted(values),
         )
         if not math.isfinite(reports[-1].loss):  # It diverged in the part that it did not report.
-            return replace(run, samples=run.samples + batch * -(-steps // _PARTS))
+            stop = min(steps, max(report.step for report in reports) + -(-steps // _PARTS))
+            planned = Growing(batch, overrides.batch_growth).count_samples(steps, until=stop)
+            return replace(run, samples=max(run.samples, planned))
         rows: dict[int, Settings] = {s: row for r in reports for s, row in r.settings.items()}
         return replace(
             run,

@@ -1,0 +1,165 @@
+"""Write the result of ``shoal advise TRAIN.PY``: its table, warnings and command."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from shoal._support.fs import atomic_write
+from shoal.report.tables import Column, Table
+from shoal.study.advise import advice, growing_batch, short_runs
+from shoal.study.advise.growing_batch import GrowingOption
+from shoal.study.advise.script_options import ScriptOption
+from shoal.study.advise.script_runs import ScriptMeasurement
+from shoal.study.studied_script import StudiedScript
+
+_LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)
+
+
+def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str, Any], str]:
+    """Return the advice as JSON and as text. ``directory`` keeps the text and the schedule."""
+    script, table, growing = measured.script, measured.table, measured.growing
+    schedule = _keep_schedule(
+        directory, {**(measured.own.schedule or {}), "default_lrs": measured.default_lrs}
+    )
+    options = table.list_options()
+    chosen = constant = options[options.index(table.choose())]
+    if growing and growing_batch.is_advised(growing, constant, table.settings):
+        chosen = growing
+    command = _write_command(script, chosen, schedule)
+    headline = _write_headline(measured, chosen, options[0])
+    warnings = _list_warnings(measured)
+    notes = _list_notes(measured, chosen)
+    document = {
+        "headline": headline,
+        "workers": constant.workers,
+        "local_batch": table.local_batch,
+        "metric": measured.metric,
+        "final_loss": measured.final_loss,
+        "trainings": measured.trainings,
+        "total_trainings": measured.total_trainings,
+        "announced_trainings": measured.announced_trainings,
+        "estimate": table.estimate.to_dict(),
+        "options": [asdict(option) for option in options],
+        "growing": None,
+        "warnings": warnings,
+        "notes": notes,
+        "command": command,
+        "constant_command": _write_command(script, constant, schedule),
+    }
+    if growing:
+        growing_command = _write_command(script, growing, schedule)
+        document["growing"] = asdict(growing) | {"command": growing_command}
+        notes.append(growing_batch.describe(growing, constant))
+        options.append(growing)
+    lines = advice.format_verdict(headline, warnings, _tabulate(options, chosen), notes)
+    text = "\n".join([*lines, "", command])
+    atomic_write(directory / "advice.txt", text + "\n")
+    return document, text
+
+
+def _write_command(script: StudiedScript, option: ScriptOption, schedule: Path) -> str:
+    words = ["--workers", option.workers, "--global-batch", option.global_batch]
+    if isinstance(option, GrowingOption):
+        words += ["--batch-growth", growing_batch.format_shares(option)]
+    words += ["--max-steps", option.max_steps, "--lr-factor", option.lr_factor]
+    words += ["--schedule", schedule]
+    return shlex.join(["shoal", "run", *map(str, words), script.path, *script.arguments])
+
+
+def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
+    script, own, table = measured.script, measured.own, measured.table
+    local_batch, step_time, link = table.local_batch, table.step_time, table.settings.link
+    seconds = step_time.compute_seconds
+    timing = "measured on one worker"
+    if local_batch != own.global_batch:
+        timing = f"scaled from one worker's step of {own.global_batch}"
+    notes = [
+        f"The loss is {measured.loss_name}. The script ends at {measured.final_loss:.4g}, after "
+        f"{own.steps:,} steps at global batch {own.global_batch}.",
+        f"Times are modeled from {advice.format_number(seconds)} s per step of {local_batch} samples, "
+        f"{'as given' if table.settings.step_seconds else timing}, and "
+        f"{script.gradient_bytes / 1e6:.3g} MB of gradients over --link {link}. They exclude startup "
+        "and evaluation.",
+        f"The runs had one seed. The advice cost {measured.total_trainings:.2f} times the "
+        "script's samples in all.",
+    ]
+    if (longer := chosen.max_steps / chosen.steps.value) > 1.01:
+        notes.append(
+            f"To reach the loss reliably, the command trains {longer:.2f} times the predicted steps."
+        )
+    if step_time.communication_seconds(2) > step_time.compute_seconds:
+        notes.append(
+            f"All-reduce is slow here. `shoal advise RUN --link {link}` compares sync rules."
+        )
+    if (run := measured.earlier) is not None and len((own.schedule or {})["groups"]) > 1:
+        notes.append(f"{run} recorded the first parameter group's rates. The others follow them.")
+    return notes
+
+
+def _keep_schedule(directory: Path, schedule: dict[str, Any]) -> Path:
+    """Return a file with this schedule, and leave those of earlier commands as they are."""
+    text = json.dumps(schedule)
+    paths = (directory / f"schedule{f'-{n}' * (n > 1)}.json" for n in itertools.count(1))
+    path = next(path for path in paths if not path.exists() or path.read_text() == text)
+    atomic_write(path, text)
+    return path
+
+
+def _write_headline(measured: ScriptMeasurement, chosen: ScriptOption, one: ScriptOption) -> str:
+    if chosen is one:
+        return f"1 worker reaches the script's loss in about {one.steps.value:,.0f} steps."
+    speedup = one.seconds.value / chosen.seconds.value
+    prefix = "With a growing batch, up to " if isinstance(chosen, GrowingOption) else ""
+    return (
+        f"{prefix}{chosen.workers} workers reach the script's loss in about {chosen.steps.value:,.0f} steps "
+        f"instead of {measured.own.steps:,}. By the model of the time, that is {speedup:.1f}x sooner "
+        f"than one worker at a tuned rate, for {chosen.worker_hours / one.worker_hours:.1f}x the "
+        "worker-hours."
+    )
+
+
+def _list_warnings(measured: ScriptMeasurement) -> list[str]:
+    estimate = measured.table.estimate
+    open_searches = " and ".join(map(str, estimate.open_searches))
+    warnings = {
+        measured.table.explain_edge(): measured.table.largest_wins(),
+        f"At global batch {open_searches}, the best learning rate was at the edge of those tried. Raise "
+        "--max-trainings to continue the search.": bool(open_searches),
+        "An eighth of the steps at a tuned rate already beat the script's loss, so the steps are "
+        "uncertain. Tune or shorten the script, and run the command again.": (
+            estimate.tuned_share < short_runs.SHORT
+        ),
+        "The script seems to have several training loops. Only the first was measured, and the "
+        "command trains only that.": len(_LOOP.findall(Path(measured.script.path).read_bytes()))
+        > 1,
+        "A training loss is noisy and does not show overfitting. Validate inside the loop, and pass "
+        "that loss as --metric.": measured.metric is None,
+    }
+    return [text for text, applies in warnings.items() if applies]
+
+
+def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[ScriptOption]:
+    def format_batch(option: ScriptOption) -> str:
+        text = str(option.global_batch)
+        if isinstance(option, GrowingOption):
+            text = f"{option.global_batch // 2 ** len(option.batch_growth)} to {text}"
+        return "*" * option.is_extrapolated + text
+
+    workers, _, *predictions = advice.list_columns(chosen, [], "samples")
+    columns: list[Column[ScriptOption]] = [
+        workers,
+        Column("global batch", format_batch),
+        *predictions,
+        Column("worker time", lambda option: 3600 * option.worker_hours, advice.format_duration),
+        *([Column("cost", "cost", advice.format_number)] if chosen.cost else []),
+        Column("--max-steps", "max_steps"),
+        Column("--lr-factor", "lr_factor", "{:g}"),
+    ]
+    return Table(options, columns, note="> advised, * extrapolated")

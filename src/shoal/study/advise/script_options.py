@@ -1,0 +1,151 @@
+"""Turn a script's predicted steps into times and costs, and choose a worker count."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from shoal.errors import UsageError
+from shoal.study.advise import advice, short_runs
+from shoal.study.advise.advice import Forecast
+from shoal.study.advise.short_runs import ScalingEstimate
+from shoal.study.advise.step_time import StepTime
+from shoal.study.studied_script import StudiedScript
+
+MAX_WORKERS = 64
+# Too high a rate costs more steps than one that is too low by the same factor, and may diverge.
+_RATE_MARGIN = 0.85
+
+
+@dataclass(frozen=True, kw_only=True)
+class AdviceSettings:
+    """The options of ``shoal advise`` that describe the workers and what they may cost."""
+
+    link: str = "10gbe"
+    local_batch: int | None = None
+    step_seconds: float | None = None
+    max_workers: int = MAX_WORKERS
+    deadline_seconds: float | None = None
+    budget: float | None = None
+    price: float | None = None
+
+    def find_local_batch(self, script: StudiedScript, own_batch: int) -> int:
+        # Workers can share the micro-batches that the script accumulates.
+        return self.local_batch or min(script.micro_batch, own_batch)
+
+    def find_max_batch(self, script: StudiedScript, own_batch: int) -> int:
+        """Return the largest batch that the workers and the data allow, and at least the script's."""
+        local_batch = self.find_local_batch(script, own_batch)
+        workers = min(self.max_workers, (script.samples or math.inf) / local_batch)
+        return max(own_batch, int(workers) * local_batch)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScriptOption:
+    """The predictions for one worker count. A command trains ``max_steps`` at ``lr_factor``."""
+
+    workers: int
+    global_batch: int
+    steps: Forecast
+    samples: float
+    seconds: Forecast
+    worker_hours: float
+    cost: float | None
+    max_steps: int
+    lr_factor: float
+    is_extrapolated: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class OptionTable:
+    """The worker counts that an estimate covers, each with a constant batch."""
+
+    estimate: ScalingEstimate
+    settings: AdviceSettings
+    step_time: StepTime
+    local_batch: int
+    max_batch: int
+
+    def _count_workers(self, global_batch: int) -> int:
+        return min(max(global_batch // self.local_batch, 1), self.settings.max_workers)
+
+    def predict_step_seconds(self, global_batch: int, workers: int) -> float:
+        compute = self.step_time.compute_seconds * global_batch / (workers * self.local_batch)
+        return compute + self.step_time.communication_seconds(workers)
+
+    def list_options(self) -> list[ScriptOption]:
+        """Predict for one worker, and for each doubling of the script's batch."""
+        own_batch = self.estimate.surface.own.global_batch
+        largest = min(self.estimate.largest_batch, self.max_batch)
+        doubled = [own_batch * 2**n for n in range((largest // own_batch).bit_length())]
+        batches = {1: own_batch}
+        for batch in (*doubled, largest):
+            batches.setdefault(self._count_workers(batch), batch)
+        return [self._predict(workers, batch) for workers, batch in batches.items()]
+
+    def choose(self) -> ScriptOption:
+        """Return the option to advise, or raise UsageError if none meets the deadline and the budget."""
+        try:
+            return self._choose()
+        except UsageError as error:
+            if self.largest_wins():
+                raise UsageError(f"{error} {self.explain_edge()}") from None
+            raise
+
+    def _choose(self) -> ScriptOption:
+        settings = self.settings
+        options = {option.workers: option for option in self.list_options()}
+        times = {workers: option.seconds.value for workers, option in options.items()}
+        price = settings.price or 1.0
+        workers = advice.choose_workers(times, settings.deadline_seconds, settings.budget, price)
+        return options[workers]
+
+    def largest_wins(self) -> bool:
+        """Whether the last option is the one to advise, or is affordable and nearest to the deadline."""
+        options = self.list_options()
+        last = options[-1]
+        try:
+            return self._choose() == last
+        except UsageError:
+            is_affordable = (last.cost or last.worker_hours) <= (self.settings.budget or math.inf)
+            return is_affordable and last == min(options, key=lambda option: option.seconds.value)
+
+    def explain_edge(self) -> str:
+        """Say what ends the table, for the case that its last option wins."""
+        last = self.list_options()[-1]
+        if last.workers >= self.settings.max_workers:
+            remedy = "Raise --max-workers to measure them."
+        elif self.estimate.largest_batch >= self.max_batch:
+            remedy = "The data has no larger batch, so they need a smaller --local-batch."
+        else:
+            remedy = "Raise --max-trainings to measure them."
+        return (
+            f"The best constant batch, {last.global_batch}, is the largest in the table, so more workers "
+            f"may pay. {remedy}"
+        )
+
+    def _predict(self, workers: int, batch: int) -> ScriptOption:
+        estimate, own = self.estimate, self.estimate.surface.own
+        steps = forecast_steps(estimate.predict_steps(batch))
+        seconds = steps.scale(self.predict_step_seconds(batch, workers))
+        hours = seconds.value * workers / 3600
+        length = math.ceil(steps.high)
+        factor = _RATE_MARGIN * estimate.predict_rate(batch, length)
+        if batch == own.global_batch and length >= own.steps:  # The script's own run is shorter.
+            length, factor = own.steps, 1.0
+        return ScriptOption(
+            workers=workers,
+            global_batch=batch,
+            steps=steps,
+            samples=steps.value * batch,
+            seconds=seconds,
+            worker_hours=hours,
+            cost=self.settings.price and hours * self.settings.price,
+            max_steps=length,
+            lr_factor=short_runs.round_rate(factor),
+            is_extrapolated=batch > estimate.measured_batch,
+        )
+
+
+def forecast_steps(steps: float) -> Forecast:
+    return Forecast(steps, steps / short_runs.MARGIN, steps * short_runs.MARGIN)
