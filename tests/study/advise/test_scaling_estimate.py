@@ -140,4 +140,5 @@ def test_growing_batch_is_advised_only_after_a_run_has_gained(gain, spare_sample
 def test_no_growing_batch_is_offered_if_it_diverges_or_lacks_workers():
     table, _ = measure_default()
     assert growing_batch.offer(table, BATCH, lambda *run: math.inf, 1e9) is None
+    assert growing_batch.offer(table, BATCH, lambda *run: 10.0, 1e9) is None
     assert growing_batch.offer(replace(table, max_batch=3 * BATCH), BATCH, model_loss, 0) is None

@@ -24,6 +24,7 @@ _FIRST_SHARE = 0.75  # of the best constant batch
 # Tuned steps and rates over those of the mean batch, in small networks under SGD, momentum and Adam.
 _USUAL_STEPS = 0.92
 _USUAL_RATE = 1.4
+_UNSTABLE_STEPS = 3
 _ADVISED_SHARE = 0.8  # A smaller saving is within the noise of one run.
 
 
@@ -41,7 +42,7 @@ def offer(
     train: Callable[[int, int, float, tuple[float, ...]], float],
     spare_samples: float,
 ) -> GrowingOption | None:
-    """Predict for a growing batch, unless the fleet is too small for one or its run diverges.
+    """Predict for a growing batch, unless the fleet is too small for one or its run is unstable.
 
     Args:
         local_batch: The script's own. A run asks for one worker for each.
@@ -58,13 +59,18 @@ def offer(
     mean_batch = round(policy.count_samples(1000) / 1000)
     constant_steps = estimate.predict_steps(mean_batch)
     steps = math.ceil(_USUAL_STEPS * constant_steps)
-    rate = short_runs.round_rate(_USUAL_RATE * estimate.predict_rate(mean_batch, steps))
+    # If the best rate grows faster than the batch's root, the first batch would get too high a rate.
+    highest = math.sqrt(ratio) * estimate.predict_rate(policy.batches[0], steps)
+    usual = _USUAL_RATE * estimate.predict_rate(mean_batch, steps)
+    rate = short_runs.round_rate(min(usual, highest))
     is_measured = policy.count_samples(steps) <= spare_samples
     if is_measured:
         loss = train(policy.samples, steps, rate, policy.doubles_at)
         if not math.isfinite(loss):
             return None
         measured = steps / estimate.surface.predict_steps(mean_batch, loss)
+        if measured > _UNSTABLE_STEPS:
+            return None
         # One run varies about as much as scripts do, so it gets half of the weight.
         steps = math.ceil(math.sqrt(measured * _USUAL_STEPS) * constant_steps)
     seconds = hours = 0.0

@@ -61,8 +61,8 @@ _PRIOR = {
     "log_slope": (0.0, 3.0),
     "log_alpha": (-1.05, 0.4),
     "m": (-2.5, 1.5),
-    "log_k": (0.38, 0.16),
-    "log_p": (-0.2, 0.12),
+    "log_k": (0.5, 0.16),
+    "log_p": (-0.3, 0.12),
     "r0": (0.5, 1.5),
     "a": (0.7, 0.22),
     "q": (0.25, 0.12),
@@ -75,7 +75,7 @@ _PRIOR = {
 _RATE_KNOTS = np.log([1, 4, 16, 64])
 # The standard deviation of a run's progress: at best, per unit of distance to the goal, and of penalty.
 _NOISE = 0.07
-_DISTANCE_NOISE = 0.07
+_DISTANCE_NOISE = 0.12
 _PENALTY_NOISE = 0.25
 _DIVERGED_PENALTY = 2.0
 _REWEIGHTINGS = 4
