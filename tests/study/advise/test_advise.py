@@ -253,6 +253,12 @@ def test_steps_that_rise_again_limit_the_advice(tmp_path, capsys, advise):
     assert re.match("Warning: .*rise again.*1,100 at 1,024", capsys.readouterr().out.split("\n")[1])
 
 
+def test_advice_at_the_edge_of_a_study_says_so(tmp_path, advise):
+    import_table(tmp_path, make_table([*CURVE, (1024, 1100)]))
+    assert "more workers may pay" not in str(advise(tmp_path, *TIMING)["warnings"])
+    assert "more workers may pay" in str(advise(tmp_path, *TIMING, "--budget=1e6")["warnings"])
+
+
 def test_poor_fit_widens_the_intervals_and_ends_extrapolation(tmp_path, advise):
     steps = [(b, s * (1.25 if b == 64 else 1) + repeat) for b, s in CURVE for repeat in range(5)]
     advice = advise(import_table(tmp_path, make_table(steps)), *TIMING)
