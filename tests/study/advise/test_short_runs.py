@@ -195,6 +195,7 @@ def test_own_run_may_stop_early_but_not_change_what_it_trains(server):
         train_own("optimizer.add_param_group({'params': []})")
 
 
+TIMING = "--step-seconds=0.0005"  # A measured time would decide how far the advice measures.
 REGRESSION = """
 import sys, torch, shoal
 x = torch.randn(4608, 32, generator=torch.Generator().manual_seed(0))
@@ -219,7 +220,9 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
     Path("last.txt").write_text("mine")
     assert main(["advise", "train.py", "--max-trainings=2"]) == 2
     assert "at least 2.875" in capsys.readouterr().err
-    assert main(["advise", "train.py", "--max-trainings=3", "--json", "--", "evaluate"]) == 0
+    assert (
+        main(["advise", "train.py", "--max-trainings=3", TIMING, "--json", "--", "evaluate"]) == 0
+    )
     output = capsys.readouterr()
     advice = json.loads(output.out)
     assert "trains 128 steps at global batch 8. The advice costs" in output.err.splitlines()[0]
@@ -238,7 +241,7 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
 @pytest.mark.nightly
 def test_command_resumes_and_its_advice_reaches_the_loss(capsys):
     Path("train.py").write_text(REGRESSION)
-    command = ["advise", "train.py", "--json", "--", "evaluate"]
+    command = ["advise", "train.py", "--json", TIMING, "--", "evaluate"]
     assert main(["advise", "--time-limit=0.001s", *command[1:]]) == 75
     assert main(command) == 0
     journal, advice = Path("advice/train/runs.jsonl"), json.loads(capsys.readouterr().out)
@@ -248,7 +251,7 @@ def test_command_resumes_and_its_advice_reaches_the_loss(capsys):
     assert json.loads(capsys.readouterr().out)["estimate"] == advice["estimate"]
     assert journal.read_text().splitlines(keepends=True)[:4] == rows[:4]
     assert len(journal.read_text().splitlines()) == len(rows)
-    assert main(["run", "--run-dir=advised", *shlex.split(advice["command"])[2:]]) == 0
+    assert main(["run", "--run-dir=advised", "--seed=0", *shlex.split(advice["command"])[2:]]) == 0
     events = map(json.loads, Path("advised/events.jsonl").read_text().splitlines())
     (scores,) = [event["scores"] for event in events if event["kind"] == "evaluate"]
     assert scores["loss"] <= 1.02 * advice["final_loss"]
@@ -261,7 +264,7 @@ def test_a_changed_config_starts_afresh_and_refuses_the_old_command(capsys):
     commands = []
     for rate in ("0.03", "0.01"):
         Path("lr.txt").write_text(rate)
-        assert main(["advise", "train.py", "--json", "--", "evaluate"]) == 0
+        assert main(["advise", "train.py", "--json", TIMING, "--", "evaluate"]) == 0
         output = capsys.readouterr()
         commands.append(shlex.split(json.loads(output.out)["command"]))
     assert "start afresh" in output.err and "advice/train/schedule-2.json" in commands[1]
@@ -296,7 +299,7 @@ def test_earlier_run_replaces_the_own_training(capsys):
     assert "other arguments" in capsys.readouterr().err
     results = []
     for options in (["--run=run", "--out=a"], ["--out=b"]):
-        assert main(["advise", "train.py", "--json", *options, "--", "evaluate"]) == 0
+        assert main(["advise", "train.py", "--json", TIMING, *options, "--", "evaluate"]) == 0
         results.append(json.loads(capsys.readouterr().out)["estimate"])
     assert results[0] == pytest.approx(results[1], rel=1e-3)
     assert Path("a/runs.jsonl").read_text().count("\n") + 1 == Path(
@@ -309,6 +312,6 @@ def test_earlier_run_replaces_the_own_training(capsys):
 def test_script_without_an_evaluation_is_compared_by_its_training_loss():
     Path("train.py").write_text(REGRESSION)
     measured = measure_script(Path("train.py"), [], Path("out"), log=(lines := []).append)
-    assert measured.metric is None and "reports no metric" in lines[1]
+    assert measured.metric is None and "reports no val/loss" in lines[1]
     with pytest.raises(UsageError, match="Cannot compare val/error"):
         measure_script(Path("train.py"), [], Path("out"), log=print, metric="error")
