@@ -666,8 +666,9 @@ class Accelerator(FleetAccelerator):
         write_unsharded(self._joined_workers, [model], [], lambda: states.append(read()))
         return states[-1] if states else {}
 
-    def save_model(self, model: Any, *args: Any, **kwargs: Any) -> None:
-        self._write(partial(super().save_model, model, *args, **kwargs), [model])
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        model = args[0] if args else kwargs["model"]
+        self._write(partial(super().save_model, *args, **kwargs), [model])
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Write Accelerate's checkpoint on the primary. Under a sync rule it holds the output model."""
