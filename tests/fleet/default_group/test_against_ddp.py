@@ -166,7 +166,7 @@ PORTED = "shoal.init_process_group(); "
 REFUSALS = {
     "dist.init_process_group('gloo')": "call shoal.init_process_group() before",
     "model = torch.nn.parallel.DistributedDataParallel(model)": "call shoal.init_process_group() before",
-    PORTED + "model = FullyShardedDataParallel(model, device_id='cpu')": "sharded with FSDP",
+    PORTED + "model = FullyShardedDataParallel(model, device_id='cpu')": "(FSDP1)",
 }
 
 
