@@ -11,7 +11,6 @@ from pathlib import Path
 from statistics import fmean
 
 from benchmarks.advice import criteria
-from shoal.study.advise.short_runs import find_minimum
 from shoal.study.rate_search import search_rate
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
@@ -24,6 +23,20 @@ _MOST_LENGTHS = 6
 def _read_loss(run: WholeRun) -> float:
     assert run.value is not None
     return run.value if math.isfinite(run.value) else math.inf
+
+
+def find_minimum(losses: dict[float, float]) -> tuple[float, float, bool]:
+    """Return the rate and loss at the vertex of a parabola, if the best rate has two neighbors."""
+    rate, loss = next(iter(losses.items()))
+    if rate / 2 not in losses or 2 * rate not in losses or loss == math.inf:
+        return rate, loss, False
+    low, high = losses[rate / 2] - loss, losses[2 * rate] - loss
+    cap = 4 * max(min(low, high), 0.02 * abs(loss))  # A diverged neighbor must not bend it.
+    low, high = min(low, cap), min(high, cap)
+    if not 0 < low + high < math.inf:
+        return rate, loss, True
+    shift = (low - high) / (2 * (low + high))
+    return rate * 2**shift, loss - (low - high) * shift / 4, True
 
 
 def find_length(measure_loss: Callable[[int], float], target: float, steps: int) -> float | None:

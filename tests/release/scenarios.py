@@ -233,9 +233,9 @@ def simulate():
     return run_cli("simulate", str(PROGRAMS / "simulation.toml"), "--out=simulation")
 
 
-def advise_script():
+def advise_script(*options):
     """Advise on ./studied.py, with a modeled step time that does not depend on the machine."""
-    return run_cli("advise", "studied.py", "--step-seconds=0.01", "--link=100gbe")
+    return run_cli("advise", "studied.py", "--step-seconds=0.01", "--link=100gbe", *options)
 
 
 def train_by_stored_schedule():

@@ -4,12 +4,14 @@ import json
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import shoal
 from shoal.reproduce.jobs import JobPool
 from shoal.reproduce.leader.comparison import ComparisonSettings, open_cache, run_comparison
+from shoal.study.advise.loss_surface import LossSurface
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.release import scenarios
 from tests.release.programs import frameworks, train
@@ -148,14 +150,38 @@ def test_stored_advice_trains_the_same_model():
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule():
+def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule(monkeypatch):
     unpack("advice", "0.4.0")
     expected = load_result("advice", "0.4.0")
     assert_matches(scenarios.train_by_stored_schedule(), expected["run"])
     runs = Path("advice/studied/runs.jsonl")
     stored = runs.read_text()
-    assert_matches(scenarios.advise_script(), expected["advice"])
+    monkeypatch.setattr(LossSurface, "fit", fit := Mock(wraps=LossSurface.fit))
+    advice, released = scenarios.advise_script("--max-workers=8"), expected["advice"]
     assert runs.read_text() == stored
+
+    # The first row is the single step that tries a larger batch.
+    rows = [json.loads(line) for line in stored.splitlines()[1:]]
+    own, shortened = fit.call_args.args
+    columns = ("global_batch", "steps", "lr_factor", "value")
+    assert [own, *shortened] == [tuple(row[key] for key in columns) for row in rows]
+
+    # The model has been corrected since, so its predictions differ.
+    assert_matches_except(advice, released, "workers estimate options warnings notes")
+    predicted = "critical_batch tuned_share short_rate large_rate"
+    assert_matches_except(advice["estimate"], released["estimate"], predicted)
+    predicted = "steps samples seconds worker_hours max_steps lr_factor"
+    for option, before in zip(advice["options"], released["options"], strict=True):
+        assert_matches_except(option, before, predicted)
+        assert_matches(
+            option["seconds"][0] / option["steps"][0], before["seconds"][0] / before["steps"][0]
+        )
+
+
+def assert_matches_except(actual, expected, keys):
+    """Require all keys, and compare the values of all but ``keys``."""
+    assert actual.keys() >= expected.keys()
+    assert_matches(actual, {key: expected[key] for key in expected.keys() - keys.split()})
 
 
 @pytest.mark.slow

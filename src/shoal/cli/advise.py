@@ -213,7 +213,7 @@ def advise(
         typer.Option(
             "--max-workers",
             metavar="N",
-            help="The most workers to consider for a script. Default: 64.",
+            help="The most workers to consider for a script. Default: 64, or those of 8 times its batch if more.",
             callback=_check_positive,
         ),
     ] = None,
@@ -239,7 +239,7 @@ def advise(
     limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
     if study.suffix == ".py" and not study.is_dir():
         from shoal.study.advise.script_advice import write_advice
-        from shoal.study.advise.script_options import MAX_WORKERS, AdviceSettings
+        from shoal.study.advise.script_options import AdviceSettings
         from shoal.study.advise.script_runs import measure_script
         from shoal.study.advise.step_time import parse_link
 
@@ -255,7 +255,7 @@ def advise(
             link=link,
             local_batch=local_batch,
             step_seconds=step_seconds,
-            max_workers=max_workers or MAX_WORKERS,
+            max_workers=max_workers,
             **limits,
         )
         measured = measure_script(

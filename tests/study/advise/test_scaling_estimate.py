@@ -7,11 +7,16 @@ from functools import cache, partial
 import pytest
 
 import shoal
-from shoal.errors import UsageError
+from shoal.errors import ResumableStop, UsageError
 from shoal.study.advise import growing_batch
 from shoal.study.advise.loss_surface import Observation
 from shoal.study.advise.script_options import AdviceSettings, OptionTable
-from shoal.study.advise.short_runs import SampleBudget, estimate_scaling
+from shoal.study.advise.short_runs import (
+    RunSettings,
+    SampleBudget,
+    estimate_scaling,
+    plan_trainings,
+)
 from shoal.study.advise.step_time import StepTime
 from shoal.study.advise.steps import InconclusiveStudyError
 
@@ -28,11 +33,11 @@ def model_loss(batch, steps, rate=None, *, best_rate=1.0, critical=64):
     return math.nan if miss > 2.5 else 1 + 20 / useful ** (1 / 3) * (1 + 0.06 * miss**2)
 
 
-def measure(loss, *, limit=13, **options):
+def measure(loss, *, limit=13, own_steps=STEPS, epoch_samples=None, stored=(), **options):
     """Return the table without communication, and the trainings that it cost."""
     settings = AdviceSettings(**options)
-    budget = SampleBudget(BATCH * STEPS, limit * BATCH * STEPS)
-    max_batch = settings.max_workers * BATCH
+    budget = SampleBudget(BATCH * own_steps, limit * BATCH * own_steps)
+    max_batch = settings.find_fleet_batch(BATCH, BATCH)
 
     def train(batch, steps, rate):
         budget.spent_samples += batch * steps
@@ -47,9 +52,15 @@ def measure(loss, *, limit=13, **options):
             max_batch=max_batch,
         )
 
-    own = Observation(BATCH, STEPS, 1.0, loss(BATCH, STEPS, 1.0))
+    own = Observation(BATCH, own_steps, 1.0, loss(BATCH, own_steps, 1.0))
     estimate = estimate_scaling(
-        train, own, budget, max_batch=max_batch, largest_wins=lambda e: tabulate(e).largest_wins()
+        train,
+        own,
+        budget,
+        max_batch=max_batch,
+        largest_wins=lambda e: tabulate(e).largest_wins(),
+        epoch_samples=epoch_samples,
+        stored=stored,
     )
     return tabulate(estimate), budget.spent_samples / budget.own_samples
 
@@ -69,6 +80,79 @@ def test_steps_are_within_a_quarter_and_commands_reach_the_loss(best_rate, criti
         assert loss(batch, 1.25 * steps) < goal < loss(batch, steps / 1.25)
         assert loss(batch, option.max_steps, option.lr_factor) <= goal
     assert table.largest_wins() == (table.choose().workers == 64) == (critical == 4096)
+
+
+@pytest.mark.parametrize("best_rate", [0.2, 1.0, 4.0])
+@pytest.mark.parametrize("critical", [32, 128, 1024])
+def test_steps_are_predicted_if_the_best_rate_does_not_follow_the_batch(best_rate, critical):
+    def loss(batch, steps, rate=None):
+        useful = batch * steps
+        for _ in range(30):
+            useful = batch * steps / (1 + batch / (critical * math.sqrt(useful / 16384)))
+        miss = math.log2(rate / best_rate * (steps / 1024) ** 0.25) if rate else 0
+        return math.nan if miss > 2.5 else 1 + 20 / useful ** (1 / 3) * (1 + 0.03 * miss**2)
+
+    estimate = measure(loss, own_steps=1024, max_workers=8)[0].estimate
+    goal = loss(BATCH, 1024, 1.0)
+    for batch in (32, 64, 128):
+        tuned = next(n for n in range(8, 2000) if loss(batch, n) <= goal)
+        assert estimate.predict_steps(batch) == pytest.approx(tuned, rel=0.25)
+        assert estimate.predict_rate(batch, 8) <= max(run.rate for run in estimate.runs)
+
+
+def test_a_batch_near_the_size_of_the_data_counts_at_its_mean():
+    def loss(batch, steps, rate=None):
+        return model_loss(136 / math.ceil(136 / batch), steps, rate, critical=4096)
+
+    table, _ = measure(loss, max_workers=8, epoch_samples=136)
+    last = table.list_options()[-1]
+    steps = last.steps.value
+    assert last.global_batch == 128 and last.samples == 68 * steps
+    assert loss(128, 1.25 * steps) < loss(BATCH, STEPS, 1.0) < loss(128, steps / 1.25)
+
+
+def test_defaults_cover_eight_times_the_batch_at_a_bounded_cost():
+    assert AdviceSettings().find_fleet_batch(8, 256) == 2048
+    assert AdviceSettings(max_workers=64).find_fleet_batch(8, 256) == 512
+    assert [plan_trainings(ratio) for ratio in (1, 8, 16, 64, 1024)] == [4, 4, 7, 13, 13]
+
+
+def test_the_smallest_limit_gives_a_table_for_a_short_script_with_a_poor_rate():
+    table, trainings = measure(partial(model_loss, best_rate=16), own_steps=64, limit=1.53)
+    assert trainings <= 1.53 and table.estimate.measured_batch >= 4 * BATCH
+    assert BATCH in table.estimate.limited_searches
+
+
+@pytest.mark.parametrize(
+    ("loss", "limit", "message"),
+    [
+        (model_loss, 0.1, "batch 16"),
+        (model_loss, 0.38, "batch 64"),
+        (lambda *run: 1.0, 0.8, "overfitting"),
+    ],
+)
+def test_a_limit_that_allows_no_table_is_a_resumable_stop(loss, limit, message):
+    with pytest.raises(ResumableStop, match=message):
+        measure(loss, limit=limit)
+
+
+def test_a_higher_limit_uses_every_stored_run_and_a_repetition_trains_none():
+    def list_runs(limit, stored):
+        table, _ = measure(model_loss, limit=limit, stored=stored)
+        return [RunSettings(*run[:3]) for run in table.estimate.runs]
+
+    first = list_runs(1.6, [])
+    second = list_runs(5, first)
+    assert set(first) < set(second)
+    assert list_runs(5, list(dict.fromkeys(first + second))) == second
+
+
+def test_a_batch_that_always_diverges_is_named_at_the_edge():
+    def loss(batch, steps, rate):
+        return model_loss(batch, steps, rate, critical=4096) if batch <= 128 else math.nan
+
+    table, _ = measure(loss)
+    assert table.largest_wins() and "All runs at 256 diverged" in table.explain_edge()
 
 
 def test_an_answer_inside_the_first_table_costs_little():
@@ -120,21 +204,30 @@ def test_losses_that_cannot_be_compared_give_no_number(loss, message):
         measure(loss)
 
 
-@pytest.mark.parametrize(
-    ("gain", "spare_samples", "is_advised"), [(2, 1e9, True), (1, 1e9, False), (2, 0, False)]
-)
-def test_growing_batch_is_advised_only_after_a_run_has_gained(gain, spare_samples, is_advised):
+@pytest.mark.parametrize(("gain", "spare_samples"), [(2, 1e9), (1, 1e9), (2, 0)])
+def test_growing_batch_follows_its_run_and_its_command_has_a_margin(gain, spare_samples):
+    rates = []
+
     def train(batch, steps, rate, growth):
         samples = shoal.Growing(batch, growth).count_samples(steps)
         assert samples <= spare_samples
+        rates.append(rate)
         return model_loss(samples / steps, gain * steps)
 
     table, _ = measure_default()
     growing = growing_batch.offer(table, BATCH, train, spare_samples)
     assert growing.seconds.value == pytest.approx(growing.steps.value)
     assert growing.worker_hours == pytest.approx(growing.samples / BATCH / 3600)
-    assert growing_batch.is_advised(growing, table.choose(), table.settings) == is_advised
-    assert not growing_batch.is_advised(growing, table.choose(), AdviceSettings(budget=0.001))
+    assert rates == ([] if growing.is_extrapolated else [growing.lr_factor])
+    highest = max(rates or [run.rate for run in table.estimate.runs])
+    assert growing.command_lr_factor < 0.9 * min(highest, growing.lr_factor)
+    constant_steps = table.estimate.predict_steps(round(growing.samples / growing.steps.value))
+    assert (growing.steps.value < 0.8 * constant_steps) == (gain == 2 and spare_samples > 0)
+
+
+@pytest.mark.parametrize("local_batch", [BATCH // 4, 4 * BATCH])
+def test_no_growing_batch_is_offered_on_other_workers_than_the_tables(local_batch):
+    assert growing_batch.offer(measure_default()[0], local_batch, model_loss, 0) is None
 
 
 def test_no_growing_batch_is_offered_if_it_diverges_or_lacks_workers():

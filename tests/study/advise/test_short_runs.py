@@ -175,6 +175,9 @@ def test_constant_rate_is_evaluated_several_times_and_older_journals_open(server
     short = runs.train(own, 64, 24, 1.0)
     assert short.value == pytest.approx(descend("", 24, 1.0), rel=2e-3)
     assert short.value < short.late_value < 1.2 * short.value
+    brief = runs.train(own, 64, 8, 1.0)
+    assert brief.value < brief.late_value
+    assert runs.list_stored(own) == [short, brief] and not runs.list_stored(own, only_legacy=True)
     del row["validates_at"], row["late_value"]  # as in 0.4.0
     journal.write_text(json.dumps(row) + "\n")
     runs = WholeRuns(server, script, journal, "val/loss", averages=True)
@@ -229,12 +232,30 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
     assert advice["metric"] == "val/loss" and advice["trainings"] <= 2
     assert [option["global_batch"] for option in advice["options"]] == [8, 16, 32, 64]
     assert Path("last.txt").read_text() == "mine"
-    assert "to 3 times its samples, that training included" in output.err
+    assert "that training included, and at most 3 times" in output.err
     journal = Path("advice/train/runs.jsonl")
     rows = [json.loads(line) for line in journal.read_text().splitlines()]
     samples = 8 + sum(row["samples"] for row in rows)  # One step inspects the script.
     assert samples / 1024 == advice["total_trainings"] <= advice["announced_trainings"] == 3
     assert "--batch-growth 0.3,0.6" in advice["growing"]["command"]
+    assert f"--lr-factor {advice['growing']['command_lr_factor']} " in advice["growing"]["command"]
+    assert f"--workers {advice['workers']} " in advice["command"]
+    assert "--batch-growth" not in advice["command"]
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_a_scripts_growing_batch_is_kept_constant_and_its_mean_loss_is_the_goal():
+    policy = "batch_policy='growing:16'"
+    Path("train.py").write_text(
+        REGRESSION.replace("schedule=shoal.schedules.cosine(64)", policy).replace("0.03", "0.003")
+    )
+    measured = measure_script(
+        Path("train.py"), ["evaluate"], Path("out"), log=print, max_trainings=3
+    )
+    own = measured.own
+    assert measured.replaces_growth and (own.global_batch, own.samples) == (16, 16 * 128)
+    assert measured.final_loss == own.late_value == measured.table.estimate.surface.own.loss
 
 
 @pytest.mark.processes
@@ -251,10 +272,29 @@ def test_command_resumes_and_its_advice_reaches_the_loss(capsys):
     assert json.loads(capsys.readouterr().out)["estimate"] == advice["estimate"]
     assert journal.read_text().splitlines(keepends=True)[:4] == rows[:4]
     assert len(journal.read_text().splitlines()) == len(rows)
-    assert main(["run", "--run-dir=advised", "--seed=0", *shlex.split(advice["command"])[2:]]) == 0
-    events = map(json.loads, Path("advised/events.jsonl").read_text().splitlines())
-    (scores,) = [event["scores"] for event in events if event["kind"] == "evaluate"]
-    assert scores["loss"] <= 1.02 * advice["final_loss"]
+
+    def train(name, *words):
+        assert main(["run", f"--run-dir={name}", "--seed=1", "--no-report", *words]) == 0
+        events = map(json.loads, Path(name, "events.jsonl").read_text().splitlines())
+        return [event["scores"]["loss"] for event in events if event["kind"] == "evaluate"][-1]
+
+    # The advice was fitted to seed 0.
+    advised = train("advised", *shlex.split(advice["command"])[2:])
+    assert advised <= 1.02 * train("own", "--workers=1", "train.py", "evaluate")
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+def test_a_resume_with_the_measured_step_time_chooses_the_same_runs(capsys):
+    Path("train.py").write_text(REGRESSION)
+    command = ["advise", "train.py", "--json", "--", "evaluate"]
+    assert main(command) == 0
+    journal, advice = Path("advice/train/runs.jsonl"), json.loads(capsys.readouterr().out)
+    rows = journal.read_text().splitlines(keepends=True)
+    journal.write_text("".join(rows[:-2]))
+    assert main(command) == 0
+    assert json.loads(capsys.readouterr().out) == advice
+    assert len(journal.read_text().splitlines()) == len(rows)
 
 
 @pytest.mark.processes

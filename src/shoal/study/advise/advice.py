@@ -247,7 +247,7 @@ def list_columns(
 ) -> list[Column[Any]]:
     """Return the columns that every table of worker counts has. ``samples`` names an attribute."""
     return [
-        Column("workers", lambda option: f"{'> ' * (option is chosen)}{option.workers}", "{:>7}"),
+        Column("workers", lambda option: f"{'> ' * (option == chosen)}{option.workers}", "{:>7}"),
         Column(
             "global batch", lambda option: f"{'*' * option.is_extrapolated}{option.global_batch}"
         ),

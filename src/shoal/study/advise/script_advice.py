@@ -29,16 +29,14 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
         directory, {**(measured.own.schedule or {}), "default_lrs": measured.default_lrs}
     )
     options = table.list_options()
-    chosen = constant = options[options.index(table.choose())]
-    if growing and growing_batch.is_advised(growing, constant, table.settings):
-        chosen = growing
+    chosen = table.choose()
     command = _write_command(script, chosen, schedule)
     headline = _write_headline(measured, chosen, options[0])
     warnings = _list_warnings(measured)
     notes = _list_notes(measured, chosen)
     document = {
         "headline": headline,
-        "workers": constant.workers,
+        "workers": chosen.workers,
         "local_batch": table.local_batch,
         "metric": measured.metric,
         "final_loss": measured.final_loss,
@@ -51,12 +49,10 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
         "warnings": warnings,
         "notes": notes,
         "command": command,
-        "constant_command": _write_command(script, constant, schedule),
     }
     if growing:
         growing_command = _write_command(script, growing, schedule)
         document["growing"] = asdict(growing) | {"command": growing_command}
-        notes.append(growing_batch.describe(growing, constant))
         options.append(growing)
     lines = advice.format_verdict(headline, warnings, _tabulate(options, chosen), notes)
     text = "\n".join([*lines, "", command])
@@ -64,11 +60,15 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     return document, text
 
 
+def _get_command_rate(option: ScriptOption) -> float:
+    return option.command_lr_factor if isinstance(option, GrowingOption) else option.lr_factor
+
+
 def _write_command(script: StudiedScript, option: ScriptOption, schedule: Path) -> str:
     words = ["--workers", option.workers, "--global-batch", option.global_batch]
     if isinstance(option, GrowingOption):
         words += ["--batch-growth", growing_batch.format_shares(option)]
-    words += ["--max-steps", option.max_steps, "--lr-factor", option.lr_factor]
+    words += ["--max-steps", option.max_steps, "--lr-factor", _get_command_rate(option)]
     words += ["--schedule", schedule]
     return shlex.join(["shoal", "run", *map(str, words), script.path, *script.arguments])
 
@@ -100,6 +100,12 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
         )
     if (run := measured.earlier) is not None and len((own.schedule or {})["groups"]) > 1:
         notes.append(f"{run} recorded the first parameter group's rates. The others follow them.")
+    if measured.replaces_growth:
+        notes.append(
+            "The script's batch grows. Its loss is from a run with a constant batch instead."
+        )
+    if measured.growing:
+        notes.append(growing_batch.describe(measured.growing, chosen))
     return notes
 
 
@@ -113,12 +119,11 @@ def _keep_schedule(directory: Path, schedule: dict[str, Any]) -> Path:
 
 
 def _write_headline(measured: ScriptMeasurement, chosen: ScriptOption, one: ScriptOption) -> str:
-    if chosen is one:
+    if chosen == one:
         return f"1 worker reaches the script's loss in about {one.steps.value:,.0f} steps."
     speedup = one.seconds.value / chosen.seconds.value
-    prefix = "With a growing batch, up to " if isinstance(chosen, GrowingOption) else ""
     return (
-        f"{prefix}{chosen.workers} workers reach the script's loss in about {chosen.steps.value:,.0f} steps "
+        f"{chosen.workers} workers reach the script's loss in about {chosen.steps.value:,.0f} steps "
         f"instead of {measured.own.steps:,}. By the model of the time, that is {speedup:.1f}x sooner "
         f"than one worker at a tuned rate, for {chosen.worker_hours / one.worker_hours:.1f}x the "
         "worker-hours."
@@ -127,11 +132,16 @@ def _write_headline(measured: ScriptMeasurement, chosen: ScriptOption, one: Scri
 
 def _list_warnings(measured: ScriptMeasurement) -> list[str]:
     estimate = measured.table.estimate
-    open_searches = " and ".join(map(str, estimate.open_searches))
+    limited = " and ".join(map(str, estimate.limited_searches))
+    ended = " and ".join(
+        str(b) for b in estimate.open_searches if b not in estimate.limited_searches
+    )
     warnings = {
         measured.table.explain_edge(): measured.table.largest_wins(),
-        f"At global batch {open_searches}, the best learning rate was at the edge of those tried. Raise "
-        "--max-trainings to continue the search.": bool(open_searches),
+        f"At global batch {limited}, the best learning rate was at the edge of those tried. Raise "
+        "--max-trainings to continue the search.": bool(limited),
+        f"At global batch {ended}, the best learning rate was at the edge of those tried. Multiply the "
+        "script's by the table's --lr-factor, and run the command again.": bool(ended),
         "An eighth of the steps at a tuned rate already beat the script's loss, so the steps are "
         "uncertain. Tune or shorten the script, and run the command again.": (
             estimate.tuned_share < short_runs.SHORT
@@ -160,6 +170,6 @@ def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[Sc
         Column("worker time", lambda option: 3600 * option.worker_hours, advice.format_duration),
         *([Column("cost", "cost", advice.format_number)] if chosen.cost else []),
         Column("--max-steps", "max_steps"),
-        Column("--lr-factor", "lr_factor", "{:g}"),
+        Column("--lr-factor", _get_command_rate, "{:g}"),
     ]
     return Table(options, columns, note="> advised, * extrapolated")

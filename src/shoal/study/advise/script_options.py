@@ -12,9 +12,9 @@ from shoal.study.advise.short_runs import ScalingEstimate
 from shoal.study.advise.step_time import StepTime
 from shoal.study.studied_script import StudiedScript
 
-MAX_WORKERS = 64
+_DEFAULT_WORKERS = 64
 # Too high a rate costs more steps than one that is too low by the same factor, and may diverge.
-_RATE_MARGIN = 0.85
+RATE_MARGIN = 0.85
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,7 +24,7 @@ class AdviceSettings:
     link: str = "10gbe"
     local_batch: int | None = None
     step_seconds: float | None = None
-    max_workers: int = MAX_WORKERS
+    max_workers: int | None = None
     deadline_seconds: float | None = None
     budget: float | None = None
     price: float | None = None
@@ -33,11 +33,19 @@ class AdviceSettings:
         # Workers can share the micro-batches that the script accumulates.
         return self.local_batch or min(script.micro_batch, own_batch)
 
+    def find_fleet_batch(self, local_batch: int, own_batch: int) -> int:
+        """Return the batch of the most workers. By default, they cover at least the first table."""
+        if self.max_workers:
+            return self.max_workers * local_batch
+        return max(_DEFAULT_WORKERS * local_batch, short_runs.FIRST_TABLE * own_batch)
+
     def find_max_batch(self, script: StudiedScript, own_batch: int) -> int:
         """Return the largest batch that the workers and the data allow, and at least the script's."""
         local_batch = self.find_local_batch(script, own_batch)
-        workers = min(self.max_workers, (script.samples or math.inf) / local_batch)
-        return max(own_batch, int(workers) * local_batch)
+        batch = self.find_fleet_batch(local_batch, own_batch)
+        if script.samples and script.samples < batch:
+            batch = script.samples - script.samples % local_batch
+        return max(own_batch, batch)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +74,13 @@ class OptionTable:
     local_batch: int
     max_batch: int
 
+    @property
+    def max_workers(self) -> int:
+        own_batch = self.estimate.surface.own.global_batch
+        return self.settings.find_fleet_batch(self.local_batch, own_batch) // self.local_batch
+
     def _count_workers(self, global_batch: int) -> int:
-        return min(max(global_batch // self.local_batch, 1), self.settings.max_workers)
+        return min(max(global_batch // self.local_batch, 1), self.max_workers)
 
     def predict_step_seconds(self, global_batch: int, workers: int) -> float:
         compute = self.step_time.compute_seconds * global_batch / (workers * self.local_batch)
@@ -113,10 +126,14 @@ class OptionTable:
     def explain_edge(self) -> str:
         """Say what ends the table, for the case that its last option wins."""
         last = self.list_options()[-1]
-        if last.workers >= self.settings.max_workers:
+        if last.workers >= self.max_workers:
             remedy = "Raise --max-workers to measure them."
         elif self.estimate.largest_batch >= self.max_batch:
             remedy = "The data has no larger batch, so they need a smaller --local-batch."
+        elif diverged := self.estimate.diverged_batch:
+            remedy = (
+                f"All runs at {diverged} diverged, so they need a warm-up or gradient clipping."
+            )
         else:
             remedy = "Raise --max-trainings to measure them."
         return (
@@ -130,14 +147,14 @@ class OptionTable:
         seconds = steps.scale(self.predict_step_seconds(batch, workers))
         hours = seconds.value * workers / 3600
         length = math.ceil(steps.high)
-        factor = _RATE_MARGIN * estimate.predict_rate(batch, length)
+        factor = RATE_MARGIN * estimate.predict_rate(batch, length)
         if batch == own.global_batch and length >= own.steps:  # The script's own run is shorter.
             length, factor = own.steps, 1.0
         return ScriptOption(
             workers=workers,
             global_batch=batch,
             steps=steps,
-            samples=steps.value * batch,
+            samples=steps.value * short_runs.find_mean_batch(batch, estimate.epoch_samples),
             seconds=seconds,
             worker_hours=hours,
             cost=self.settings.price and hours * self.settings.price,

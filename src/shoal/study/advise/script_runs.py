@@ -27,7 +27,7 @@ from shoal.study.advise.earlier_run import convert_run, read_run
 from shoal.study.advise.growing_batch import GrowingOption
 from shoal.study.advise.loss_surface import Observation
 from shoal.study.advise.script_options import AdviceSettings, OptionTable
-from shoal.study.advise.short_runs import SampleBudget, ScalingEstimate
+from shoal.study.advise.short_runs import RunSettings, SampleBudget, ScalingEstimate
 from shoal.study.advise.step_time import StepTime
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.pilot import inspect_script
@@ -46,10 +46,13 @@ class ScriptMeasurement:
 
     Attributes:
         metric: The name of the loss that was compared, or None for the training loss.
-        trainings: The samples of all other runs over those of ``own``.
+        final_loss: The loss of ``own`` that the predictions aim at.
+        trainings: The samples of the shortened runs over those of ``own``.
+        total_trainings: Also counts the steps that inspect the script, and ``own`` if it was trained.
         announced_trainings: The limit on ``total_trainings``.
         default_lrs: Those of the script's optimizers.
         earlier: The finished run that took the place of the script's own training, if any.
+        replaces_growth: Whether the script's batch grows, and ``own`` had its final one throughout.
     """
 
     script: StudiedScript
@@ -57,18 +60,18 @@ class ScriptMeasurement:
     metric: str | None
     final_loss: float
     trainings: float
+    total_trainings: float
     announced_trainings: float
     default_lrs: list[float]
     table: OptionTable
     growing: GrowingOption | None
     earlier: Path | None
-
-    @property
-    def total_trainings(self) -> float:
-        return self.trainings + (0 if self.earlier else 1)
+    replaces_growth: bool
 
     @property
     def loss_name(self) -> str:
+        if self.metric and self.own.late_value is not None:
+            return f"the mean of {self.metric} over several validations near the end"
         return self.metric or _TRAINING_LOSS
 
 
@@ -99,7 +102,7 @@ def measure_script(
 
     Raises:
         UsageError: The script cannot be measured in this way. The message says why.
-        ResumableStop: The time limit was reached.
+        ResumableStop: The time limit was reached, or ``max_trainings`` allows no table.
     """
     settings = settings or AdviceSettings()
     earlier, values = read_run(find_run(run), path, arguments) if run else (None, {})
@@ -114,24 +117,32 @@ def measure_script(
     clock = _Clock(max_seconds, log)
     with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
         script, facts = inspect_script(server, path, arguments, max_steps)
+        first_samples = facts["global_batch"]
+        if final_batch := facts["grows_to"]:
+            log(f"The batch of {script.path} grows to {final_batch}. The advice keeps it constant.")
+            script, facts = inspect_script(server, path, arguments, max_steps, final_batch)
+            first_samples += final_batch
         batch = int(earlier.global_batch[0]) if earlier else facts["global_batch"]
         steps = len(earlier) if earlier else max_steps or facts["steps"]
         _check_size(script, batch, steps)
         batch_ratio = settings.find_max_batch(script, batch) / batch
         limit = max_trainings or own_cost + short_runs.plan_trainings(batch_ratio)
+        usual = min(limit, own_cost + short_runs.FIRST_TRAININGS)
         log(
-            f"{script.path} trains {steps:,} steps at global batch {batch}. The advice costs "
-            f"{own_cost + short_runs.FEWEST_TRAININGS:.1f} to {limit:g} times its samples"
-            f"{', that training included' * own_cost}. --max-trainings sets the upper end."
+            f"{script.path} trains {steps:,} steps at global batch {batch}. The advice costs about "
+            f"{usual:.1f} times its samples{', that training included' * own_cost}, and at most "
+            f"{limit:g} times if many workers pay. --max-trainings sets that limit."
         )
         _check_kept_runs(directory, script, facts, log)
         runs = WholeRuns(server, script, directory / "runs.jsonl", name, clock.check, averages=True)
-        first_samples = facts["global_batch"] + _try_larger_batch(runs, batch, facts).samples
+        first_samples += _try_larger_batch(runs, batch, facts).samples
         if earlier:
             own = convert_run(earlier, values, name, facts)
         else:
-            own = runs.train_own(batch, steps, limit=max_steps)
+            own = runs.train_own(batch, steps, limit=max_steps, imposes_batch=bool(final_batch))
             _check_size(script, batch, own.steps)
+        if not metric and _find_legacy_runs(runs, replace(own, value=None)):
+            own = replace(own, value=None)  # That advice had to compare the training loss.
         # The last run may take a few more samples than planned, while it waits for a validation.
         reserve = own.patience_steps * batch
         budget = SampleBudget(
@@ -140,7 +151,7 @@ def measure_script(
         while True:
             if own.value is None:
                 _explain_training_loss(script, own, name, metric, log)
-            final_loss = own.train_loss if own.value is None else own.value
+            final_loss = _read_loss(own, own)
             log(f"The script's own run ends at a loss of {final_loss:.4g}.")
             if not earlier:
                 seconds = (limit - own_cost) * own.steps * own.step_seconds
@@ -148,10 +159,7 @@ def measure_script(
             shortened = _ShortenedRuns(runs, own, settings, budget, own_cost, log)
             try:
                 table = shortened.measure_constant_batches()
-                # Advice that the first measurement settles stays cheap, unless a limit was given.
-                is_settled = table.estimate.largest_batch <= short_runs.FIRST_TABLE * batch
-                planned = short_runs.FIRST_TRAININGS if is_settled and not max_trainings else limit
-                spare = budget.count_left(planned)
+                spare = shortened.count_spare_samples(table, is_limit_given=bool(max_trainings))
                 growing = growing_batch.offer(table, script.local_batch, shortened.train, spare)
                 break
             except _MissingValueError:
@@ -161,12 +169,14 @@ def measure_script(
         own=own,
         metric=None if own.value is None else name,
         final_loss=final_loss,
-        trainings=budget.spent_samples / own.samples,
+        trainings=(budget.spent_samples - first_samples) / own.samples,
+        total_trainings=own_cost + budget.spent_samples / own.samples,
         announced_trainings=limit,
         default_lrs=facts["default_lrs"],
         table=table,
         growing=growing,
         earlier=run,
+        replaces_growth=bool(final_batch),
     )
 
 
@@ -190,22 +200,34 @@ class _ShortenedRuns:
         self._log = log
         self._max_batch = settings.find_max_batch(runs.script, own.global_batch)
         self._step_seconds: list[float] = []
+        self._legacy_runs = _find_legacy_runs(runs, own)
 
     def measure_constant_batches(self) -> OptionTable:
         own = self._own
         estimate = short_runs.estimate_scaling(
             self.train,
-            Observation(own.global_batch, own.steps, 1.0, self._read_loss(own)),
+            Observation(own.global_batch, own.steps, 1.0, _read_loss(own, own)),
             self._budget,
             max_batch=self._max_batch,
             largest_wins=lambda estimate: self._tabulate(estimate).largest_wins(),
+            epoch_samples=self._runs.script.samples,
+            stored=_list_settings(self._runs.list_stored(own)),
+            first_runs=_list_settings(self._legacy_runs),
         )
         return self._tabulate(estimate)
+
+    def count_spare_samples(self, table: OptionTable, *, is_limit_given: bool) -> float:
+        """Count those for a growing batch. Advice that the first table settles stays cheap."""
+        if table.estimate.largest_batch > short_runs.FIRST_TABLE * self._own.global_batch:
+            return self._budget.count_left()
+        if self._legacy_runs:
+            return 0
+        return self._budget.count_left(math.inf if is_limit_given else short_runs.FIRST_TRAININGS)
 
     def train(self, batch: int, steps: int, rate: float, growth: tuple[float, ...] = ()) -> float:
         run = self._runs.train(self._own, batch, steps, rate, batch_growth=growth)
         self._budget.spent_samples += run.samples
-        loss = self._read_loss(run)
+        loss = _read_loss(run, self._own)
         if batch == self._own.global_batch and not growth and math.isfinite(loss):
             self._step_seconds.append(run.step_seconds)
         spent = self._own_cost + self._budget.spent_samples / self._own.samples
@@ -214,15 +236,6 @@ class _ShortenedRuns:
             f"{rate:.3g}: loss {loss:.4g} ({spent:.2f} trainings so far)"
         )
         return loss
-
-    def _read_loss(self, run: WholeRun) -> float:
-        if self._own.value is None:
-            return run.train_loss
-        if run.value is None:
-            raise _MissingValueError
-        if self._own.late_value is None or run.late_value is None:
-            return run.value
-        return run.late_value
 
     def _tabulate(self, estimate: ScalingEstimate) -> OptionTable:
         settings, script, own_batch = self._settings, self._runs.script, self._own.global_batch
@@ -236,6 +249,28 @@ class _ShortenedRuns:
             local_batch=local_batch,
             max_batch=self._max_batch,
         )
+
+
+def _read_loss(run: WholeRun, own: WholeRun) -> float:
+    """Return the loss by which ``run`` is compared with the script's ``own``."""
+    if own.value is None:
+        return run.train_loss
+    if run.value is None:
+        raise _MissingValueError
+    if own.late_value is None or run.late_value is None:
+        return run.value
+    return run.late_value
+
+
+def _list_settings(runs: Sequence[WholeRun]) -> list[RunSettings]:
+    return [RunSettings(run.global_batch, run.steps, run.lr_factor) for run in runs]
+
+
+def _find_legacy_runs(runs: WholeRuns, own: WholeRun) -> list[WholeRun]:
+    """Return the runs of an advice that 0.4.0 finished. Its last two had a larger batch."""
+    stored = runs.list_stored(own, only_legacy=True)
+    large = [run.train_loss for run in stored if run.global_batch > own.global_batch]
+    return stored if len(large) >= 2 and any(map(math.isfinite, large)) else []
 
 
 def _try_larger_batch(runs: WholeRuns, batch: int, facts: Mapping[str, Any]) -> WholeRun:

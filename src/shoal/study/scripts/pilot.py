@@ -60,7 +60,11 @@ def list_goals(text: str) -> list[Goal]:
 
 
 def inspect_script(
-    server: TrialServer, path: Path, arguments: Sequence[str], max_steps: int | None
+    server: TrialServer,
+    path: Path,
+    arguments: Sequence[str],
+    max_steps: int | None,
+    global_batch: int | None = None,
 ) -> tuple[StudiedScript, Mapping[str, Any]]:
     """Run a script's first step on one worker, and return its description and that step's facts."""
     fingerprint_files([path])
@@ -68,7 +72,7 @@ def inspect_script(
         directory=Path.cwd(),
         command=(os.path.relpath(path), *arguments),
         start_seed=0,
-        overrides=RunOverrides(is_trial=True),
+        overrides=RunOverrides(global_batch=global_batch, is_trial=True),
     )
     with closing(server.start(request)) as process:
         process.advance(1)

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -44,8 +45,20 @@ _DIVERGED_FACTOR = 10
 _TRIAL = Patch(
     "The class that `shoal.init` creates, and an optimizer hook",
     active="In the trials of studies, probes and `shoal advise`",
-    purpose="Pauses the script between steps, and records or sets its learning rates.",
+    purpose=(
+        "Pauses the script between steps, and records or sets its learning rates. To get a validation at "
+        "the end of a shortened run, it shows the script a step count and an epoch from its full run."
+    ),
 )
+
+
+class _ShownEpoch(Enum):
+    """The epoch that a finished trial shows to get a validation. It is cut short once, after one step."""
+
+    NOT_SHOWN = auto()
+    BEGUN = auto()
+    STEPPED = auto()
+    ENDED = auto()
 
 
 class _Evaluation(NamedTuple):
@@ -131,9 +144,10 @@ class TrialFleet(Fleet):
         self._interrupts = False
         self._interrupted: BatchSource | None = None
         self._repeats_epoch = False
-        self._shown_epoch_end: int | None = None
+        self._shown_epoch = _ShownEpoch.NOT_SHOWN
         self._next_record = 0
         self._session.on_step.append(self._record_loss)
+        self._session.on_step.append(self._count_shown_step)
 
     @property
     def _trained_steps(self) -> int:
@@ -223,9 +237,13 @@ class TrialFleet(Fleet):
         position = self._request.validates_at
         if position is None or self._command is None or not self._command.patience:
             return epoch
-        if self._shown_epoch_end is None:
-            self._shown_epoch_end = self._trained_steps + 1
+        if self._shown_epoch is _ShownEpoch.NOT_SHOWN:
+            self._shown_epoch = _ShownEpoch.BEGUN
         return position.epoch
+
+    def _count_shown_step(self, step: CommittedStep) -> None:
+        if self._shown_epoch is _ShownEpoch.BEGUN:
+            self._shown_epoch = _ShownEpoch.STEPPED
 
     def batches(self, dataset: Any, **options: Any) -> Iterator[Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         is_in_epoch = self._session.epochs.current is not None
@@ -264,8 +282,8 @@ class TrialFleet(Fleet):
         if self._goal_metric.unverified is not None:
             self._verify(self._goal_metric.unverified)
             self._goal_metric.unverified = None
-        if self._trained_steps == self._shown_epoch_end:
-            self._shown_epoch_end = 0  # Once is enough.
+        if self._shown_epoch is _ShownEpoch.STEPPED:
+            self._shown_epoch = _ShownEpoch.ENDED
             self._interrupts = self._awaits_report
         while not self._interrupt(source):
             if self._trained_steps < self._command.step or self._awaits_report:
@@ -378,6 +396,7 @@ class TrialFleet(Fleet):
         parameters = [p for p in self._model.parameters() if p.requires_grad]
         return {
             "global_batch": batch,
+            "grows_to": session.growth.policy.samples if session.growth else None,
             "local_batch": source.batching.local_batch,
             "micro_batch": source.batching.micro_batch,
             "samples": source.length,

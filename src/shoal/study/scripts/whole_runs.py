@@ -90,17 +90,28 @@ class WholeRuns:
 
         self._identity = (script.fingerprint(), script.path, script.arguments, metric)
         rows: list[Any] = read(journal) if journal.exists() else []
+        self._legacy_keys = {row["key"] for row in rows if "late_value" not in row}
         self._runs = {row.pop("key"): WholeRun(**row) for row in rows}
 
     def train_own(
-        self, global_batch: int, steps: int, *, limit: int | None = None, seed: int = 0
+        self,
+        global_batch: int,
+        steps: int,
+        *,
+        limit: int | None = None,
+        seed: int = 0,
+        imposes_batch: bool = False,
     ) -> WholeRun:
         """Train the script as it is, for about ``steps``. ``limit`` replaces its own length.
+
+        With ``imposes_batch``, ``global_batch`` replaces its batch policy.
 
         Raises:
             UsageError: It diverges, or what it trains changes on the way.
         """
         overrides = RunOverrides(seed=seed, max_steps=limit, is_trial=True)
+        if imposes_batch:
+            overrides = replace(overrides, global_batch=global_batch)
         return self._train(overrides, global_batch, steps, None)
 
     def train(
@@ -116,23 +127,33 @@ class WholeRuns:
 
         With ``batch_growth``, the batch doubles at those shares of the samples, up to ``global_batch``.
         """
-        overrides = RunOverrides(
-            global_batch=global_batch,
-            batch_growth=tuple(batch_growth),
-            lr_factor=lr_factor,
-            seed=seed,
-            max_steps=steps + own.patience_steps + 1,
-            schedule=own.schedule,
-            schedule_steps=steps,
-            is_trial=True,
-        )
+        overrides = _build_overrides(own, global_batch, steps, lr_factor)
+        overrides = replace(overrides, seed=seed, batch_growth=tuple(batch_growth))
         return self._train(overrides, global_batch, steps, own)
+
+    def list_stored(self, own: WholeRun, *, only_legacy: bool = False) -> list[WholeRun]:
+        """List the stored results of :meth:`train` with a constant batch and seed 0, the oldest first.
+
+        Args:
+            only_legacy: List only those that release 0.4.0 stored.
+        """
+        stored: list[WholeRun] = []
+        for key, run in self._runs.items():
+            if only_legacy and key not in self._legacy_keys:
+                continue
+            overrides = _build_overrides(own, run.global_batch, run.steps, run.lr_factor)
+            if key == self._compute_key(overrides, run.steps):
+                stored.append(run)
+        return stored
+
+    def _compute_key(self, overrides: RunOverrides, steps: int) -> str:
+        text = json.dumps([self._identity, steps, overrides.to_dict()], sort_keys=True)
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
 
     def _train(
         self, overrides: RunOverrides, batch: int, steps: int, own: WholeRun | None
     ) -> WholeRun:
-        text = json.dumps([self._identity, steps, overrides.to_dict()], sort_keys=True)
-        key = hashlib.sha256(text.encode()).hexdigest()[:16]
+        key = self._compute_key(overrides, steps)
         if key not in self._runs:
             self._runs[key] = self._run(overrides, batch, steps, own)
             with Journal(self.journal) as journal:
@@ -173,15 +194,20 @@ class WholeRuns:
                 reports.append(trial.advance(steps, evaluate=True, patience=patience))
         return reports
 
-    def _average_late_values(self, reports: list[TrialReport], steps: int) -> float | None:
+    def _average_late_values(
+        self, reports: list[TrialReport], steps: int, own: WholeRun | None
+    ) -> float | None:
+        """The script's own run decides whether runs are compared by this mean."""
         values = [
             report.values[self.metric]
             for report in reports
             if self.metric in report.values and report.metric_step >= round(_LATE_SHARES[0] * steps)
         ]
-        if not self.averages or len(values) < _FEWEST_LATE_VALUES or _has_decayed(reports):
-            return None
-        return statistics.fmean(values)
+        if own is None:
+            is_averaged = len(values) >= _FEWEST_LATE_VALUES and not _has_decayed(reports)
+        else:
+            is_averaged = own.late_value is not None
+        return statistics.fmean(values) if self.averages and is_averaged and values else None
 
     def _run(
         self, overrides: RunOverrides, batch: int, steps: int, own: WholeRun | None
@@ -209,7 +235,7 @@ class WholeRuns:
         )
         if not math.isfinite(reports[-1].loss):  # It diverged in the part that it did not report.
             stop = min(steps, max(report.step for report in reports) + -(-steps // _PARTS))
-            planned = Growing(batch, overrides.batch_growth).count_samples(steps, until=stop)
+            planned = Growing(batch, overrides.batch_growth or ()).count_samples(steps, until=stop)
             return replace(run, samples=max(run.samples, planned))
         rows: dict[int, Settings] = {s: row for r in reports for s, row in r.settings.items()}
         return replace(
@@ -218,8 +244,22 @@ class WholeRuns:
             train_loss=sum(count * loss for count, loss in late) / sum(count for count, _ in late),
             schedule=RecordedSchedule.fit(rows, steps).to_dict() if is_own else None,
             validates_at=reports[-1].validates_at if is_own else None,
-            late_value=self._average_late_values(reports, steps),
+            late_value=self._average_late_values(reports, steps, own),
         )
+
+
+def _build_overrides(
+    own: WholeRun, global_batch: int, steps: int, lr_factor: float
+) -> RunOverrides:
+    return RunOverrides(
+        global_batch=global_batch,
+        lr_factor=lr_factor,
+        seed=0,
+        max_steps=steps + own.patience_steps + 1,
+        schedule=own.schedule,
+        schedule_steps=steps,
+        is_trial=True,
+    )
 
 
 def _has_decayed(reports: list[TrialReport]) -> bool:
