@@ -5,7 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from shoal.distributed.control.overrides import RunOverrides, parse_growth
 from shoal.errors import UsageError
+from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.demand import WorkerDemand
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.outputs.status import read_status
@@ -168,3 +170,16 @@ def test_a_real_run_grows_and_equals_plain_pytorch_after_a_kill_and_a_resume(run
     torch.testing.assert_close(torch.load(tmp_path / "weights.pt"), expected)
     page = write_run_report(resumed.run_dir).read_text()
     assert "Wanted and actual workers" in page and "worker-hours" in page
+
+
+@pytest.mark.parametrize(("given", "kept"), [(None, (0.5,)), ("0.25", (0.25,)), ("none", None)])
+def test_a_resume_keeps_replaces_or_ends_the_growth(given, kept, tmp_path):
+    stored = {"global_batch": 16, "batch_growth": [0.5]}
+    row = {"start_seed": 0, "hash_seed": 0, "overrides": stored}
+    (tmp_path / "events.jsonl").write_text(json.dumps(row) + "\n")
+    overrides = RunOverrides(global_batch=32, batch_growth=given and parse_growth(given))
+    config = LaunchConfig(
+        train_script=Path(__file__), run_dir=tmp_path, resume=True, overrides=overrides
+    )
+    config = config.with_stored_fields().with_stored_fields()  # As under --ray
+    assert config.shared_fields["overrides"].get("batch_growth") == kept

@@ -596,7 +596,7 @@ def run(
             metavar="SHARES",
             help=(
                 "Double the batch at these shares of the run's samples, such as 0.05,0.15,0.35, to end "
-                "at --global-batch. Workers start when the batch needs them."
+                "at --global-batch. Workers start when the batch needs them. On a resume, none ends the growth."
             ),
             rich_help_panel=_TRAINING,
         ),
@@ -614,7 +614,7 @@ def run(
         )
     overrides = RunOverrides(
         global_batch=global_batch,
-        batch_growth=() if batch_growth is None else parse_growth(batch_growth),
+        batch_growth=None if batch_growth is None else parse_growth(batch_growth),
         lr_factor=lr_factor,
         seed=seed,
         max_steps=max_steps,

@@ -21,6 +21,7 @@ class RunOverrides:
     Attributes:
         global_batch: a constant global batch, in place of the batch policy. The scaling rule follows it.
         batch_growth: the shares of the run's samples at which the batch doubles, up to ``global_batch``.
+            Unlike None, an empty tuple also ends the growth of a resumed run.
         lr_factor: multiplies every learning rate, on top of schedules and the scaling rule.
         seed: the seed of ``shoal.init``, and the start seed.
         max_steps: the run's length, in place of its epochs, steps or samples. ``schedule=`` spans it.
@@ -35,7 +36,7 @@ class RunOverrides:
     """
 
     global_batch: int | None = None
-    batch_growth: tuple[float, ...] = ()
+    batch_growth: tuple[float, ...] | None = None
     lr_factor: float | None = None
     seed: int | None = None
     max_steps: int | None = None
@@ -52,8 +53,9 @@ class RunOverrides:
         for name in ("global_batch", "max_steps", "epoch_steps", "stop_step"):
             if (count := getattr(self, name)) is not None and count < 1:
                 raise UsageError(f"--{name.replace('_', '-')} must be at least 1, got {count}.")
-        object.__setattr__(self, "batch_growth", tuple(self.batch_growth))  # JSON has only lists.
-        if self.batch_growth:
+        if self.batch_growth is not None:
+            # JSON has only lists.
+            object.__setattr__(self, "batch_growth", tuple(self.batch_growth))
             if self.global_batch is None:
                 raise UsageError("--batch-growth needs --global-batch, the batch that it ends at.")
             check_growth(self.global_batch, self.batch_growth)
@@ -78,13 +80,15 @@ class RunOverrides:
 
 
 def parse_growth(text: str) -> tuple[float, ...]:
-    """Parse the shares at which a batch doubles, such as ``0.05,0.15,0.35``."""
+    """Parse the shares at which a batch doubles, such as ``0.05,0.15,0.35``, or ``none``."""
+    if text == "none":
+        return ()
     try:
         return tuple(float(share) for share in text.split(","))
     except ValueError:
         raise UsageError(
             f"Invalid batch growth {text!r}. Give the shares of the run's samples at which the batch "
-            "doubles, such as 0.05,0.15,0.35."
+            "doubles, such as 0.05,0.15,0.35, or none."
         ) from None
 
 
