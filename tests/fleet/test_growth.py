@@ -32,7 +32,6 @@ from tests.fleet.growth_oracle import (
     read_weights,
     train_plain,
 )
-from tests.integrations.support import die
 
 
 class Stream(IterableDataset):
@@ -54,9 +53,7 @@ def make_sampled():
     return DataLoader(TensorDataset(X, Y), batch_sampler=torch.arange(64).view(-1, 4).tolist())
 
 
-def train(
-    world=None, *, loop=over_epochs, is_plain=False, decay=0, stop_at=None, kill_at=None, **options
-):
+def train(world=None, *, loop=over_epochs, is_plain=False, decay=0, stop_at=None, **options):
     model = make_model()
     optimizer = make_optimizer(model)
     options.setdefault("batch_policy", POLICY)
@@ -64,8 +61,6 @@ def train(
         options["scheduler"] = make_decay(optimizer, decay)
     with shoal.init(model, optimizer, world=world, **options) as fleet:
         for x, y in loop(fleet):
-            if fleet.step_count == kill_at and world.number == 0:
-                die(world, fleet)
             if is_plain:
                 optimizer.zero_grad()
                 mse_loss(model(x), y).backward()
@@ -124,8 +119,8 @@ def test_equals_plain_pytorch_alone_through_a_resume_and_with_changing_workers(c
     expected = train_plain(*plain)
     train(run_dir=tmp_path, stop_at=7, **options)
     assert_close(train(run_dir=tmp_path, resume=True, **options), expected)
-    script = ThreadScript(joins={1: 4, 2: 9})
-    killed, *others = run_workers(3, partial(train, kill_at=10, **options), script)
+    script = ThreadScript(joins={1: 4, 2: 9}, kills={0: 11})
+    killed, *others = run_workers(3, partial(train, **options), script)
     assert killed == Ended("killed")
     assert_close(others, [expected] * 2)
 

@@ -203,6 +203,8 @@ class StreamWindow:
         self._samples: list[Any] = []
         self._checksums: list[int] = [saved["checksum"] if saved else 0]
         self._states = deque([saved] if saved else [])
+        # The samples, checksums and states that were dropped last. The run may undo their step.
+        self._dropped: tuple[list[Any], list[int], list[StreamPosition]] = [], [], []
         self._has_ended = False
         self._randomness = SampleRandomness(seed, epoch)
         with self._randomness:
@@ -266,10 +268,12 @@ class StreamWindow:
     def advance(self, offset: int) -> StreamPosition:
         """Drop the samples before ``offset``, or all if there are fewer, and return a bookmark there."""
         while (count := self.extend(min(offset, self.stop + 1024)) - self.start) > 0:
+            states: list[StreamPosition] = []
+            self._dropped = self._samples[:count], self._checksums[:count], states
             del self._samples[:count], self._checksums[:count]
             self.start += count
             while len(self._states) > 1 and self._states[1]["offset"] < self.start:
-                self._states.popleft()
+                states.append(self._states.popleft())
         # The samples between the state and the bookmark show whether the state was loaded exactly.
         saved = next((state for state in self._states if state["offset"] < self.start), None)
         return {
@@ -283,7 +287,14 @@ class StreamWindow:
         }
 
     def reaches(self, bookmark: StreamPosition) -> bool:
-        """Advance to the bookmark, and return whether the samples on the way were the same."""
+        """Move to the bookmark, and return whether the samples on the way were the same."""
+        samples, checksums, states = self._dropped
+        if self.start - len(samples) <= bookmark["offset"] < self.start:
+            self._samples[:0] = samples
+            self._checksums[:0] = checksums
+            self._states.extendleft(reversed(states))
+            self.start -= len(samples)
+            self._dropped = [], [], []
         own = self.advance(bookmark["offset"])
         keys = ("offset", "checksum") if self._version else ("offset",)
         return all(own[key] == bookmark[key] for key in keys)

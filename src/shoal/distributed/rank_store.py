@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import struct
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -88,12 +88,16 @@ class RankStore:
         self._lock = threading.RLock()
         self._records: dict[int, list[RankRecord]] = {}
         self._at_batches_end: dict[int, RankRecord] = {}
+        # Each rank's last record before its latest step, which a catch-up may undo.
+        self._before_step: dict[int, RankRecord] = {}
 
     def add(self, records: Iterable[RankRecord]) -> None:
         with self._lock:
             for record in records:
                 self.is_in_use = True
                 history = self._records.setdefault(record.rank, [])
+                if history and history[-1].stamp.step < record.stamp.step and history[-1].declared:
+                    self._before_step[record.rank] = history[-1]
                 history.append(record)
                 if len(history) > _KEPT_WHOLE:
                     history[-_KEPT_WHOLE - 1] = replace(history[-_KEPT_WHOLE - 1], declared=b"")
@@ -111,16 +115,24 @@ class RankStore:
         """Return the records, each rank's from old to new."""
         with self._lock:
             latest = [record for history in self._records.values() for record in history]
-            kept = [record for record in self._at_batches_end.values() if record not in latest]
-            return kept + latest
+            kept = [*self._before_step.values(), *self._at_batches_end.values()]
+            return [record for record in kept if record not in latest] + latest
 
     def discard_after(self, commits: int) -> None:
         """Forget the records of a lost worker that had committed a step which the others now retry."""
+        self._retain(lambda stamp: stamp.commits <= commits)
+
+    def discard_after_step(self, step: int) -> None:
+        """Forget the records of a step that the run has undone."""
+        self._retain(lambda stamp: stamp.step <= step)
+
+    def _retain(self, is_valid: Callable[[Stamp], bool]) -> None:
         with self._lock:
             for history in self._records.values():
-                history[:] = [record for record in history if record.stamp.commits <= commits]
-            kept = self._at_batches_end.items()
-            self._at_batches_end = {rank: r for rank, r in kept if r.stamp.commits <= commits}
+                history[:] = [record for record in history if is_valid(record.stamp)]
+            for kept in self._before_step, self._at_batches_end:
+                for rank in [rank for rank, record in kept.items() if not is_valid(record.stamp)]:
+                    del kept[rank]
 
     def check_use(self) -> bool:
         """Return ``is_in_use``, after asking the peers if they do not tell this worker themselves."""

@@ -196,6 +196,7 @@ class RankState:
         # The ranks that this worker gave up in a collective between two steps.
         self._interrupted: set[int] = set()
         self._last_kind = ""
+        self._followed_step = 0
         self._is_unchanged = False
         self._has_handed_over = False
         replica.parts.on_added.append(self._add_part)
@@ -291,6 +292,7 @@ class RankState:
 
     def begin_collective(self, kind: str) -> None:
         """Publish, and tell the peers that nothing more comes before :meth:`follow`."""
+        self._followed_step = self._progress.step
         self.publish(Place.COLLECTIVE, kind)
         self._store.set_reached(None)
 
@@ -330,6 +332,7 @@ class RankState:
                 self._store.discard_after(stamp.commits)
                 records = [record for record in records if record.stamp.commits <= stamp.commits]
             self._table.update(records)
+        self._follow_undone_step()
         if is_loaded:
             self._restore_own_values()
         if self._uncommitted is not None and self._uncommitted.stamp.step == stamp.step:
@@ -340,9 +343,24 @@ class RankState:
 
     def follow_catch_up(self) -> None:
         """Keep this rank's own values after an idle worker has loaded a peer's shared parts."""
+        if self._follow_undone_step():
+            self._take_rank()
         if any(part.ownership is Ownership.RANK_IF_DIFFERENT for part in self._own_parts):
             self._collect(None, 0.0)
             self._restore_own_values()
+
+    def _follow_undone_step(self) -> bool:
+        """Return whether the run has taken back a commit, and if so go back to the records before it."""
+        step = self._progress.step
+        is_undone = self._is_in_lockstep and step < self._followed_step and self._is_in_use
+        self._followed_step = step
+        if is_undone:
+            records = [*self._table.records.values(), *self._collect(None, 0.0)]
+            self._store.discard_after_step(step)
+            self._table.records.clear()
+            self._table.update(record for record in records if record.stamp.step <= step)
+            self.held_rank = None
+        return is_undone
 
     def collect_for_checkpoint(self, place: Stamp | None = None) -> None:
         """Bring the table to ``place``, by default that of this worker's last :meth:`publish`."""

@@ -46,6 +46,8 @@ class MessageKind(enum.IntEnum):
     """The result for the evaluation samples ``start`` to ``stop`` of ``total``."""
     VALUE = 3
     """A value for ``fleet.gather``."""
+    CAN_UNDO = 4
+    """As ``STALE``, but it has the state from before that step."""
 
 
 class GatherMessage(NamedTuple):
