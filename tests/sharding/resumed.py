@@ -58,7 +58,7 @@ class Training:
 
 def main():
     shoal.init_process_group()
-    training = Training(is_sharded=os.environ.get("SHOAL_REPLICA_SIZE", "1") != "1")
+    training = Training(is_sharded="SHOAL_REPLICA_SIZE" in os.environ)
     fleet = shoal.init(training.model, training.optimizer, batch_policy=shoal.Constant(SAMPLES))
     fleet.register("average", training.average)
     fleet.register("functions", save=training.save, load=training.load)

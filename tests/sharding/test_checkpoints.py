@@ -47,23 +47,23 @@ def check_checkpoint(run_dir, steps):
     assert_close(stored, expected)
 
 
-def test_resumes_change_the_replica_size(run):
-    launches = [
-        "--workers 2 --replica-size 2",
-        "--workers 1 --resume",
-        "--workers 3 --replica-size 3 --resume",
-    ]
-    for number, options in enumerate(launches, 1):
+@pytest.mark.parametrize(
+    "sizes", [(2, 1, None, 3), pytest.param((None, 1, 4, 2), marks=pytest.mark.nightly)], ids=str
+)
+def test_resumes_change_the_replica_size(run, sizes):
+    for number, size in enumerate(sizes, 1):
+        options = f"--workers {size} --replica-size {size}" if size else "--workers 1"
+        options += " --resume" * (number > 1)
         run.start(options, "resumed.py", EPOCHS=3 * number).wait()
         plain = train(3 * number)
         assert_close(load_file(run.directory / "run/model.safetensors"), plain.model.state_dict())
         assert_close(load_file(run.directory / "average.safetensors"), plain.average.state_dict())
-    assert [event["step"] for event in run.events("resume")] == [3, 6]
+    assert [event["step"] for event in run.events("resume")] == [3, 6, 9]
     assert_close(load_file(run.directory / "second.safetensors"), train(2).model.state_dict())
     # A resume keeps the files that the first set-up wrote.
     assert_close(load_file(run.directory / "start.safetensors"), train(0).model.state_dict())
-    check_checkpoint(run.directory / "run", 9)
-    assert len(list(run.directory.glob("run/checkpoints/step-*9/frozen-*"))) == 3
+    check_checkpoint(run.directory / "run", 12)
+    assert len(list(run.directory.glob("run/checkpoints/step-*12/frozen-*"))) == sizes[-1]
 
 
 def until_running(cluster, condition, what):

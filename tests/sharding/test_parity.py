@@ -15,6 +15,7 @@ MODES = [
     "updates,divide,offload",
     "updates,no_sync,divide,compile",
     "hsdp,bf16",
+    "whole,no_sync,divide,unfreeze",
 ]
 
 
@@ -35,7 +36,8 @@ def test_results_equal_those_of_torch(run, mode):
     ]
     for rank in ranks:
         rank.result()
-    run.start("--replica-size 2 --workers 4:4", "parity.py", MODE=mode).wait()
+    size = 1 if "whole" in mode else 2
+    run.start(f"--replica-size {size} --workers 4:4", "parity.py", MODE=mode).wait()
 
     assert run.exits == {"killed": 1, "finished": 4}
     ours, theirs = (torch.load(run.directory / name) for name in ("shoal.pt", "torch.pt"))

@@ -72,6 +72,20 @@ def test_an_hsdp_script_accumulates_unequal_shares_over_sockets(run):
     assert run.exits == {"killed": 1, "finished": 4}
 
 
+def test_replicas_of_one_worker_train_through_kills(run):
+    variables = {"FULL": 2, "EPOCHS": 1, "MODE": "evaluate,validate,save", "POLICY": "constant:12"}
+    options = "--replica-size 1 --workers 2:2 --checkpoint-every 0.01"
+    run.start(options, FAULTS="1:1:backward 4:0:vote", **variables).wait().check(1)
+
+    assert run.exits == {"killed": 2, "finished": 2}
+    assert any(row["filler"] for row in run.logs("batch"))
+    assert run.events("checkpoint") and not run.events("resume")
+    assert not run.events("doubt")  # A vote would have failed in the second kill.
+    dcp_to_torch_save(run.directory / "saved", run.directory / "saved.pt")
+    run.check_weights(torch.load(run.directory / "saved.pt")["model"])
+    run.check_weights(torch.load(run.directory / "whole.pt"))
+
+
 def test_survivors_agree_on_a_vote_that_reached_only_some(run):
     faults = "1:1:half0 2:1:half02 3:0:half1 4:2:half013 7:1:stop_epoch"
     run.start(TWO_BY_TWO, FAULTS=faults, MODE="validate").wait().check(1)

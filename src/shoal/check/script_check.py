@@ -98,6 +98,7 @@ def check_script(
         run_dir=scratch,
         start=config.replica_size,
         replica_size=config.replica_size,
+        is_replica_size_given=config.is_replica_size_given,
     )
     check = _ScriptCheck(traced, scratch, announce)
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
@@ -372,7 +373,7 @@ class _ScriptCheck:
                 f"Under {rule} the weights depend on the workers by design. To compare them, check "
                 "the script with the default sync rule too.",
             )
-        if self._config.replica_size > 1:  # Sums of more than two terms depend on their order.
+        if self._config.allows_fsdp:  # Sums of more than two terms depend on their order.
             self._skipped_across_workers |= {LOSS, STATE}
         if not self._setup["has_fixed_order"]:
             self._skip(

@@ -36,14 +36,14 @@ def check(
     ] = False,
     is_module: ModuleFlag = False,
     replica_size: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--replica-size",
             min=1,
             metavar="K",
             help="Check a model that K workers share. This starts 2 K workers.",
         ),
-    ] = 1,
+    ] = None,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume, kills of rank 0 and a join.
 
@@ -68,8 +68,9 @@ def check(
         runner=program.runner,
         arguments=program.arguments,
         run_dir=Path(),
-        start=replica_size,
-        replica_size=replica_size,
+        start=replica_size or 1,
+        replica_size=replica_size or 1,
+        is_replica_size_given=replica_size is not None,
     )
     report = check_script(config, steps=steps, announce=announce)
     echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))

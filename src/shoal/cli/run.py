@@ -93,13 +93,13 @@ def run(
         ),
     ] = "1",
     replica_size: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--replica-size",
             metavar="K",
             help="Shard an FSDP2 model over K workers. Any K workers with different shards are a replica.",
         ),
-    ] = LaunchConfig.replica_size,
+    ] = None,
     groups: Annotated[
         int | None,
         typer.Option(
@@ -706,7 +706,9 @@ def run(
         forks=not no_fork,
     )
     # The replica size is checked against the number of workers, which torchrun's flags may set.
-    config = replace(torchrun.apply(config), replica_size=replica_size)
+    config = torchrun.apply(config)
+    if replica_size is not None:
+        config = replace(config, replica_size=replica_size, is_replica_size_given=True)
     if config.runner is None and ("--help" in config.arguments or config.arguments == ("-h",)):
         raise typer.Exit(subprocess.call([config.python, *config.command]))
     _warn_of_misplaced_options(context, config)

@@ -75,8 +75,8 @@ def is_launched() -> bool:
 
 
 def is_sharded_run() -> bool:
-    """Whether the run has a ``--replica-size`` above 1."""
-    return os.environ.get("SHOAL_REPLICA_SIZE", "1") != "1"
+    """Whether the run has a ``--replica-size``, even if that is 1."""
+    return "SHOAL_REPLICA_SIZE" in os.environ
 
 
 def is_first_worker() -> bool:

@@ -598,7 +598,7 @@ class NodeAgent:
             options += ["--groups", str(config.groups), "--group-by", config.group_by]
             groups_advice = "First copy the other machines' checkpoints/group-* directories to it. "
             workers += -workers % config.groups if config.group_by == grouping.SIZE else 0
-        if config.replica_size > 1:
+        if config.allows_fsdp:
             options += ["--replica-size", str(config.replica_size)]
             workers += -workers % config.replica_size
         script = ["-m", config.module] if config.module else [str(config.train_script)]

@@ -235,7 +235,6 @@ def worker_environment(
         "SHOAL_RUN_DIR": str(config.run_dir.resolve()),
         "SHOAL_BUCKET_URL": config.bucket_url,
         "SHOAL_MIN_WORKERS": str(config.minimum),
-        "SHOAL_REPLICA_SIZE": str(config.replica_size),
         "SHOAL_PATIENCE_SECONDS": str(config.patience_seconds),
         "SHOAL_CHECKPOINT_SECONDS": str(config.checkpoint_seconds),
     }
@@ -245,12 +244,14 @@ def worker_environment(
         RUN_FILES_VARIABLE,
         RESUME_ARGUMENTS_VARIABLE,
     )
-    for key in ("SHOAL_RESUME", "SHOAL_GROUP", *optional):
+    for key in ("SHOAL_RESUME", "SHOAL_GROUP", "SHOAL_REPLICA_SIZE", *optional):
         environment.pop(key, None)  # These would be an enclosing run's.
     if config.joins_training or has_trained(config.run_dir):
         environment[RUN_FILES_VARIABLE] = describe_run(config.run_dir, config.started_at)
     if group is not None:
         environment["SHOAL_GROUP"] = str(group)
+    if config.allows_fsdp:
+        environment["SHOAL_REPLICA_SIZE"] = str(config.replica_size)
     if config.resume_arguments:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
     if not config.forks:

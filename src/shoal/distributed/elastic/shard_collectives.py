@@ -151,6 +151,22 @@ class ShardCollectives:
             )
 
 
+class SingleShardCollectives(ShardCollectives):
+    """Under ``--replica-size 1``, no worker waits for another's passes, and any can heal any other.
+
+    So there is no opening and no vote.
+    """
+
+    def open(self, *, is_step: bool, cancel: bool = False) -> None:
+        pass
+
+    def vote(self, passes: int = 0) -> None:
+        pass
+
+    def sum_among_holders(self, tensor: Tensor) -> Work:
+        return self._exchange.all_reduce(tensor)
+
+
 def _replica_of(group: ElasticProcessGroup) -> ElasticProcessGroup:
     assert group.replica is not None, "a sharded replica has at least two workers"
     return group.replica

@@ -303,7 +303,7 @@ class FleetPeers:
         An exchange would admit no replacement, so the rest of the lost worker's replica would restart.
         """
         step = self._loop.step
-        if self.session.executor.sharded is None or step is None or step.is_committed:
+        if self.session.executor.replica_size == 1 or step is None or step.is_committed:
             return False
         return call.startswith(("all_reduce(", "reduce("))
 

@@ -47,7 +47,9 @@ class ReplicaPeers:
         return isinstance(peers, FleetPeers) and peers.session.has_left_with_replica
 
     def run(self, call: str, collective: Callable[[ShardedModel], object]) -> bool:
-        """Run ``collective`` in an exchange, perhaps several times. Return False outside a fleet."""
+        """Run ``collective`` in an exchange, perhaps several times. Return False if it needs none."""
+        if self._replica_size == 1:
+            return False
         peers = self._find_all()
         if not isinstance(peers, FleetPeers) or (model := peers.session.executor.sharded) is None:
             return False
@@ -74,6 +76,8 @@ class ReplicaPeers:
         return True
 
     def gather(self, call: str, payload: bytes) -> list[bytes]:
+        if self._replica_size == 1:
+            return [payload]
         attempts: list[list[bytes]] = []
         if self.run(call, lambda model: attempts.append(_gather_bytes(model, payload))):
             return attempts[-1]

@@ -31,7 +31,7 @@ def _ask_for_replica_size() -> NoReturn:
         )
     raise UsageError(
         "The model is sharded with FSDP. Start the script with `shoal run --replica-size K`, where K "
-        "is the number of workers that share one copy of the model, at least 2."
+        "is the number of workers that share one copy of the model."
     )
 
 
@@ -50,8 +50,8 @@ def refuse_hsdp() -> list[Undo]:
     return [REFUSAL.set(module, MESH_READER, read_mesh)]
 
 
-def check_sharding(model: nn.Module, replica_size: int) -> None:
-    """Raise ``UsageError`` unless the model is sharded over ``replica_size`` workers, or with 1 not at all."""
+def check_sharding(model: nn.Module, replica_size: int | None) -> bool:
+    """Return whether the model uses FSDP, or raise ``UsageError`` if that does not fit ``--replica-size``."""
     kinds = {kind.__name__ for module in model.modules() for kind in type(module).__mro__}
     if "FullyShardedDataParallel" in kinds:
         raise UsageError(
@@ -65,13 +65,13 @@ def check_sharding(model: nn.Module, replica_size: int) -> None:
                 "The model is sharded with DTensors of its own, as under tensor parallelism, which shoal "
                 "cannot train elastically. Use only fully_shard, or run the script unedited."
             )
-        if replica_size > 1:
+        if replica_size not in (None, 1):
             raise UsageError(
                 f"The run has --replica-size {replica_size}, but the model is not sharded. Call "
-                "torch.distributed.fsdp.fully_shard on it before shoal.init, or use --replica-size 1."
+                "torch.distributed.fsdp.fully_shard on it before shoal.init, or omit the option."
             )
-        return
-    if replica_size == 1:
+        return False
+    if replica_size is None:
         _ask_for_replica_size()
     if not replica_meshes:
         raise UsageError(
@@ -86,3 +86,4 @@ def check_sharding(model: nn.Module, replica_size: int) -> None:
                 f"fully_shard does not cover the trained parameter {name}. Call it on the whole model "
                 "too, and list only frozen parameters in ignored_params."
             )
+    return True

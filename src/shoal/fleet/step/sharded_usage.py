@@ -30,12 +30,14 @@ class ShardedUsage:
         checksum: Covers the order of the layers, and the parameters in each reduction.
         fills_unused: Whether a parameter without a gradient is reduced as zeros, so that workers may differ.
         used: The parameters for which this worker has had a gradient of its own.
+        scales: By group, a factor for the gradients of the present pass. 0 also removes NaN.
     """
 
     def __init__(self) -> None:
         self.checksum = 0
         self.fills_unused = False
         self.used: set[Tensor] = set()
+        self.scales: dict[Any, float] = {}
         self._awaiting_backward: set[int] = set()
 
     def watch(self, groups: Sequence[Any]) -> list[Undo]:
@@ -63,6 +65,10 @@ class ShardedUsage:
         pairs = pair_gathered(group)
         is_used = [script_fills or copy.grad is not None for _, copy in pairs]
         self.used.update(pair[0] for pair, flag in zip(pairs, is_used, strict=True) if flag)
+        if (scale := self.scales.get(group)) is not None:
+            for _, copy in pairs:
+                if copy.grad is not None:
+                    copy.grad = copy.grad * scale if scale else copy.grad.zero_()
         # FSDP also calls this for layers that have not run.
         fills = script_fills or (self.fills_unused and number in self._awaiting_backward)
         self._awaiting_backward.discard(number)
