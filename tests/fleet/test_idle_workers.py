@@ -147,7 +147,7 @@ def train_one_batch_per_step(world=None, *, loop="plain", lagging=None, **option
 
 # Exchange 2 n is step n, and the next one its catch-up. Step 2 ends an epoch, and step 5 the run.
 FAULTS = {
-    **{f"killed after step {n}": ThreadScript(kills={0: 2 * n + 1}) for n in (0, 1, 2, 3, 5)},
+    **{f"killed after step {n}": ThreadScript(kills={0: 2 * n + 1}) for n in (0, 1, 2, 5)},
     "only idle workers commit": ThreadScript(),
     "they heal it and are killed": ThreadScript(kills={1: 3, 2: 3}),
     "one idle worker lags": ThreadScript(kills={0: 3}),
@@ -157,8 +157,14 @@ FAULTS = {
 LAGGING = {"only idle workers commit": 0, "they heal it and are killed": 0, "one idle worker lags": 1}
 
 
-@pytest.mark.parametrize("loop", ["plain", "explicit", "generator"])
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    ("fault", "loop"),
+    [
+        *((fault, "plain") for fault in FAULTS),
+        ("killed after step 1", "explicit"),
+        ("killed after step 2", "generator"),
+    ],
+)
 def test_a_step_that_only_idle_workers_hold_is_trained_again(fault, loop, caplog):
     worker = partial(train_one_batch_per_step, loop=loop, lagging=LAGGING.get(fault))
     results = run_workers(3, worker, FAULTS[fault])

@@ -197,6 +197,7 @@ class RankState:
         self._interrupted: set[int] = set()
         self._last_kind = ""
         self._followed_step = 0
+        self._undone_at: Stamp | None = None
         self._is_unchanged = False
         self._has_handed_over = False
         replica.parts.on_added.append(self._add_part)
@@ -355,6 +356,7 @@ class RankState:
         is_undone = self._is_in_lockstep and step < self._followed_step and self._is_in_use
         self._followed_step = step
         if is_undone:
+            self._undone_at = self._stamp(Place.COLLECTIVE)
             records = [*self._table.records.values(), *self._collect(None, 0.0)]
             self._store.discard_after_step(step)
             self._table.records.clear()
@@ -376,6 +378,12 @@ class RankState:
             )
             self._warn_about_custom_world()
         records = self._store.collect(stamp if self._is_in_lockstep else None, patience_seconds)
+        if (undone := self._undone_at) is not None:  # Other workers may still hold that step's.
+            records = [
+                record
+                for record in records
+                if record.stamp.step <= undone.step or record.stamp.commits > undone.commits
+            ]
         self._table.compare(records)
         step = self._progress.step
         return [r for r in records if r.stamp.place != Place.BEFORE_COMMIT or r.stamp.step <= step]
