@@ -6,6 +6,7 @@ step, so a moment follows its parameter. Any other tensor is split along the dim
 
 from __future__ import annotations
 
+import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -35,6 +36,11 @@ class Layout:
     live: Mapping[str, Any] = field(default_factory=dict[str, Any])
     parameters: Mapping[str, Tensor] = field(default_factory=dict[str, Tensor])
 
+    @functools.cached_property
+    def has_dtensors(self) -> bool:
+        """Whether the model uses FSDP, which it can with a single shard too."""
+        return self.shards > 1 or any(map(is_sharded, self.parameters.values()))
+
 
 def read_state(states: Sequence[dict[str, Any]], layout: Layout) -> dict[str, Any]:
     """Read the result of :func:`~.dcp_files.open_checkpoint`. DTensors are returned packed.
@@ -43,8 +49,10 @@ def read_state(states: Sequence[dict[str, Any]], layout: Layout) -> dict[str, An
         UsageError: The optimizer's state cannot be split for another number of shards.
     """
     state = _select_state(states, layout)
-    if layout.shards > 1 and "optimizer" in state:
-        moments = _read_moments(state["optimizer"], layout, was_sharded=len(states) > 1)
+    if layout.has_dtensors and "optimizer" in state:
+        stored = (leaf for _, leaf in walk(state["model"]) if isinstance(leaf, StoredTensor))
+        was_sharded = len(states) > 1 or any(leaf.was_distributed for leaf in stored)
+        moments = _read_moments(state["optimizer"], layout, was_sharded=was_sharded)
         state["optimizer"] = {**state["optimizer"], "state": moments}
 
     def read(value: Any, own: Any) -> Any:
@@ -116,7 +124,7 @@ def _read_tensor(stored: StoredTensor, live: Any, layout: Layout) -> Any:
         return (
             _read_packed(stored, pack(live)["dim"], layout) if is_sharded(live) else stored.read()
         )
-    if stored.was_distributed and layout.shards > 1:
+    if stored.was_distributed and layout.has_dtensors:
         return _read_packed(stored, stored.dim, layout)
     return stored.read()
 
