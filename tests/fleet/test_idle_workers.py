@@ -154,7 +154,11 @@ FAULTS = {
     "a second kill in the undo": ThreadScript(kills={0: 3, 1: 4}),
     "the undo fails once": ThreadScript(kills={0: 3}, failures={4: [2]}),
 }
-LAGGING = {"only idle workers commit": 0, "they heal it and are killed": 0, "one idle worker lags": 1}
+LAGGING = {
+    "only idle workers commit": 0,
+    "they heal it and are killed": 0,
+    "one idle worker lags": 1,
+}
 
 
 @pytest.mark.parametrize(

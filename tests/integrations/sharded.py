@@ -2,6 +2,7 @@
 
 A case is ``FRAMEWORK-FEATURE-...``. With ``plain`` it is the framework alone, in one process. Otherwise it has
 two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.
+With ``whole`` a replica is one worker. With ``default`` the run has the default batch policy and may shrink.
 """
 
 import contextlib
@@ -26,7 +27,6 @@ from shoal.integrations.transformers import elastic
 WORKER = os.environ.get("SHOAL_WORKER")
 FEATURES: list[str] = []
 POLICY = {"batch_policy": "constant:12"}
-ACCUMULATION = 6
 TOKENS = torch.randint(11, (30, 6), generator=torch.Generator().manual_seed(0))
 DATA = [{"input_ids": row, "labels": row.where(row > 1, -100)} for row in TOKENS]
 
@@ -36,6 +36,11 @@ def die_once(feature, rank, number=signal.SIGKILL):
         with contextlib.suppress(FileExistsError):
             Path(f"died-{feature}").touch(exist_ok=False)
             os.kill(os.getpid(), number)
+
+
+def count_accumulated():
+    """Under the default policy, only a step that covers its whole epoch is the same on any workers."""
+    return 15 if "default" in FEATURES else 6
 
 
 def make_model():
@@ -119,7 +124,7 @@ def run_lightning():
         accelerator="cpu",
         strategy=ShoalStrategy(**POLICY) if WORKER else "auto",
         max_epochs=3,
-        accumulate_grad_batches=ACCUMULATION,
+        accumulate_grad_batches=count_accumulated(),
         gradient_clip_val=0.2,
         logger=False,
         enable_progress_bar=False,
@@ -142,7 +147,7 @@ def run_transformers():
         report_to=[],
         per_device_train_batch_size=2,
         per_device_eval_batch_size=2,
-        gradient_accumulation_steps=ACCUMULATION,
+        gradient_accumulation_steps=count_accumulated(),
         train_sampling_strategy="sequential",
         learning_rate=0.01,
         adam_epsilon=1e-3,
@@ -170,7 +175,7 @@ def run_transformers():
 
 
 def run_accelerate():
-    options = {"cpu": True, "gradient_accumulation_steps": ACCUMULATION}
+    options = {"cpu": True, "gradient_accumulation_steps": count_accumulated()}
     accelerator = (
         Accelerator(**options, shoal=POLICY) if WORKER else accelerate.Accelerator(**options)
     )
@@ -207,6 +212,8 @@ def run_accelerate():
 
 def run_case(case):
     FEATURES[:] = case.split("-")
+    if "default" in FEATURES:
+        POLICY.clear()
     save = torch.save
 
     def save_or_die(*args, **kwargs):
@@ -229,8 +236,9 @@ def launch(directory, case, resumes):
     if case.startswith("transformers-load") and not resumes:
         # Trainer looks there for its best checkpoint.
         os.symlink(directory / "transformers-plain/out/checkpoint-3", "out/checkpoint-3")
-    workers = "2:2" if "single" in case else "4:4"
-    options = f"--workers {workers} --replica-size 2 --no-report --patience 40 --run-dir run"
+    workers = "2:2" if "single" in case else "2:4" if "default" in case else "4:4"
+    size = 1 if "whole" in case else 2
+    options = f"--workers {workers} --replica-size {size} --no-report --patience 40 --run-dir run"
     if resumes:
         options += " --resume --workers 3:3 --replica-size 3"
     forked.main(["run", *options.split(), __file__, case])

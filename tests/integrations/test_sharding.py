@@ -36,11 +36,14 @@ def read_files(directory):
     return found
 
 
+def name_reference(case):
+    framework, *features = case.split("-")
+    shared = [feature for feature in features if feature in ("lora", "parts", "default")]
+    return "-".join([framework, "plain", *shared])
+
+
 def compare(directory, *cases):
-    references = {
-        c: c.split("-")[0] + "-plain" + "-lora" * ("lora" in c) + "-parts" * ("parts" in c)
-        for c in cases
-    }
+    references = {case: name_reference(case) for case in cases}
     script = Path(__file__).with_name("sharded.py")
     command = [sys.executable, script, directory, *set(references.values()), *cases]
     variables = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
@@ -53,6 +56,9 @@ def compare(directory, *cases):
         assert '"crash"' not in (own / "run/events.jsonl").read_text()
         scores = [torch.load(path) for path in own.glob("scores-*")]
         workers = 3 if "killterm" in case else 2 if "single" in case else 4
+        if "default" in case:  # The second replica may not be back before the end.
+            assert '"spare"' in (own / "run/events.jsonl").read_text()
+            workers = 4 if len(scores) > 2 else 2
         assert_close(scores, [torch.load(plain / "scores-None.pt")] * workers)
         expected = read_files(plain / "out")
         if "load" in case:  # It has not trained the first epoch.
@@ -85,6 +91,8 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
         ),
         pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
         pytest.param(["accelerate-killeval", "transformers-lora-kill-single"], id="evaluation"),
+        pytest.param([f"{name}-default-kill" for name in FRAMEWORKS], id="shrink"),
+        pytest.param([f"{name}-whole-kill-single" for name in FRAMEWORKS], id="unsplit"),
     ],
 )
 def test_variants(tmp_path, cases):

@@ -131,6 +131,7 @@ def test_periodic_checkpoints_survive_kills_and_a_preemption(run):
     periodic = "--replica-size 2 --checkpoint-every 0.01"
     run.start(f"{periodic} --workers 4:4", FAULTS="2:1:forward 5:0:stop").wait()
     assert run.events("checkpoint")
+    assert not run.events("doubt")  # The step that carries the stop has a vote too.
     run.start("--replica-size 3 --workers 3 --resume", FAULTS="8:1:term", FULL=3).wait(75)
     run.start("--workers 1 --resume", MODE="unsharded").wait().check(2)
     first, second = (event["step"] for event in run.events("resume"))

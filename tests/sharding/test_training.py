@@ -65,11 +65,13 @@ def test_a_frozen_teacher_is_sharded_without_the_flag(run):
 
 
 def test_an_hsdp_script_accumulates_unequal_shares_over_sockets(run):
+    """A holder of the other shard dies while the first replacement gets its state."""
     variables = {"MODE": "hsdp,explicit,stream", "POLICY": "constant:20", "SOCKETS": 1}
-    run.start(TWO_BY_TWO, FAULTS="2:1:backward", **variables).wait().check(2)
+    run.start(TWO_BY_TWO, FAULTS="2:1:backward 2:2:recovery", **variables).wait().check(2)
 
     assert any(row["filler"] for row in run.logs("batch"))
-    assert run.exits == {"killed": 1, "finished": 4}
+    assert run.exits == {"killed": 2, "finished": 4}
+    assert not run.events("fleet_lost")
 
 
 def test_replicas_of_one_worker_train_through_kills(run):
@@ -213,13 +215,14 @@ def test_an_exception_a_hang_a_kill_in_an_evaluation_and_a_stop_of_one_worker(ru
 def test_a_second_launcher_adds_a_replica(run):
     port = reserve_port()
     variables = {"EPOCHS": 6, "PAUSE": 0.5, "SHOAL_TOKEN": "0123456789abcdef" * 2}
-    variables["FAULTS"] = "1:3:reduced"
+    # Rank 0 dies in the first step of four workers, and rank 3 once there are four again.
+    variables |= {"FAULTS": "1:0:backward 1:3:update", "POLICY": "constant:16"}
     run.start(f"--replica-size 2 --workers 2 --port {port}", **variables).until(lambda last: True)
     run.start(f"--join 127.0.0.1:{port} --workers 2", **variables)
     run.until(lambda last: last["workers"] == 4)
     run.hurry().wait().wait().check(6)
 
-    assert run.logs("fault") and not run.events("resume")
+    assert len(run.logs("fault")) == 2 and not run.events("resume")
 
 
 @pytest.mark.nightly
