@@ -91,7 +91,8 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
         ),
         pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
         pytest.param(["accelerate-killeval", "transformers-lora-kill-single"], id="evaluation"),
-        pytest.param([f"{name}-default-kill" for name in FRAMEWORKS], id="shrink"),
+        # Only Trainer divides by the step's tokens, so that one process is a reference for any workers.
+        pytest.param(["transformers-default-kill"], id="shrink"),
         pytest.param([f"{name}-whole-kill-single" for name in FRAMEWORKS], id="unsplit"),
     ],
 )
