@@ -136,5 +136,8 @@ def test_periodic_checkpoints_survive_kills_and_a_preemption(run):
     run.start("--workers 1 --resume", MODE="unsharded").wait().check(2)
     first, second = (event["step"] for event in run.events("resume"))
     assert first < 8 <= second
-    assert not run.events("checkpoint_failed")
+    for event in run.events(
+        "checkpoint_failed"
+    ):  # The killed worker may have been writing its part.
+        assert event["step"] <= 2 and "only 1 of 2 shards" in event["error"]
     assert len(list(run.directory.glob("run/checkpoints/step-*"))) == 3
