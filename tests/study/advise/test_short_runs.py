@@ -186,6 +186,38 @@ def test_constant_rate_is_evaluated_several_times_and_older_journals_open(server
     assert short.samples == 8 * 64 + 4 * 32
 
 
+ENDS_EPOCHS = """
+class Noisy(torch.nn.Sequential):
+    def forward(self, x):
+        return self.gain * super().forward(x)
+
+model, other, state = Noisy(torch.nn.Dropout(0.5), model), torch.nn.Dropout(0.2), {"weight": 1.0}
+model.gain = 1.0
+fleet = shoal.init(model, optimizer, seed=0)
+fleet.register("other", other)
+fleet.register("state", state)
+for epoch in fleet.epochs(3):
+    for x in fleet.batches(X, local_batch=8):
+        fleet.backward(state["weight"] * loss(model, other(x)))
+        fleet.step()
+    model.eval()
+    other.eval()
+    model.gain *= 0.9
+    state["weight"] /= 2
+    torch.rand(3)
+    final = fleet.evaluate(X, score)["loss"]
+fleet.close()
+"""
+
+
+@pytest.mark.processes
+def test_own_run_equals_a_script_that_changes_modes_and_state_after_an_epoch(server):
+    Path("train.py").write_text("import torch; torch.manual_seed(0)" + DATA + ENDS_EPOCHS)
+    script, _ = inspect_script(server, Path("train.py"), [], None)
+    own = WholeRuns(server, script, Path("runs.jsonl"), "val/loss").train_own(8, 24)
+    assert own.value == pytest.approx(runpy.run_path("train.py")["final"])
+
+
 @pytest.mark.processes
 def test_own_run_may_stop_early_but_not_change_what_it_trains(server):
     def train_own(code):

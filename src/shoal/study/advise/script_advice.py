@@ -92,7 +92,8 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
     ]
     if (longer := chosen.max_steps / chosen.steps.value) > 1.01:
         notes.append(
-            f"To reach the loss reliably, the command trains {longer:.2f} times the predicted steps."
+            f"As a margin, the command trains {longer:.2f} times the predicted steps. It can still miss "
+            f"the loss, so compare its result with {measured.final_loss:.4g}."
         )
     if step_time.communication_seconds(2) > step_time.compute_seconds:
         notes.append(
@@ -172,4 +173,4 @@ def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[Sc
         Column("--max-steps", "max_steps"),
         Column("--lr-factor", _get_command_rate, "{:g}"),
     ]
-    return Table(options, columns, note="> advised, * extrapolated")
+    return Table(options, columns, note="> advised, * extrapolated", keys=["global batch"])

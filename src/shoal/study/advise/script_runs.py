@@ -155,7 +155,10 @@ def measure_script(
             log(f"The script's own run ends at a loss of {final_loss:.4g}.")
             if not earlier:
                 seconds = (limit - own_cost) * own.steps * own.step_seconds
-                log(f"The shortened runs train for up to {format_duration(seconds, coarse=True)}.")
+                log(
+                    f"The shortened runs train for up to {format_duration(seconds, coarse=True)}, plus "
+                    "each one's start-up and validation."
+                )
             shortened = _ShortenedRuns(runs, own, settings, budget, own_cost, log)
             try:
                 table = shortened.measure_constant_batches()

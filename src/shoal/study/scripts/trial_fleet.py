@@ -108,7 +108,8 @@ class TrialFleet(Fleet):
 
     To see that call early, the fleet interrupts the first loop over :meth:`batches` after one step. As
     after a resume, the epoch's body then runs again with the remaining batches, and what the script did
-    to the model and the rates in between is undone. So a trial has the epochs of an advised run.
+    in between to the model, its train or eval mode, registered objects and the rates is undone. So a trial
+    has the epochs of an advised run.
     """
 
     _request: ClassVar[TrialRequest]
@@ -144,6 +145,7 @@ class TrialFleet(Fleet):
         self._interrupts = False
         self._interrupted: BatchSource | None = None
         self._repeats_epoch = False
+        self._restore_attributes: Callable[[], None] | None = None
         self._shown_epoch = _ShownEpoch.NOT_SHOWN
         self._next_record = 0
         self._session.on_step.append(self._record_loss)
@@ -282,6 +284,9 @@ class TrialFleet(Fleet):
         if self._goal_metric.unverified is not None:
             self._verify(self._goal_metric.unverified)
             self._goal_metric.unverified = None
+        if self._restore_attributes is not None:
+            self._restore_attributes()
+            self._restore_attributes = None
         if self._shown_epoch is _ShownEpoch.STEPPED:
             self._shown_epoch = _ShownEpoch.ENDED
             self._interrupts = self._awaits_report
@@ -307,9 +312,24 @@ class TrialFleet(Fleet):
             return False
         self._interrupted = source
         self._repeats_epoch = True
+        self._restore_attributes = self._copy_attributes()
         self._loop.undo_rest_of_step()
         self._session.executor.rates.hold(epoch)
         return True
+
+    def _copy_attributes(self) -> Callable[[], None]:
+        """Return a function that restores the modules' modes, and numbers such as a dropout rate."""
+        sources = [self._model, *(part.source for part in self._replica.parts)]
+        roots = [source for source in sources if isinstance(source, torch.nn.Module)]
+        modes = [(module, module.training) for root in roots for module in root.modules()]
+        numbers = self._replica.attributes.copy_numbers()
+
+        def restore() -> None:
+            self._replica.attributes.restore_numbers(numbers)
+            for module, is_training in modes:
+                module.training = is_training
+
+        return restore
 
     def _verify(self, own: _Evaluation) -> None:
         if own.norms != self._measure_weights() and self._trainer is None:
