@@ -154,7 +154,7 @@ def test_a_real_run_grows_and_equals_plain_pytorch_after_a_kill_and_a_resume(run
     first = run(SCRIPT, "--workers", "1:4", *GROWTH, "--lr-factor", "0.01")
     first.until_at_work("w0", "w1")
     assert "Starting 1 worker." in first.out
-    assert first.events("wanted_workers")[1]["step"] >= 560
+    assert first.events("wanted_workers")[1]["step"] == 560
     stop(first.pids()["w0"])
     first.until_at_work("w2")
     first.process.terminate()
@@ -165,7 +165,7 @@ def test_a_real_run_grows_and_equals_plain_pytorch_after_a_kill_and_a_resume(run
     resumed.finish()
     assert resumed.wait() == 0
     assert len(resumed.pids()) == 5
-    assert "It wanted 1 → 2 → 1 → 2 workers" in resumed.out
+    assert "It wanted 1 → 2 workers" in resumed.out
     expected = train_plain(sorted(40 * BY_STEPS), lambda seen, batch: 0.01)
     torch.testing.assert_close(torch.load(tmp_path / "weights.pt"), expected)
     page = write_run_report(resumed.run_dir).read_text()

@@ -101,7 +101,7 @@ def check_growth(final_batch: int, shares: tuple[float, ...]) -> None:
         )
     if final_batch % (ratio := 2 ** len(shares)):
         raise UsageError(
-            f"A batch that doubles {len(shares)} time(s) cannot end at {final_batch}. Use a multiple of "
+            f"A batch that grows to {ratio} times its size cannot end at {final_batch}. Use a multiple of "
             f"{ratio}, or fewer doublings."
         )
 

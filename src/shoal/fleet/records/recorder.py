@@ -80,6 +80,9 @@ class RunRecorder:
             status["global_batch"] = plan.global_batch
         if wanted_workers is not None:
             status["wanted_workers"] = wanted_workers
+            # The launcher sees only some of the reports.
+            is_new = wanted_workers != self._status.get("wanted_workers")
+            status["wanted_since"] = progress.step if is_new else self._status["wanted_since"]
         if last is not None:
             status |= {"lr": last.lr, "lr_target": last.lr_target, "loss": last.loss}
             status["compute_seconds"] = self._compute_seconds

@@ -71,7 +71,8 @@ class WorkerDemand:
                 return None
             self._recorded = self.wanted, self.is_pinned
             reason = "resize" if self.is_pinned else "batch" if row else "start"
-            return {"wanted": self.wanted, "reason": reason, "step": row.get("step")}
+            step = row.get("step") if self.is_pinned else row.get("wanted_since", row.get("step"))
+            return {"wanted": self.wanted, "reason": reason, "step": step}
 
     def _fit(self, per_group: float | None) -> int | None:
         """Round a report to whole replicas in the range of ``--workers``."""

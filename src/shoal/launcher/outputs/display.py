@@ -241,8 +241,8 @@ def describe_finish(summary: Row) -> str:
     if periods := summary.get("wanted_workers"):
         wanted = " → ".join(str(period["wanted"]) for period in periods)
         actual = " → ".join(f"{period['mean_workers']:.1f}" for period in periods)
-        hours = summary["worker_hours"]
-        text += f" It wanted {wanted} workers and had {actual}, for {hours:.4g} worker-hours."
+        worker_time = format_duration(3600 * summary["worker_hours"])
+        text += f" It wanted {wanted} workers and had {actual}, for {worker_time} of worker time."
     return text
 
 

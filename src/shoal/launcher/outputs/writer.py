@@ -164,6 +164,8 @@ class RunOutputs:
             self.print(describe_finish(results))
         if isinstance(goal := results.get("goal"), dict):
             self.print(format_goal(goal))
+        elif results.get("wanted_workers"):
+            return  # The estimate below is for a batch that follows the workers.
         elif isinstance(noise := results.get("noise_scale"), dict) and noise["is_conclusive"]:
             self.print(f"{format_options(noise)} See `shoal advise {where}`.")
 
