@@ -39,9 +39,9 @@ class Stream(IterableDataset):
         return zip(X, Y, strict=True)
 
 
-def over_epochs(fleet, make=make_loader, **options):
+def over_epochs(fleet, make=make_loader, max_steps=None, **options):
     loader = make()
-    for _ in fleet.epochs(3):
+    for _ in fleet.epochs(3, max_steps=max_steps):
         yield from fleet.batches(loader, **options)
 
 
@@ -87,6 +87,10 @@ CASES = {
     "scheduler": ({"decay": 12}, (BY_EPOCHS, decay_in_steps(12, 192))),
     "stretched": ({"decay": 48, "scheduler_steps": 48}, (BY_EPOCHS, decay_in_steps(48, 192))),
     "scheduler in steps": ({"loop": over_steps, "decay": 19}, (BY_STEPS, decay_in_steps(19, 160))),
+    "scheduler with a distant step limit": (
+        {"loop": partial(over_epochs, max_steps=1000), "decay": 12},
+        (BY_EPOCHS, decay_in_steps(12, 192)),
+    ),
     "own rule": (
         {"scaling": shoal.scaling.Linear(reference_batch=16)},
         (BY_EPOCHS, lambda seen, batch: math.sqrt(batch / 16)),

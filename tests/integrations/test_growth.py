@@ -1,7 +1,11 @@
 """Under --batch-growth, every adapter trains as plain PyTorch does."""
 
 import json
+import math
+import subprocess
+import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -30,7 +34,9 @@ pytestmark = [
 ]
 
 
-def fit_lightning(directory, max_steps, world=None, decay=make_decay, **options):
+def fit_lightning(
+    directory, max_steps, world=None, decay=make_decay, epochs=-1, sync=None, **options
+):
     import lightning
 
     from shoal.integrations.lightning import ShoalStrategy
@@ -50,8 +56,8 @@ def fit_lightning(directory, max_steps, world=None, decay=make_decay, **options)
 
     module = Module()
     trainer = lightning.Trainer(
-        strategy=ShoalStrategy(world=world),
-        max_epochs=-1 if max_steps else 3,
+        strategy=ShoalStrategy(world=world, sync=sync),
+        max_epochs=epochs if max_steps else 3,
         max_steps=max_steps or -1,
         default_root_dir=directory,
         barebones=True,
@@ -98,15 +104,15 @@ def fit_trainer(directory, max_steps, world=None, epochs=3):
     return read_weights(model), trainer.state.global_step
 
 
-def fit_accelerate(directory, max_steps, world=None):
+def fit_accelerate(directory, max_steps, world=None, epochs=None):
     from shoal.integrations.accelerate import Accelerator
 
     accelerator = Accelerator(cpu=True, shoal={"world": world})
     model, loader = make_model(), make_loader(8)
     optimizer = make_optimizer(model)
-    decay = make_decay(optimizer, max_steps or 3 * len(loader))
+    decay = make_decay(optimizer, min(max_steps or math.inf, 3 * len(loader)))
     model, optimizer, loader, decay = accelerator.prepare(model, optimizer, loader, decay)
-    for _ in accelerator.epochs(None if max_steps else 3, max_steps=max_steps):
+    for _ in accelerator.epochs(epochs if max_steps else 3, max_steps=max_steps):
         for x, y in loader:
             accelerator.backward(mse_loss(model(x), y))
             optimizer.step()
@@ -154,6 +160,17 @@ def test_alone_with_changing_workers_and_resumed(
     assert "schedule" not in caplog.text
 
 
+@pytest.mark.parametrize("max_steps", [19, 23, 1000])
+@pytest.mark.parametrize(("fit", "planned"), [(fit_lightning, 12), (fit_accelerate, 24)])
+def test_a_schedule_spans_a_run_with_epochs_and_a_step_limit(fit, planned, max_steps, tmp_path):
+    batches = BY_STEPS if max_steps == 19 else BY_EPOCHS
+    steps = min(planned, max_steps)
+    decay = decay_in_steps(steps, sum(batches))
+    unit = 1 if max_steps == 19 else 8  # Epochs advance a scheduler by whole local batches.
+    expected = train_plain(batches, lambda seen, batch: decay(seen - seen % unit, batch))
+    assert_close(fit(tmp_path, max_steps, epochs=3), (expected, len(batches)))
+
+
 def test_a_schedule_is_reported_only_if_it_misses_the_end(tmp_path, monkeypatch, caplog):
     pytest.importorskip("shoal.integrations.lightning")
     monkeypatch.delenv(OVERRIDES_VARIABLE)
@@ -168,6 +185,38 @@ def test_a_schedule_is_reported_only_if_it_misses_the_end(tmp_path, monkeypatch,
     assert "schedule" not in caplog.text
     run_workers(2, partial(fit, decay=lambda optimizer, steps: cosine(optimizer, steps // 2)))
     assert "ends before the run does" in caplog.text and "shoal.init" not in caplog.text
+
+
+KILLED_UNDER_DILOCO = f"""
+import os, signal, sys, torch, shoal
+sys.path.insert(0, {str(Path(__file__).parents[2])!r})
+from lightning.pytorch.callbacks import LambdaCallback
+from tests.integrations.test_growth import fit_lightning
+
+def kill(trainer, *_):
+    if trainer.global_step == 5 and trainer.global_rank == 1 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+def decay(optimizer, steps):
+    return torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps // int(sys.argv[1]))
+
+callback = LambdaCallback(on_train_batch_start=kill)
+fit_lightning(".", None, decay=decay, sync=shoal.sync.DiLoCo(sync_every=2), callbacks=[callback])
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+@pytest.mark.parametrize("divisor", [1, 2])
+def test_a_kill_under_a_sync_rule_reports_only_a_short_schedule(divisor, tmp_path, monkeypatch):
+    monkeypatch.delenv(OVERRIDES_VARIABLE)
+    (tmp_path / "train.py").write_text(KILLED_UNDER_DILOCO)
+    command = [sys.executable, "-m", "shoal", "run", "--workers=2", "--no-report", "train.py"]
+    done = subprocess.run([*command, str(divisor)], cwd=tmp_path, capture_output=True, text=True)
+    output = done.stdout + done.stderr
+    assert done.returncode == 0 and (tmp_path / "killed").exists(), output
+    assert ("schedule is planned for" in output) == (divisor == 2), output
 
 
 def test_a_trainer_that_ends_inside_an_epoch(tmp_path):

@@ -6,6 +6,7 @@ is stored, so joiners, retried steps and resumed runs find the same batch, with 
 
 from __future__ import annotations
 
+import copy
 import math
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -80,9 +81,13 @@ class BatchGrowth:
         self.local_batch: int | None = None
         self._session = session
         self._steps = steps
+        self._ends_by_data = False
 
     @property
     def max_steps(self) -> int | None:
+        """The step limit, unless the loop's epochs or samples end the run before it."""
+        if self._ends_by_data:
+            return None
         return self._steps or self._session.max_steps
 
     @property
@@ -101,6 +106,23 @@ class BatchGrowth:
         """The global batch of the step that was opened last. A sync rule keeps it for a whole period."""
         plan = self._session.plan
         return self.policy.samples if plan is None else plan.global_batch
+
+    def choose_limit(self, source: _Source) -> None:
+        """Decide whether the steps or the data end the run. The position plays no part in that."""
+        session = self._session
+        step_limit = self._steps or session.max_steps
+        if not step_limit:
+            self._ends_by_data = False
+            return
+        counts = []
+        if session.max_samples:
+            counts.append(self.policy.count_steps(session.max_samples))
+        if session.max_epochs and source.epoch_samples:
+            epochs = self.epochs or Fraction(session.max_epochs)
+            unlimited = copy.copy(self)
+            unlimited._ends_by_data = True
+            counts.append(unlimited._count_steps(source, RunPosition(0, 0, 0, 0), epochs))
+        self._ends_by_data = any(count <= step_limit for count in counts)
 
     def check(self, source: _Source, *, is_prebatched: bool) -> None:
         """Raise UsageError unless the batch can grow over this loop and its data."""
@@ -146,10 +168,12 @@ class BatchGrowth:
             share = max(share, self.policy.share_at_step(position.step, self.max_steps))
         return min(share, Fraction(1))
 
-    def count_scheduler_steps(self, step: int) -> int:
-        """Return where a scheduler that is planned for the step limit stands after ``step`` steps."""
+    def count_scheduler_steps(self, planned_steps: int | None = None) -> int:
+        """Return how far the last step advances a scheduler, by default one planned for the step limit."""
         assert self.max_steps is not None
-        return math.floor(self.max_steps * self.policy.share_at_step(step, self.max_steps))
+        planned, step = planned_steps or self.max_steps, self.position.step
+        before, after = (self.policy.share_at_step(n, self.max_steps) for n in (step - 1, step))
+        return math.floor(planned * after) - math.floor(planned * before)
 
     def count_wanted_workers(self, source: _Source) -> int:
         """Count the workers that give each at most one local batch of the open step."""
@@ -157,23 +181,25 @@ class BatchGrowth:
 
     def predict_steps(self, source: _Source) -> int:
         """Return the run's step count at the end of :attr:`epochs`."""
+        assert self.epochs is not None
+        return self._count_steps(source, self._local_position, self.epochs)
+
+    def _count_steps(self, source: _Source, start: RunPosition, epochs: Fraction) -> int:
         length = source.epoch_samples
-        assert self.epochs is not None and length
-        start = self._local_position
-        while start.epoch < self.epochs:
-            samples = math.ceil(length * min(1, self.epochs - start.epoch)) - start.offset
+        assert length
+        while start.epoch < epochs:
+            samples = math.ceil(length * min(1, epochs - start.epoch)) - start.offset
             steps = sum(stage.steps for stage in self.split(source, start, samples))
-            count = 1 if start.offset else self._count_equal_epochs(source, start)
+            count = 1 if start.offset else self._count_equal_epochs(source, start, epochs)
             start = RunPosition(
                 start.step + count * steps, start.cursor + count * samples, start.epoch + count, 0
             )
         return start.step
 
-    def _count_equal_epochs(self, source: _Source, start: RunPosition) -> int:
+    def _count_equal_epochs(self, source: _Source, start: RunPosition, epochs: Fraction) -> int:
         """Count the whole epochs from ``start`` that precede the next doubling, or else return 1."""
-        assert self.epochs is not None
         stage = self.policy.batches.index(self.find_batch(source, start))
-        end = (*self.policy.doubles_at, 1)[stage] * self.epochs
+        end = (*self.policy.doubles_at, 1)[stage] * epochs
         return max(1, math.floor(end) - start.epoch)
 
     def split_epoch(self, source: _Source, samples: int) -> Iterator[Stage]:

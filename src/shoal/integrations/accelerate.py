@@ -505,12 +505,13 @@ class Accelerator(FleetAccelerator):
         reference_steps = run.advance(self._step_batches)
         if run.fleet.loss_scale < loss_scale:
             return True
-        if self._max_steps:
-            self._scheduler_steps = self.processes * run.limited_scheduler_steps
-        elif run.growth is not None:  # As if each local batch had a process.
-            self._scheduler_steps = run.local_batches - local_batches
-        else:
-            self._scheduler_steps = self.processes * reference_steps
+        if run.growth is None:
+            self._scheduler_steps = self.processes * (1 if self._max_steps else reference_steps)
+        elif run.growth.max_steps and self._max_steps:
+            self._scheduler_steps = self.processes * run.growth.count_scheduler_steps()
+        else:  # As if each local batch had a process.
+            limit = self.processes * (self._max_steps or math.inf)
+            self._scheduler_steps = run.count_local_steps(local_batches, limit)
         return False
 
     def _evaluate(self, prepared: PreparedLoader) -> Iterator[Any]:

@@ -373,6 +373,7 @@ class TrainerRun:
         """
         if self.growth is not None and self.growth.max_steps:
             return False
+        # The check measures the pace between two steps. No samples are repeated in the first two.
         is_exact = self.workers.step_together or self.fleet.step_count <= self._first_step + 2
         return is_exact and self.step_batches == self.reference_batches
 
@@ -606,13 +607,29 @@ class TrainerRun:
         rounded = math.floor if self.batches_left else math.ceil
         return rounded(self.position.batches * self.batch_size / self._given_local_batch)
 
-    @property
-    def limited_scheduler_steps(self) -> int:
-        """How far the last step advances a scheduler that is planned for the run's step limit."""
+    def count_limited_steps(self, reference_steps: int) -> int:
+        """Return how far the last step advances a scheduler in a run with a step limit.
+
+        Over a growing batch, it gets as many steps as it would at the final batch: those of the nearer limit.
+        """
         if self.growth is None:
             return 1
-        count, step = self.growth.count_scheduler_steps, self.fleet.step_count
-        return count(step) - count(step - 1)
+        if (planned := self.growth.max_steps) is None:
+            return reference_steps
+        if (epochs := self.fleet._session.max_epochs) and self.epoch_batches < math.inf:
+            planned = min(planned, epochs * self.epoch_steps)
+        return self.growth.count_scheduler_steps(planned)
+
+    def count_local_steps(self, earlier_batches: int, limit: float) -> int:
+        """Count the :attr:`local_batches` since then, slowed so that the run has at most ``limit``."""
+        epochs = self.fleet._session.max_epochs
+        if not epochs or math.inf in (limit, self.epoch_batches):
+            return self.local_batches - earlier_batches
+        length = math.ceil(self.epoch_batches * self.batch_size / self._given_local_batch)
+        pace = min(1, Fraction(limit) / (epochs * length))
+        start = self.position.epoch * length
+        before = math.floor(pace * (start + earlier_batches))
+        return math.floor(pace * (start + self.local_batches)) - before
 
     @property
     def reference_batches(self) -> int:

@@ -397,7 +397,9 @@ class ShoalTrainer(Trainer):
         reference_steps = run.advance(step_batches)
         has_overflowed = run.fleet.loss_scale < loss_scale
         if is_stepped and not has_overflowed:
-            for _ in range(run.limited_scheduler_steps if args.max_steps > 0 else reference_steps):
+            if args.max_steps > 0:
+                reference_steps = run.count_limited_steps(reference_steps)
+            for _ in range(reference_steps):
                 self.lr_scheduler.step()
         state.global_step = run.fleet.step_count
         state.epoch = run.position.epoch + run.position.batches / run.epoch_batches

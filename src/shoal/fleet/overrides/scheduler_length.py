@@ -107,8 +107,7 @@ class GrowthClock(SchedulerClock):
     def advance(self, samples: int, plan: StepPlan | None = None) -> None:
         if not self.counts_steps:
             return super().advance(samples)
-        count, step = self._growth.count_scheduler_steps, self._growth.position.step
-        for _ in range(count(step) - count(step - 1)):
+        for _ in range(self._growth.count_scheduler_steps()):
             self._step(0)
         self._counted_samples = samples
 

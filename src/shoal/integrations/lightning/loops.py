@@ -621,7 +621,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
             raise _StepAborted
         reference_steps = run.advance(self._place.batches)
         self._scheduler_steps = (
-            reference_steps if self.max_steps == -1 else run.limited_scheduler_steps
+            reference_steps if self.max_steps == -1 else run.count_limited_steps(reference_steps)
         )
         self.batch_progress.current.ready = self._place.first + self._window
         self._is_validation_due = self._ends_with_validation or run.is_at_advised_end
