@@ -8,6 +8,7 @@ lists the missing names.
 from __future__ import annotations
 
 import pkgutil
+import sys
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from types import SimpleNamespace
@@ -285,3 +286,35 @@ def find_nccl_backend() -> Any:
     is_new = plugin is not None and "nccl2" in plugin.creator_fn.__name__
     name = "ProcessGroupNCCL2" if is_new else "ProcessGroupNCCL"
     return getattr(c10d, name, None) or _refuse(f"torch.distributed.{name}")
+
+
+STATE_DICT_MODULE = "torch.distributed.checkpoint.state_dict"
+INIT_OPTIMIZER_STATE = "_init_optim_state"
+
+
+def is_creating_optimizer_state() -> bool:
+    """Whether the caller is in the step without an update that ``get_state_dict`` and its relatives take."""
+    frame = sys._getframe(1) if STATE_DICT_MODULE in sys.modules else None
+    while frame is not None:
+        if frame.f_code.co_name == INIT_OPTIMIZER_STATE:
+            return frame.f_globals.get("__name__") == STATE_DICT_MODULE
+        frame = frame.f_back
+    return False
+
+
+LOADER_ITERATOR = "_iterator"
+
+
+def take_current_iterator(loader: Any) -> Any:
+    """Return the iterator whose position a ``StatefulDataLoader`` reports, without starting an epoch."""
+    if loader._iterator is None:
+        loader.state_dict()  # creates it from the loaded state
+    loader._initial_iter_for_state_dict = False
+    return loader._iterator
+
+
+def redirect_iterator(iterator: Any, draw: Callable[[], Any]) -> None:
+    """Make a loader's iterator return the results of ``draw``, and end its processes."""
+    iterator._next_data = draw
+    if hasattr(iterator, "_shutdown_workers"):
+        iterator._shutdown_workers()

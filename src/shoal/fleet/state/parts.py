@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
+from shoal.fleet.state import side_effects
 
 
 class Stateful(Protocol):
@@ -103,13 +104,17 @@ class Part:
         if runs_hooks:
             defaults["read_hook_results"] = _read_option(obj, "read_hook_results", None)
             defaults["isolating"] = _read_option(obj, "isolating", nullcontext)
+
         # The methods are looked up at each call, because a script may replace them.
-        return cls(
-            name,
-            save=lambda: obj.state_dict(),
-            load=lambda state: obj.load_state_dict(state),
-            **(defaults | options),
-        )
+        def save() -> Any:
+            with side_effects.saving():
+                return obj.state_dict()
+
+        def load(state: Any) -> None:
+            with side_effects.loading():
+                obj.load_state_dict(state)
+
+        return cls(name, save=save, load=load, **(defaults | options))
 
     @property
     def is_shared(self) -> bool:

@@ -14,8 +14,10 @@ import torch
 from torch import Tensor, nn
 
 from shoal._support.patches import Patch, Undo
+from shoal._support.torch_internals import is_creating_optimizer_state
 from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
+from shoal.fleet.state import side_effects
 from shoal.fleet.state.attributes import ChangedAttributes, list_tensor_attributes, load_tensors
 from shoal.fleet.step.combined import list_wrapped, split
 from shoal.fleet.step.device import match_strides
@@ -240,7 +242,8 @@ class ManagedOptimizer:
         return state | saved
 
     def _standard_state_dict(self) -> dict[str, Any]:
-        saved = self._optimizer.state_dict()
+        with side_effects.saving():
+            saved = self._optimizer.state_dict()
         if isinstance(saved, Mapping) and {"state", "param_groups"} <= saved.keys():
             return saved
         groups = torch.optim.Optimizer.state_dict(self._layers[-1])["param_groups"]
@@ -353,7 +356,7 @@ class ManagedOptimizer:
 
     def _reject_direct_step(self, _: object, args: Any, kwargs: Any) -> None:
         has_closure = any(map(callable, [*args, *kwargs.values()]))
-        if not (self._stepping or self.allows_step(has_closure)):
+        if not (self._stepping or self.allows_step(has_closure) or is_creating_optimizer_state()):
             raise UsageError(
                 "optimizer.step() was called directly, but no plain loss.backward() came before it. "
                 "Call fleet.step() after fleet.backward(loss), or optimizer.step() after loss.backward()."
