@@ -126,7 +126,19 @@ def test_the_scripts_own_get_optimizer_state_dict_acts_as_in_torch(kind):
 
 
 @pytest.mark.parametrize(
-    "name", "Adadelta Adafactor Adagrad Adam AdamW Adamax ASGD NAdam RAdam RMSprop".split()
+    "name",
+    [
+        "Adadelta",
+        "Adafactor",
+        "Adagrad",
+        "Adam",
+        "AdamW",
+        "Adamax",
+        "ASGD",
+        "NAdam",
+        "RAdam",
+        "RMSprop",
+    ],
 )
 def test_saving_a_new_optimizer_changes_no_update_or_warns(name, caplog):
     weights = []
