@@ -1,6 +1,7 @@
 """DataLoaders, samplers and shortened epochs give the plain loop's result."""
 
 import random
+from itertools import chain, zip_longest
 
 import numpy as np
 import pytest
@@ -113,6 +114,18 @@ def test_distributed_sampler_with_drop_last_gives_the_steps_of_ddp():
     ours = run_workers(2, lambda world: collect(loader(world.number), init={"world": world}))
     ddp = [sorted(torch.cat(step).tolist()) for step in zip(loader(0), loader(1), strict=True)]
     assert [sorted(a + b) for a, b in zip(*ours, strict=True)] == ddp
+
+
+@pytest.mark.parametrize("samples", [12, 13, 14, 17, 23])
+def test_the_samplers_own_drop_last_gives_the_steps_of_ddp(samples):
+    def loader(rank):
+        data = IDS[:samples]
+        return DataLoader(data, 4, sampler=DistributedSampler(data, 3, rank, drop_last=True))
+
+    ours = run_workers(3, lambda world: collect(loader(world.number), init={"world": world}))
+    steps = [sorted(chain(*step)) for step in zip_longest(*ours, fillvalue=[])]
+    ddp = zip(*map(loader, range(3)), strict=True)
+    assert steps == [sorted(torch.cat(step).tolist()) for step in ddp]
 
 
 def test_arguments_and_loader_defaults():

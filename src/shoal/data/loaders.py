@@ -202,6 +202,13 @@ class LoaderSettings:
         has_ranks = isinstance(self.sampler, DistributedSampler) or _count_ranks(self.sampler) > 1
         return has_ranks and not self.samples_batches and self.worker_data != "shard"
 
+    @property
+    def drops_uneven_samples(self) -> bool:
+        """Whether the sampler leaves out an epoch's last samples, so that all ranks get equally many."""
+        return (
+            self.is_split_by_rank and _has_standard_length(self.sampler) and self.sampler.drop_last
+        )
+
     def matches(self, other: LoaderSettings) -> bool:
         compare = {"dataset": operator.is_, "sampler": operator.is_}
         return all(
