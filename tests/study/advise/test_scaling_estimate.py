@@ -155,6 +155,22 @@ def test_a_batch_that_always_diverges_is_named_at_the_edge():
     assert table.largest_wins() and "All runs at 256 diverged" in table.explain_edge()
 
 
+@pytest.mark.parametrize(
+    ("batch", "rate", "loss", "is_near"),
+    [
+        (64, 20, 1e8, True),
+        (16, 20, math.inf, True),
+        (64, 20, 3, False),
+        (64, 40, 1e8, False),
+        (128, 20, 1e8, False),
+    ],
+)
+def test_a_divergence_near_the_advised_rate_is_found(batch, rate, loss, is_near):
+    run = Observation(batch, 100, rate, loss)
+    estimate = replace(measure_default()[0].estimate, runs=(run,))
+    assert estimate.find_near_divergence(64, 10, first_loss=2.3) == (run if is_near else None)
+
+
 def test_an_answer_inside_the_first_table_costs_little():
     table, trainings = measure_default()
     assert [option.workers for option in table.list_options()] == [1, 2, 4, 8]

@@ -32,7 +32,7 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     chosen = table.choose()
     command = _write_command(script, chosen, schedule)
     headline = _write_headline(measured, chosen, options[0])
-    warnings = _list_warnings(measured)
+    warnings = _list_warnings(measured, chosen)
     notes = _list_notes(measured, chosen)
     document = {
         "headline": headline,
@@ -131,7 +131,7 @@ def _write_headline(measured: ScriptMeasurement, chosen: ScriptOption, one: Scri
     )
 
 
-def _list_warnings(measured: ScriptMeasurement) -> list[str]:
+def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
     estimate = measured.table.estimate
     limited = " and ".join(map(str, estimate.limited_searches))
     ended = " and ".join(
@@ -153,7 +153,15 @@ def _list_warnings(measured: ScriptMeasurement) -> list[str]:
         "A training loss is noisy and does not show overfitting. Validate inside the loop, and pass "
         "that loss as --metric.": measured.metric is None,
     }
-    return [text for text, applies in warnings.items() if applies]
+    texts = [text for text, applies in warnings.items() if applies]
+    run = estimate.find_near_divergence(chosen.global_batch, chosen.lr_factor, measured.first_loss)
+    if run is not None:
+        texts.append(
+            f"A run at global batch {run.global_batch} diverged at lr factor {run.rate:.3g}, so the "
+            f"command's {chosen.lr_factor:g} may diverge with another seed. If it does, halve "
+            "--lr-factor or clip the gradients."
+        )
+    return texts
 
 
 def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[ScriptOption]:

@@ -46,6 +46,7 @@ class ScriptMeasurement:
 
     Attributes:
         metric: The name of the loss that was compared, or None for the training loss.
+        first_loss: The training loss of the script's first step.
         final_loss: The loss of ``own`` that the predictions aim at.
         trainings: The samples of the shortened runs over those of ``own``.
         total_trainings: Also counts the steps that inspect the script, and ``own`` if it was trained.
@@ -58,6 +59,7 @@ class ScriptMeasurement:
     script: StudiedScript
     own: WholeRun
     metric: str | None
+    first_loss: float
     final_loss: float
     trainings: float
     total_trainings: float
@@ -171,6 +173,7 @@ def measure_script(
         script=script,
         own=own,
         metric=None if own.value is None else name,
+        first_loss=facts["first_loss"] or 0.0,
         final_loss=final_loss,
         trainings=(budget.spent_samples - first_samples) / own.samples,
         total_trainings=own_cost + budget.spent_samples / own.samples,

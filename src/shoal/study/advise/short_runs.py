@@ -47,6 +47,10 @@ _REUSED_SHARE = (
     0.8  # A stored run with this share of the steps takes the place of a run to the goal.
 )
 _STABLE_SHARE = 0.55  # of a rate that diverged. It just admits the search's next lower rate.
+_EXPLODED_RATIO = (
+    10  # A loss of this multiple of the first one counts as a divergence in a warning.
+)
+_SAFE_RATE_RATIO = 4  # Nearer to a rate that diverged, another seed may diverge too.
 
 
 def plan_trainings(batch_ratio: float) -> float:
@@ -131,6 +135,15 @@ class ScalingEstimate:
             if run.loss == math.inf:
                 limits.append(_STABLE_SHARE * run.rate * max(1, global_batch / run.global_batch))
         return min(limits)
+
+    def find_near_divergence(
+        self, global_batch: int, rate: float, first_loss: float
+    ) -> Observation | None:
+        """Return a run that diverged near ``rate``, at this batch or a smaller one. Its loss may be finite."""
+        limit = _EXPLODED_RATIO * max(abs(first_loss), abs(self.surface.own.loss))
+        diverged = [r for r in self.runs if r.global_batch <= global_batch and r.loss > limit]
+        near = [run for run in diverged if run.rate < _SAFE_RATE_RATIO * rate]
+        return max(near, key=lambda run: (run.global_batch, -run.rate), default=None)
 
     def to_dict(self) -> dict[str, Any]:
         """Summarize it. ``critical_batch`` is B_crit through the smallest and the largest batch."""
