@@ -213,7 +213,10 @@ def advise(
         typer.Option(
             "--max-workers",
             metavar="N",
-            help="The most workers to consider for a script. Default: 64, or those of 8 times its batch if more.",
+            help=(
+                "The most workers to consider for a script. Default: 64, or those of 8 times its batch "
+                "if more."
+            ),
             callback=_check_positive,
         ),
     ] = None,
