@@ -3,6 +3,7 @@
 A case is ``FRAMEWORK-FEATURE-...``. With ``plain`` it is the framework alone, in one process. Otherwise it has
 two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.
 With ``whole`` a replica is one worker. With ``default`` the run has the default batch policy and may shrink.
+With ``replicated`` it has no ``--replica-size``.
 """
 
 import contextlib
@@ -222,7 +223,8 @@ def run_case(case):
 
     torch.save = save_or_die
     model, scores = globals()[f"run_{FEATURES[0]}"]()
-    assert sum(isinstance(m, FSDPModule) for m in model.modules()) == (3 if WORKER else 0)
+    is_sharded = WORKER and "replicated" not in FEATURES
+    assert sum(isinstance(m, FSDPModule) for m in model.modules()) == (3 if is_sharded else 0)
     save(scores, f"scores-{WORKER}.pt")
 
 
@@ -237,8 +239,9 @@ def launch(directory, case, resumes):
         # Trainer looks there for its best checkpoint.
         os.symlink(directory / "transformers-plain/out/checkpoint-3", "out/checkpoint-3")
     workers = "2:2" if "single" in case else "2:4" if "default" in case else "4:4"
-    size = 1 if "whole" in case else 2
-    options = f"--workers {workers} --replica-size {size} --no-report --patience 40 --run-dir run"
+    options = f"--workers {workers} --no-report --patience 40 --run-dir run"
+    if "replicated" not in case:
+        options += f" --replica-size {1 if 'whole' in case else 2}"
     if resumes:
         options += " --resume --workers 3:3 --replica-size 3"
     forked.main(["run", *options.split(), __file__, case])

@@ -42,13 +42,17 @@ def name_reference(case):
     return "-".join([framework, "plain", *shared])
 
 
-def compare(directory, *cases):
-    references = {case: name_reference(case) for case in cases}
+def launch(directory, *cases):
     script = Path(__file__).with_name("sharded.py")
-    command = [sys.executable, script, directory, *set(references.values()), *cases]
+    command = [sys.executable, script, directory, *cases]
     variables = os.environ | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     with (directory / "output.txt").open("w") as output:
         subprocess.run(command, env=variables, stdout=output, stderr=output, check=True)
+
+
+def compare(directory, *cases):
+    references = {case: name_reference(case) for case in cases}
+    launch(directory, *set(references.values()), *cases)
     for case, reference in references.items():
         own, plain = directory / case, directory / reference
         assert (own / "exit").read_text() == "0", (directory / "output.txt").read_text()
@@ -98,6 +102,18 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
 )
 def test_variants(tmp_path, cases):
     compare(tmp_path, *cases)
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+def test_a_short_step_is_split_as_between_unsharded_workers(tmp_path):
+    cases = ["lightning-default-single", "accelerate-default-single"]
+    launch(tmp_path, *cases, *(f"{case}-replicated" for case in cases))
+    for case in cases:
+        expected = read_files(tmp_path / f"{case}-replicated/out")
+        assert len(expected) >= 3
+        assert_close(read_files(tmp_path / case / "out"), expected)
 
 
 def test_layers_are_the_outermost_blocks_that_share_no_weights():
