@@ -18,12 +18,12 @@ from tempfile import TemporaryDirectory
 import torch
 
 from benchmarks.pairing import Row, paired
+from shoal.recipes.config import parse_command
+from shoal.recipes.training import train
 from shoal.report.run import load_run
 from shoal.study import load_spec, run_study
 from shoal.study.advise.probe import probe_run
 from shoal.study.advise.steps import select_curve
-from shoal.study.recipes.config import parse_command
-from shoal.study.recipes.training import train
 from shoal.study.summary import summarize_study
 
 SEED = 100  # The probe was developed on seed 0.

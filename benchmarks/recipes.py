@@ -10,11 +10,11 @@ import torch
 from torch.utils.data import DataLoader
 
 from benchmarks.pairing import paired
-from shoal.study.recipes.config import parse_command
-from shoal.study.recipes.data import MEAN, STD
-from shoal.study.recipes.libraries import require
-from shoal.study.recipes.models import cnn7
-from shoal.study.recipes.training import (
+from shoal.recipes.config import parse_command
+from shoal.recipes.data import MEAN, STD
+from shoal.recipes.libraries import require
+from shoal.recipes.models import cnn7
+from shoal.recipes.training import (
     create_fleet,
     create_optimizer,
     open_workload,

@@ -14,7 +14,7 @@ import typer
 import shoal.cli
 from shoal._support.patches import list_declared
 from shoal.distributed.elastic import timeouts
-from shoal.study.recipes.config import read_catalog
+from shoal.recipes.config import read_catalog
 from shoal.sync.conflicts import CONFLICTS
 
 NOTICE = "Generated from the source by `make docs`. Do not edit."
@@ -36,7 +36,7 @@ API = {
     "Scaling rules": ["shoal.scaling"],
     "Schedules": ["shoal.schedules"],
     "Sync rules": ["shoal.sync"],
-    "Studies": ["shoal.study", "shoal.study.recipes"],
+    "Studies": ["shoal.study", "shoal.recipes"],
     "Data": ["shoal.data"],
     "Reports": ["shoal.report"],
 }

@@ -82,9 +82,9 @@ def measure(study: Path, data: str) -> Any:
 
 def train_baseline(kind: str, run_dir: Path, epochs: int, data: str) -> dict[str, float]:
     """Train on virtual workers, from the advised learning rate of one worker if there is a study."""
+    from shoal.recipes.config import parse_command
+    from shoal.recipes.training import open_workload, train
     from shoal.scaling.measured import interpolate_lr
-    from shoal.study.recipes.config import parse_command
-    from shoal.study.recipes.training import open_workload, train
 
     recipe = parse_command(str(RECIPE), format_settings(epochs, data))
     if (run_dir / "study").exists():

@@ -8,8 +8,8 @@ from pydoc_data.topics import topics
 import torch
 from torch import Tensor
 
+from shoal.recipes.models import TransformerLanguageModel
 from shoal.study import Workload, cross_entropy
-from shoal.study.recipes.models import TransformerLanguageModel
 
 LENGTH = 16
 

@@ -11,10 +11,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from benchmarks.pairing import Row, bounded, measured
-from shoal.study.simulation.clock import StepTimeModel
-from shoal.study.simulation.config import SimulationConfig, TriggerName
-from shoal.study.simulation.simulate import simulate
-from shoal.study.workloads.load import load_workload
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig, TriggerName
+from shoal.simulation.simulate import simulate
 from shoal.sync import (
     EASGD,
     AllReduce,
@@ -26,6 +25,7 @@ from shoal.sync import (
     ShippedRule,
     SlowMo,
 )
+from shoal.workloads.load import load_workload
 
 WORKERS, SLOWDOWN, PERIOD, ROUNDS = 16, 4.0, 64, 6
 BOUND = 0.05

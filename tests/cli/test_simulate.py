@@ -10,10 +10,10 @@ import typer
 
 from shoal.cli import simulate
 from shoal.errors import UsageError
-from shoal.study.simulation import checkpoint
-from shoal.study.simulation.config import parse_recipe, read_recipe
+from shoal.simulation import checkpoint
+from shoal.simulation.config import parse_recipe, read_recipe
 from shoal.sync import Leader
-from tests.study.simulation import tiny_simulation
+from tests.simulation import tiny_simulation
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 

@@ -21,7 +21,7 @@ from unittest import mock
 
 import shoal
 from shoal.cli import main
-from shoal.study.simulation import checkpoint
+from shoal.simulation import checkpoint
 from tests.release import scenarios
 from tests.release.interface import describe_commands, describe_signature
 from tests.release.programs import script_state

@@ -77,7 +77,9 @@ def test_names_for_custom_worlds():
     assert Meeting(membership=membership, notes={"w0": {}}).leaving == frozenset()
 
 
-@pytest.mark.parametrize("name", [*MOVED, "shoal.engines.contract", "shoal.recipes.config"])
+@pytest.mark.parametrize(
+    "name", [*MOVED, "shoal.study.engines.contract", "shoal.study.recipes.config"]
+)
 def test_a_released_path_holds_the_present_objects(name):
     released = importlib.import_module(name)
     present = importlib.import_module(find_present_path(name))
@@ -89,5 +91,5 @@ def test_a_released_path_holds_the_present_objects(name):
 
 
 def test_a_module_that_never_existed_is_not_found():
-    with pytest.raises(ModuleNotFoundError, match=r"shoal\.engines\.missing"):
-        importlib.import_module("shoal.engines.missing")
+    with pytest.raises(ModuleNotFoundError, match=r"shoal\.study\.engines\.missing"):
+        importlib.import_module("shoal.study.engines.missing")

@@ -15,7 +15,7 @@ from shoal.reproduce.models.linear_range import expected_loss
 from shoal.reproduce.paper import load_paper, merge
 from shoal.reproduce.problems.noisy_quadratic import NoisyQuadratic
 from shoal.reproduce.runs import train_method
-from shoal.study.workloads.load import load_workload
+from shoal.workloads.load import load_workload
 from tests.reproduce.support import shown
 
 PAPER = load_paper("models")

@@ -13,7 +13,7 @@ from shoal.study import GhostBatchNorm, Workload, cross_entropy
 from shoal.study.design import draw_trials
 from shoal.study.directory import StudyDirectory
 from shoal.study.run import begin, open_study
-from shoal.study.workloads.fingerprint import describe_code, versioned
+from shoal.workloads.fingerprint import describe_code, versioned
 from tests.study.test_run import spec
 
 LIBRARY = """

@@ -25,7 +25,7 @@ from shoal.study.scripts.engine import ScriptEngine, ScriptTrial
 from shoal.study.scripts.originals import ORIGINALS_VARIABLE
 from shoal.study.scripts.pilot import GRID, Pilot, inspect_script, list_goals
 from shoal.study.scripts.process import TrialServer
-from shoal.study.trials.records import SearchKey, Trial
+from shoal.trials.records import SearchKey, Trial
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 from shoal.sync import Leader, SyncRule
 from shoal.testing.sync import check_rule
 from tests.launcher.supervised import Run
-from tests.study.simulation import tiny_simulation
+from tests.simulation import tiny_simulation
 from tests.sync import user_rule
 
 # w1 has the lower loss and moves up. w0 moves down, so that their mean differs from both.

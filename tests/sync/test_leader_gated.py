@@ -7,14 +7,14 @@ import pytest
 import torch
 
 from shoal.errors import DivergedError, UsageError
-from shoal.study.simulation.config import ClusterEvent, SimulationConfig
-from shoal.study.simulation.faults import WorkerFault
-from shoal.study.simulation.simulate import simulate
-from shoal.study.simulation.training import OptimizerConfig
-from shoal.study.workloads.load import load_workload
+from shoal.simulation.config import ClusterEvent, SimulationConfig
+from shoal.simulation.faults import WorkerFault
+from shoal.simulation.simulate import simulate
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import DiLoCo, LeaderGated, Signals, SparseLoCo, Stacked
 from shoal.sync.scoring import UNKNOWN
 from shoal.testing.sync_task import run
+from shoal.workloads.load import load_workload
 from tests.fleet.rounds.thread_fleet import ThreadFleet
 from tests.launcher.supervised import Run
 

@@ -9,7 +9,7 @@ from shoal.errors import ShoalError
 from shoal.sync import DiLoCo, Signals, SparseLoCo, Stacked, remap_rows
 from shoal.sync.top_k import CHUNK, TopKCodec
 from tests.faults.counting_worker import LosslessSparseLoCo
-from tests.study.simulation import tiny_simulation
+from tests.simulation import tiny_simulation
 
 sizes = st.sampled_from([1, 2, 85, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK + 17])
 densities = st.sampled_from([1e-9, 0.01, 1 / 32, 0.3, 1.0])

@@ -13,14 +13,14 @@ from shoal.study.analysis.intervals import repeated_steps
 from shoal.study.analysis.regimes import find_regimes
 from shoal.study.analysis.search_summary import AnalysisSettings, SearchSummary, summarise
 from shoal.study.analysis.steps_to_result import GoalStatus
-from shoal.study.trials.records import SearchKey, Trial
 from shoal.testing.synthetic_curves import (
     SyntheticCurves,
     SyntheticEngine,
     SyntheticMeasuring,
     chained,
 )
-from tests.study.workloads.synthetic_study import carry_out
+from shoal.trials.records import SearchKey, Trial
+from tests.workloads.synthetic_study import carry_out
 
 GRID = Grid(ratio=1.05)
 GOAL = Goal(metric="val/classification_error", value=0.1)

@@ -442,9 +442,9 @@ def apply_advice(
     study: Path, reference: str, arguments: tuple[str, ...], resumed: Path | None
 ) -> tuple[str, ...]:
     """Return a recipe's arguments under ``shoal run --advice``. The user's own ``--set`` wins."""
+    from shoal.recipes.config import parse_command
     from shoal.scaling.measured import ADVICE_FILE
     from shoal.study.advise.recipe import check_recipe, format_overrides
-    from shoal.study.recipes.config import parse_command
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive
 

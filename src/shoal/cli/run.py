@@ -808,7 +808,7 @@ def find_program(
     all_arguments = (*(arguments or ()), *for_recipe)
     runner = None
     if _is_recipe(script):
-        from shoal.study.recipes.config import WORKER_SCRIPT, parse_command
+        from shoal.recipes.config import WORKER_SCRIPT, parse_command
 
         parse_command(str(script), all_arguments)
         runner = WORKER_SCRIPT

@@ -17,11 +17,11 @@ import torch
 
 from shoal import __version__
 from shoal._support.fs import atomic_write, write_json
+from shoal.engines.autotuning import read_processor_name
 from shoal.report.html import render_page
 from shoal.report.panels import Chart
 from shoal.report.tables import Table
 from shoal.reproduce.paper import ClaimResult, ClaimVerdict, Paper
-from shoal.study.engines.autotuning import read_processor_name
 
 # Okabe and Ito's colorblind-safe colors, and a neutral gray. Series take them in turn, or by the
 # names "C0" to "C5".

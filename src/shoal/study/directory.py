@@ -19,7 +19,7 @@ from pathlib import Path
 
 from shoal._support.fs import atomic_write
 from shoal.errors import UsageError
-from shoal.study.trials.records import SearchKey
+from shoal.trials.records import SearchKey
 
 FORMAT = 1
 

@@ -18,7 +18,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from shoal.study.engines.autotuning import (
+from shoal.engines.autotuning import (
     TOLERANCE,
     copied,
     largest_difference,
@@ -26,10 +26,10 @@ from shoal.study.engines.autotuning import (
     trained,
     trials_of,
 )
-from shoal.study.engines.contract import Engine, SavedTrial
-from shoal.study.engines.eager import EagerEngine
-from shoal.study.engines.task import Task
-from shoal.study.trials.records import Trial
+from shoal.engines.contract import Engine, SavedTrial
+from shoal.engines.eager import EagerEngine
+from shoal.engines.task import Task
+from shoal.trials.records import Trial
 
 MakeEngine = Callable[[Task], Engine]
 

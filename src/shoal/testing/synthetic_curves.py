@@ -28,11 +28,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.study.engines.contract import Engine, SavedTrial
+from shoal.engines.contract import Engine, SavedTrial
 from shoal.study.execution.evaluation import PerSampleMetric
 from shoal.study.execution.search_run import SearchEvaluator
-from shoal.study.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
-from shoal.study.workloads.workload import Workload, cross_entropy
+from shoal.trials.records import Curve, Evaluation, Measured, SearchKey, Trial
+from shoal.workloads.workload import Workload, cross_entropy
 
 _MODULUS = 2**61 - 1
 _LUCK = -1

@@ -18,7 +18,7 @@ from shoal.errors import UsageError
 from shoal.fleet.rounds.leases import ShardAssignment
 from shoal.fleet.step.batch_policy import batch_policy
 from shoal.fleet.step.plan import Batching
-from shoal.study.simulation.leases import ShardedSampler
+from shoal.simulation.leases import ShardedSampler
 
 SEED = 7
 

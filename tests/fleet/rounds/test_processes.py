@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn
 
-from shoal.study.simulation.leases import ShardedSampler
+from shoal.simulation.leases import ShardedSampler
 from shoal.sync import EASGD, Downpour, Independent, Leader, LocalSGD, PowerSGD
 from shoal.testing import sync_processes
 from shoal.testing.links import Board

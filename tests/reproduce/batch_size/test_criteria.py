@@ -11,7 +11,7 @@ from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
 from shoal.study import Budget, Grid, Log, Space, StudySpec
 from shoal.study.spec_file import spec_from
 from shoal.testing.synthetic_curves import SyntheticCurves
-from tests.study.workloads import synthetic_study
+from tests.workloads import synthetic_study
 
 # Keep the module on one worker so that its fixtures are built once.
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("batch_size_judges")]

@@ -20,11 +20,11 @@ from shoal.reproduce.leader.methods import (
 from shoal.reproduce.leader.training import round_bytes, train
 from shoal.reproduce.paper import ClaimVerdict, resolve
 from shoal.reproduce.problems.gaussian_mixture import gaussian_mixture
-from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.faults import WorkerFault
-from shoal.study.simulation.training import OptimizerConfig
-from shoal.study.workloads.load import load_workload
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.faults import WorkerFault
+from shoal.simulation.training import OptimizerConfig
 from shoal.sync import EASGD, Independent, Leader
+from shoal.workloads.load import load_workload
 from tests.reproduce.support import create_context
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 
 from shoal.reproduce.leader import comparison, long
 from shoal.reproduce.paper import load_paper
-from shoal.study.workloads.load import load_workload
+from shoal.workloads.load import load_workload
 from tests.reproduce import support
 from tests.reproduce.support import select
 

@@ -11,6 +11,8 @@ import numpy as np
 import pytest
 
 from shoal.cli import main
+from shoal.recipes.config import parse_command
+from shoal.recipes.training import open_workload, train
 from shoal.scaling import Measured
 from shoal.study import CurveSpec, load_spec, run_study
 from shoal.study.advise.advice import advise_workers, format_options
@@ -23,8 +25,6 @@ from shoal.study.advise.steps import (
     select_curve,
 )
 from shoal.study.analysis.boundaries import RangeLocation
-from shoal.study.recipes.config import parse_command
-from shoal.study.recipes.training import open_workload, train
 from shoal.study.storage.user_results import import_results
 from shoal.study.summary import summarize_archive
 

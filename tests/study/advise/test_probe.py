@@ -9,11 +9,11 @@ import torch
 
 from shoal.cli import main
 from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.recipes.config import parse_command
+from shoal.recipes.training import open_workload, train
 from shoal.scaling.schedules import linear_decay
 from shoal.study.advise.probe import BranchTrainer, search_batches
 from shoal.study.advise.steps import InconclusiveStudyError
-from shoal.study.recipes.config import parse_command
-from shoal.study.recipes.training import open_workload, train
 
 WORKLOAD = """
 import torch

@@ -15,9 +15,9 @@ from shoal.cli import main
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.errors import UsageError
 from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.recipes.config import parse_command
 from shoal.scaling import Measured
 from shoal.study.advise.recipe import format_overrides
-from shoal.study.recipes.config import parse_command
 from shoal.testing.threads import run_workers
 from tests.launcher.supervised import until
 from tests.scaling.test_measured import ADVICE

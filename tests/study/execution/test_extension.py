@@ -20,8 +20,8 @@ from shoal.study.execution.runner_pool import EXTENDED, RunnerPool, StudyExtende
 from shoal.study.run import begin, open_study
 from shoal.study.status import read_status
 from shoal.study.summary import summarize_study
-from shoal.study.trials.records import CONFIRM, SearchKey
 from shoal.testing.synthetic_curves import SyntheticMeasuring
+from shoal.trials.records import CONFIRM, SearchKey
 from tests.study.execution.test_search_integration import never, results, study, work
 from tests.study.search_scenarios import (
     SearchScenario,

@@ -25,7 +25,7 @@ from shoal.study.analysis.budgets import Unit
 from shoal.study.analysis.fit import TradeoffFit, fit_curve
 from shoal.study.analysis.intervals import pooled_spread
 from shoal.study.analysis.search_summary import summarise
-from shoal.study.trials.records import Goal, SearchKey
+from shoal.trials.records import Goal, SearchKey
 
 Fits = Mapping[str, TradeoffFit | None]
 """Trade-off fits by label. None marks a curve that could not be fitted."""

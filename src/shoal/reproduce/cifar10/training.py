@@ -25,11 +25,15 @@ import numpy as np
 import torch
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
+from shoal import recipes
 from shoal._support.fs import write_json
 from shoal._support.history import LIMIT_VARIABLE
 from shoal._support.journal import read
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
+from shoal.engines.eager import seed_step
 from shoal.errors import DivergedError, ResumableStop, ShoalError
+from shoal.recipes.config import Recipe
+from shoal.recipes.training import open_workload, train
 from shoal.report.run import load_run
 from shoal.reproduce.batch_size.studies import analyze
 from shoal.reproduce.dynamic.spikes import spikes
@@ -38,19 +42,15 @@ from shoal.reproduce.models.training import take_steps
 from shoal.reproduce.models.workloads import pool_before_relu
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.result import describe_environment
-from shoal.study import recipes
-from shoal.study.engines.eager import seed_step
-from shoal.study.recipes.config import Recipe
-from shoal.study.recipes.training import open_workload, train
+from shoal.simulation.checkpoint import SimulationCheckpoint
+from shoal.simulation.config import parse_recipe
+from shoal.simulation.leases import SharedSampler
+from shoal.simulation.simulate import simulate
 from shoal.study.run import run_study
-from shoal.study.simulation.checkpoint import SimulationCheckpoint
-from shoal.study.simulation.config import parse_recipe
-from shoal.study.simulation.leases import SharedSampler
-from shoal.study.simulation.simulate import simulate
 from shoal.study.spec_file import format_toml, spec_from
-from shoal.study.trials.records import CONFIRM, SearchKey
-from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import Workload
+from shoal.trials.records import CONFIRM, SearchKey
+from shoal.workloads.load import load_workload
+from shoal.workloads.workload import Workload
 
 Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
 

@@ -23,7 +23,7 @@ from shoal.reproduce.problems.counter_rng import keyed_integers
 from shoal.reproduce.runs import RunTable, collect, time_run, train_method
 from shoal.scaling import schedules
 from shoal.scaling.registry import by_name
-from shoal.study.workloads.fashion import create_cnn
+from shoal.workloads.fashion import create_cnn
 
 
 def build_cnn(seed: int) -> nn.Module:

@@ -8,12 +8,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.engines.optimizers import StackedOptimizer
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.problems.digits_mlp import StackedMLP, losses
 from shoal.scaling.base import At, GradientNoise, Rule
 from shoal.scaling.learning_rate import LearningRate, StepRate
 from shoal.scaling.schedules import Schedule
-from shoal.study.engines.optimizers import StackedOptimizer
 
 
 def create_sgd(model: nn.Module, settings: Settings) -> torch.optim.SGD:

@@ -28,7 +28,7 @@ from shoal.reproduce.leader.training import (
 from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.runs import Runs, RunTable, collect
 from shoal.reproduce.statistics import estimate
-from shoal.study.simulation.config import SimulationConfig
+from shoal.simulation.config import SimulationConfig
 from shoal.sync import Leader
 from shoal.sync.traffic import SCORE_BYTES, TransferRecord, link_bytes
 

@@ -43,13 +43,13 @@ from shoal.reproduce.leader.training import (
 from shoal.reproduce.paper import Measurement
 from shoal.reproduce.runs import RunTable
 from shoal.reproduce.statistics import Array, estimate
+from shoal.simulation.clock import StepTimeModel
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.training import OptimizerConfig
 from shoal.study.rate_search import TuningResult
-from shoal.study.simulation.clock import StepTimeModel
-from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.training import OptimizerConfig
-from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import Workload
 from shoal.sync.traffic import SCORE_BYTES
+from shoal.workloads.load import load_workload
+from shoal.workloads.workload import Workload
 
 DIGITS_METHODS = ("LSGD", SYNC, "Local SGD", "EASGD", CONTROL)
 FINAL_NAME = "final {method} lr {lr:g} seed {seed}"

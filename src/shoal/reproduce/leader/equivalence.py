@@ -11,18 +11,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from shoal.engines.task import TrialOrder
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.leader.methods import PeriodicIndependent
 from shoal.reproduce.leader.training import configure
 from shoal.reproduce.paper import Measurement, Settings
-from shoal.study.engines.task import TrialOrder
-from shoal.study.simulation.cluster import SimulatedCluster
-from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.simulate import run_cluster
-from shoal.study.workloads.workload import Workload
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.simulate import run_cluster
 from shoal.sync import Independent
 from shoal.sync.base import Signals, SyncRule
 from shoal.sync.stacked import Stacked
+from shoal.workloads.workload import Workload
 
 VECTORIZED = "vectorised and loop, 20 steps"
 """The one check that may differ by rounding. All others need the same bits."""

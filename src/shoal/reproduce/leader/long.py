@@ -24,12 +24,12 @@ from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.runs import Runs, RunTable, collect, time_run
 from shoal.reproduce.statistics import estimate
 from shoal.scaling import schedules
-from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.faults import WorkerFault
-from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import Workload
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.faults import WorkerFault
 from shoal.sync.registry import by_name
 from shoal.sync.traffic import SCORE_BYTES
+from shoal.workloads.load import load_workload
+from shoal.workloads.workload import Workload
 
 METHODS = tuple(OUTPUT_MODEL)
 FAULTY_WORKER = 3

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from shoal.study.simulation.config import TriggerName
+from shoal.simulation.config import TriggerName
 from shoal.sync import EASGD, AllReduce, Downpour, Independent, Leader, LocalSGD
 from shoal.sync.base import Exchange, Outcome, Signals, SyncRule
 from shoal.sync.states import Counters

@@ -19,9 +19,9 @@ import torch
 from torch import nn
 
 import shoal
-from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import cross_entropy
 from shoal.sync import Leader
+from shoal.workloads.load import load_workload
+from shoal.workloads.workload import cross_entropy
 
 SEED = 98_500
 SGD: dict[str, Any] = {"lr": 0.05, "momentum": 0.9}

@@ -25,10 +25,10 @@ from shoal.reproduce.leader import process_worker as worker
 from shoal.reproduce.leader.equivalence import PlainFleet, relative_difference
 from shoal.reproduce.leader.methods import CONTROL
 from shoal.reproduce.paper import Measurement, Settings
-from shoal.study.workloads.load import load_workload
-from shoal.study.workloads.workload import classification_error
 from shoal.sync import Independent
 from shoal.sync.base import SyncRule
+from shoal.workloads.load import load_workload
+from shoal.workloads.workload import classification_error
 
 WORKERS = 3
 

@@ -12,13 +12,13 @@ from torch import Tensor
 from shoal.errors import DivergedError
 from shoal.reproduce.leader.methods import MODELS
 from shoal.reproduce.paper import Settings
-from shoal.study.simulation.cluster import SimulatedCluster
-from shoal.study.simulation.config import SimulationConfig, parse_recipe
-from shoal.study.simulation.record import SimulatedRun
-from shoal.study.simulation.simulate import create_scheduler
-from shoal.study.workloads.workload import Workload
+from shoal.simulation.cluster import SimulatedCluster
+from shoal.simulation.config import SimulationConfig, parse_recipe
+from shoal.simulation.record import SimulatedRun
+from shoal.simulation.simulate import create_scheduler
 from shoal.sync.output_models import compute_output_weights
 from shoal.sync.traffic import SCORE_BYTES
+from shoal.workloads.workload import Workload
 
 ERROR = "classification_error"
 LOSS = "cross_entropy_error"

@@ -20,6 +20,7 @@ from torch import nn
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import DivergedError
 from shoal.fleet.init import init
+from shoal.recipes.training import create_optimizer
 from shoal.reproduce.context import ExperimentContext
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.paper import Measurement, Settings
@@ -32,7 +33,6 @@ from shoal.study.advise.recipe import build_training_advice
 from shoal.study.advise.step_time import StepTime
 from shoal.study.advise.steps import select_curve
 from shoal.study.advise.timing_run import count_devices, launch_run, measure_step_times
-from shoal.study.recipes.training import create_optimizer
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import open_study, spec_from
 from shoal.study.summary import summarize_study

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from shoal._support.fs import write_json
 from shoal.fleet.init import init
+from shoal.recipes.training import create_optimizer
 from shoal.reproduce.loop.run import has_reached_goal, load_study
 from shoal.scaling import Measured
-from shoal.study.recipes.training import create_optimizer
 
 
 def time_seeds(directory: Path, study: Path, seeds: list[int]) -> None:

@@ -24,9 +24,9 @@ from shoal.reproduce.paper import Measurement, Settings
 from shoal.reproduce.runs import Runs, collect, describe_difference, measure_slopes
 from shoal.scaling import Unscaled, schedules
 from shoal.scaling.registry import by_name
-from shoal.study.simulation.config import SimulationConfig
-from shoal.study.simulation.training import OptimizerConfig
-from shoal.study.workloads.workload import Workload
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.training import OptimizerConfig
+from shoal.workloads.workload import Workload
 
 MOMENTUM = 0.9
 WEIGHT_DECAY = 1e-4

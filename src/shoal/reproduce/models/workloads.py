@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data import image_task
-from shoal.study.recipes.libraries import require
-from shoal.study.recipes.models import MODELS, resnet8
-from shoal.study.recipes.tasks import TASKS
-from shoal.study.workloads.workload import Split, Workload, cross_entropy
+from shoal.recipes.libraries import require
+from shoal.recipes.models import MODELS, resnet8
+from shoal.recipes.tasks import TASKS
+from shoal.workloads.workload import Split, Workload, cross_entropy
 
 CLASSES, TOKENS = 10, 128
 VALIDATION_SAMPLES, TEST_SCENES = 1000, 500

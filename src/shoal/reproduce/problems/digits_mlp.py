@@ -17,8 +17,8 @@ import torch
 from torch import Tensor, nn
 
 from shoal.data import load_digits
+from shoal.engines.task import TrialOrder
 from shoal.reproduce.problems.counter_rng import keyed_integers
-from shoal.study.engines.task import TrialOrder
 
 SIDE = 8
 CLASSES = 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
-from shoal.study.workloads.workload import Split, Workload, cross_entropy
+from shoal.workloads.workload import Split, Workload, cross_entropy
 
 INPUTS, HIDDEN, CLASSES = 32, 64, 10
 TRAIN, VALIDATION, TEST = 1024, 1000, 4000

@@ -22,16 +22,16 @@ from shoal.fleet.init import init
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.weights import load_model_state
 from shoal.fleet.step.optimizer import ManagedOptimizer
+from shoal.recipes.config import WORKER_SCRIPT, Recipe, parse_command
+from shoal.recipes.training import create_optimizer, open_workload, select_data, train_batches
 from shoal.report.tables import Column, Table
 from shoal.scaling.schedules import linear_decay
 from shoal.study.advise.advice import format_verdict
 from shoal.study.advise.steps import InconclusiveStudyError
 from shoal.study.rate_search import search_rate
-from shoal.study.recipes.config import WORKER_SCRIPT, Recipe, parse_command
-from shoal.study.recipes.training import create_optimizer, open_workload, select_data, train_batches
 from shoal.study.scripts.originals import undoing_writes
 from shoal.study.scripts.process import BranchStart, TrialRequest, TrialServer
-from shoal.study.workloads.workload import Workload
+from shoal.workloads.workload import Workload
 
 _MIN_STEPS = 4
 _MIN_BATCH = 2  # BatchNorm needs two samples.

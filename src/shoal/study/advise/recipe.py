@@ -15,18 +15,18 @@ from shoal._support.user_code import relocate_reference
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import Advised
+from shoal.recipes.config import Recipe, parse_command
+from shoal.recipes.training import open_workload
 from shoal.scaling.measured import TrainingAdvice, interpolate_lr
 from shoal.scaling.schedules import convert_lengths
 from shoal.study.advise.advice import Advice
 from shoal.study.advise.steps import StepsPredictor
-from shoal.study.recipes.config import Recipe, parse_command
-from shoal.study.recipes.training import open_workload
 from shoal.study.spec import StudySpec
 from shoal.study.spec_file import format_toml, format_toml_value
 from shoal.study.studied_script import StudiedScript
-from shoal.study.trials.curve_spec import CurveSpec
-from shoal.study.trials.records import TABLE_GOAL
-from shoal.study.workloads.load import REGISTRY
+from shoal.trials.curve_spec import CurveSpec
+from shoal.trials.records import TABLE_GOAL
+from shoal.workloads.load import REGISTRY
 
 _EVALUATIONS = 10
 # The prediction is a median, so half of the seeds need more steps however narrow its interval is.

@@ -22,10 +22,10 @@ from shoal.errors import UsageError
 from shoal.launcher.outputs.noise_scale import TOO_SHORT, predict_step_ratio
 from shoal.report.run import RunData, as_list, find_run, load_run, to_float
 from shoal.report.tables import Column, Table
+from shoal.simulation.network import LinkClass
 from shoal.study.advise.advice import format_duration, format_number, format_verdict
 from shoal.study.advise.step_time import StepTime, parse_link
 from shoal.study.advise.steps import InconclusiveStudyError, StepsPredictor
-from shoal.study.simulation.network import LinkClass
 from shoal.sync.base import Signals
 from shoal.sync.registry import RULES, by_name
 from shoal.sync.stacked import Stacked

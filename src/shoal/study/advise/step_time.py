@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from shoal.errors import UsageError
-from shoal.study.simulation.network import LinkClass, NetworkTopology
+from shoal.simulation.network import LinkClass, NetworkTopology
 
 _PAUSE_FACTOR = 5
 LINKS = {

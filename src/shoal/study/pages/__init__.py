@@ -1,1 +1,1 @@
-"""The HTML pages of studies, advice and simulations."""
+"""The HTML pages of studies and advice."""

@@ -1,0 +1,102 @@
+"""Save a running simulation, so that an interrupted one continues with bit-identical results.
+
+A checkpoint is a pickle of the scheduler, without what the configuration determines. Its name is a
+hash of the configuration, the format and torch's version. A simulation that finds none computes the
+same result from the start.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+import time
+from pathlib import Path
+
+import torch
+
+from shoal._support.fs import atomic_path
+from shoal.errors import UsageError
+from shoal.simulation.cluster import Scheduler
+from shoal.simulation.config import SimulationConfig
+from shoal.simulation.training import EagerTrainer
+from shoal.workloads.batches import GeneratorStates, hash_batch
+from shoal.workloads.fingerprint import describe_code
+
+SAVE_SECONDS = 60.0
+"""The time between checkpoints. The first comes after a tenth of it."""
+
+# The release that introduced the pickled classes. They must go on loading its checkpoints.
+_FORMAT = "0.4.0"
+
+_log = logging.getLogger(__name__)
+
+
+class SimulationCheckpoint:
+    """The checkpoint of one configuration in ``directory``.
+
+    Whatever prevents a checkpoint only causes a warning, and the simulation goes on without.
+    """
+
+    def __init__(self, directory: Path, setup: SimulationConfig) -> None:
+        self._setup = setup
+        self._generators = GeneratorStates([setup.workload.train, setup.workload.val])
+        self._due = time.monotonic() + SAVE_SECONDS / 10
+        self._obstacle: Exception | None = None
+        try:
+            with self._generators.replay():  # Hashing reads samples.
+                name = _hash_configuration(setup)
+        except Exception as error:  # such as for a sparse tensor
+            name, self._obstacle = "unknown", error
+        self.path = directory / f"simulation-{name}.pt"
+
+    def load(self) -> Scheduler | None:
+        """Return the saved scheduler, if there is one, and restore the random generators.
+
+        Raises:
+            UsageError: The file is damaged.
+        """
+        if not self.path.exists():
+            return None
+        try:
+            scheduler, random_states = torch.load(self.path, weights_only=False)
+        except Exception as error:  # Unpickling can raise anything.
+            raise UsageError(
+                f"Cannot read {self.path} ({error}). Delete it to simulate from the start."
+            ) from error
+        scheduler.cluster.attach(self._setup)
+        self._generators.set_current(random_states)
+        _log.warning(
+            "Resuming from %s, after %s samples.", self.path, scheduler.cluster.leases.used
+        )
+        return scheduler
+
+    def save_if_due(self, scheduler: Scheduler) -> None:
+        """Save between two sync points. A simulation that has a checkpoint also saves its end."""
+        cluster = scheduler.cluster
+        if time.monotonic() < self._due and not (cluster.is_over and self.path.exists()):
+            return
+        try:
+            if self._obstacle:
+                raise self._obstacle
+            if isinstance(cluster.training, EagerTrainer):
+                cluster.training.check_stateless()
+            with atomic_path(self.path) as temporary:
+                torch.save((scheduler, self._generators.get_current()), temporary)
+            self._due = time.monotonic() + SAVE_SECONDS
+        except Exception as error:  # The disk may be full, or a rule's state not picklable.
+            _log.warning("Cannot write %s, so a restart will repeat work: %s", self.path, error)
+            self._due = float("inf")
+
+    def remove(self) -> None:
+        self.path.unlink(missing_ok=True)
+
+
+def _hash_configuration(setup: SimulationConfig) -> str:
+    settings = vars(setup) | {"workload": setup.workload.fingerprint}
+    model = setup.workload.build(setup.seed)
+    optimizer = type(setup.optimizer.spec.build(model.named_parameters()))
+    code = [describe_code(part) for part in (setup.rule, setup.schedule, optimizer)]
+    versions = _FORMAT, torch.__version__
+    text = repr([versions, settings, code, hash_batch(model.state_dict())])
+    return hashlib.sha256(re.sub(r" at 0x\w+", "", text).encode()).hexdigest()[:16]
