@@ -90,7 +90,9 @@ def train_baseline(kind: str, run_dir: Path, epochs: int, data: str) -> dict[str
     if (run_dir / "study").exists():
         advice = shoal.scaling.Measured(run_dir / "study").advice
         lr = interpolate_lr(advice.global_batches, advice.effective_lrs, LOCAL_BATCH)
-        recipe = recipe.override({"optimizer": {"lr": lr * (1 - advice.optimizer["momentum"])}})
+        recipe = recipe.with_settings(
+            {"optimizer": {"lr": lr * (1 - advice.optimizer["momentum"])}}
+        )
     world = shoal.VirtualWorld(1)
     if kind == "linear_at_once":
         rows = json.loads((run_dir / "summary.json").read_text())["events"]

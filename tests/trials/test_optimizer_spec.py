@@ -147,7 +147,7 @@ def check_all(base, optimizer, create, schedule, factors):
     for table in (shared["optimizer"], advised):
         scaling = {"name": "unscaled", "reference_batch": SAMPLES}
         settings = {"optimizer": table, "local_batch": SAMPLES, "max_steps": STEPS}
-        recipe = Recipe(base=base).override(shared | settings | {"scaling": scaling})
+        recipe = Recipe(base=base).with_settings(shared | settings | {"scaling": scaling})
         train(recipe, workload, model := workload.build(1))
         check(model.parameters(), 1)
 

@@ -444,7 +444,7 @@ def apply_advice(
     """Return a recipe's arguments under ``shoal run --advice``. The user's own ``--set`` wins."""
     from shoal.recipes.config import parse_command
     from shoal.scaling.measured import ADVICE_FILE
-    from shoal.study.advise.recipe import check_recipe, format_overrides
+    from shoal.study.advise.recipe import check_recipe, format_set_options
     from shoal.study.spec_file import open_study
     from shoal.study.summary import is_archive
 
@@ -462,7 +462,7 @@ def apply_advice(
         if not (study / ADVICE_FILE).exists():
             with redirect_stdout(sys.stderr), error_context(f"shoal advise {study}"):
                 advise(study, local_batch=local_batch, report=False)
-    return (*format_overrides(study, recipe), *arguments)
+    return (*format_set_options(study, recipe), *arguments)
 
 
 def advise_script(

@@ -105,13 +105,13 @@ def find_fashion_mnist(folder: str | os.PathLike[str] | None = None) -> dict[str
                 "its fashion-mnist subfolder."
             )
         return files
-    override = os.environ.get("SHOAL_DATA")
-    files = _complete(Path(override), f"SHOAL_DATA = {override}") if override else None
+    chosen = os.environ.get("SHOAL_DATA")
+    files = _complete(Path(chosen), f"SHOAL_DATA = {chosen}") if chosen else None
     for place in (DEBIAN_FOLDER, cache_folder()):
         files = files or _complete(place, str(place))
     if files is None:
         raise DataMissing(
-            f"Fashion-MNIST is not in {f'SHOAL_DATA = {override}, ' if override else ''}{DEBIAN_FOLDER} or "
+            f"Fashion-MNIST is not in {f'SHOAL_DATA = {chosen}, ' if chosen else ''}{DEBIAN_FOLDER} or "
             f"{cache_folder()}"
         )
     return files

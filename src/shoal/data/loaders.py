@@ -508,16 +508,16 @@ def draw_base_seed(settings: LoaderSettings, epoch: int) -> torch.Generator | No
     return before
 
 
-def set_epoch(target: Any, epoch: int, *, overrides: bool = False) -> None:
+def set_epoch(target: Any, epoch: int, *, force: bool = False) -> None:
     """Call ``target.set_epoch(epoch)``, unless the script has set a number of its own.
 
     Args:
-        overrides: call it in any case, as shoal 0.2 did, to finish an epoch that it began.
+        force: call it in any case, as shoal 0.2 did, to finish an epoch that it began.
     """
     found = _read_epoch(target)
     last = getattr(target, "_shoal_epoch", -1)
     # Some samplers count their passes on from the number that they were given.
-    if overrides or not isinstance(found, int) or found <= 0 or found in (epoch, last, last + 1):
+    if force or not isinstance(found, int) or found <= 0 or found in (epoch, last, last + 1):
         target.set_epoch(epoch)
         with suppress(AttributeError):
             target._shoal_epoch = epoch
@@ -550,7 +550,7 @@ def may_remember_epochs(settings: LoaderSettings) -> bool:
         settings, sampler=_copy_sampler(settings.sampler, settings.dataset), generator=None
     )
     first, second = (
-        run_sampler(copied, seed=0, epoch=0, missed=0, overrides_epoch=True) for _ in range(2)
+        run_sampler(copied, seed=0, epoch=0, missed=0, forces_epoch=True) for _ in range(2)
     )
     return first.checksum != second.checksum
 
@@ -582,12 +582,12 @@ def continues_order(settings: LoaderSettings, *, seed: int, checksum: int) -> bo
         return True
     copied = replace(settings, sampler=sampler, generator=generator)
     is_set = _is_set_to(copied.epoch_sampler(), 1)
-    first = run_sampler(copied, seed=seed, epoch=0, missed=0, overrides_epoch=is_set)
+    first = run_sampler(copied, seed=seed, epoch=0, missed=0, forces_epoch=is_set)
     return first.checksum == checksum
 
 
 def run_sampler(
-    settings: LoaderSettings, *, seed: int, epoch: int, missed: int, overrides_epoch: bool = False
+    settings: LoaderSettings, *, seed: int, epoch: int, missed: int, forces_epoch: bool = False
 ) -> SampledEpoch:
     """Run the sampler for one epoch, with the global generators seeded from ``seed`` and ``epoch``.
 
@@ -601,14 +601,14 @@ def run_sampler(
         )
     setters = _epoch_setters(sampler)
     # The script may have set this epoch already, but the missed ones need their own numbers.
-    overrides_epoch |= bool(missed) and _is_set_to(sampler, epoch)
+    forces_epoch |= bool(missed) and _is_set_to(sampler, epoch)
     drawn: list[Any] = []
     generator = None
     for each in range(epoch - missed, epoch + 1):
         with SampleRandomness(seed, each) as randomness:
             randomness.at(MAX_SAMPLES)
             for setter in setters:
-                set_epoch(setter, each, overrides=overrides_epoch)
+                set_epoch(setter, each, force=forces_epoch)
             # DataLoader draws a base seed first, and the sampler may share its generator.
             generator = draw_base_seed(settings, each)
             drawn = [list(b) for b in sampler] if settings.samples_batches else list(sampler)

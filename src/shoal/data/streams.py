@@ -78,7 +78,7 @@ class Stream:
         settings, data = self.settings, self.settings.dataset
         if hasattr(data, "set_epoch"):
             counts_from_one = any(c.__module__.startswith("litdata.") for c in type(data).__mro__)
-            set_epoch(data, epoch + counts_from_one, overrides=version == 1)
+            set_epoch(data, epoch + counts_from_one, force=version == 1)
         if not settings.num_workers:
             return data
         if not self.may_remember_passes:

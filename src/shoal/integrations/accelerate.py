@@ -13,7 +13,7 @@ from shoal.integrations.base import (
     join_modules,
     keeping_weights,
     may_join_a_run,
-    overriding,
+    patching,
     refuse,
     require_extra,
     skip_on_all_workers,
@@ -245,7 +245,7 @@ class Accelerator(FleetAccelerator):
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(data_loader, PreparedLoader):
             return data_loader
-        with overriding(self, has_read_whole=False):  # A PreparedLoader knows when it is read.
+        with patching(self, has_read_whole=False):  # A PreparedLoader knows when it is read.
             whole = super().prepare_data_loader(data_loader, *args, **kwargs)
         prepared = PreparedLoader(self, data_loader, whole)
         if self._train_loader is None:
@@ -261,7 +261,7 @@ class Accelerator(FleetAccelerator):
                 )
             }
         )
-        with overriding(accelerate.accelerator, AcceleratedOptimizer=_Optimizer):
+        with patching(accelerate.accelerator, AcceleratedOptimizer=_Optimizer):
             optimizer = super().prepare_optimizer(*args, **kwargs)
         if optimizer not in self._prepared.optimizers:
             self._prepared.optimizers.append(optimizer)
@@ -270,7 +270,7 @@ class Accelerator(FleetAccelerator):
     def prepare_scheduler(self, scheduler: Any) -> Any:
         name = "preparing a scheduler after the first use of the fleet"
         refuse({name: (self._run, "Prepare it together with the optimizer.")})
-        with overriding(accelerate.accelerator, AcceleratedScheduler=_Scheduler):
+        with patching(accelerate.accelerator, AcceleratedScheduler=_Scheduler):
             scheduler = super().prepare_scheduler(scheduler)
         vars(scheduler)["count_steps"] = self._count_scheduler_steps
         if scheduler not in self._prepared.schedulers:
@@ -315,7 +315,7 @@ class Accelerator(FleetAccelerator):
         handle = super().register_load_state_pre_hook(hook)
         self._load_hooks = handle.hooks_dict_ref() or {}
         if self._run is not None:  # The run's state may have arrived already.
-            with overriding(self, _load_hooks={handle.id: hook}):
+            with patching(self, _load_hooks={handle.id: hook}):
                 self._run.load_checkpoint()
         return handle
 
@@ -540,7 +540,7 @@ class Accelerator(FleetAccelerator):
             stack.callback(end_evaluation)
             stack.enter_context(self.fleet.long_operation())
             if rounds.is_split:
-                stack.enter_context(overriding(self, _rounds=rounds))
+                stack.enter_context(patching(self, _rounds=rounds))
             else:
                 stack.enter_context(workers.sharing(False))
             self.has_read_whole = not rounds.is_split and workers.can_gather
@@ -682,8 +682,8 @@ class Accelerator(FleetAccelerator):
             if is_repeated and project.automatic_checkpoint_naming:
                 # The last primary's may be incomplete.
                 shutil.rmtree(output_dir, ignore_errors=True)
-            alone = overriding(self, wait_for_everyone=lambda: None)
-            with overriding(project, iteration=iteration), alone:
+            alone = patching(self, wait_for_everyone=lambda: None)
+            with patching(project, iteration=iteration), alone:
                 save(output_dir, *args, **kwargs)
 
         self._write(write, self._prepared.models, self._prepared.optimizers)
@@ -835,7 +835,7 @@ class _AcceleratorState:
 
     def _writing_directly(self) -> AbstractContextManager[None]:
         accelerator = self._accelerator
-        return overriding(
+        return patching(
             accelerator,
             workers=None,
             is_local=True,

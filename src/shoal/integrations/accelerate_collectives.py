@@ -31,7 +31,7 @@ from shoal._support.patches import Patch, list_active
 from shoal._support.torch_internals import tree_leaves
 from shoal.distributed.control.setup_client import releasing_turn
 from shoal.fleet import default_group
-from shoal.integrations.base import count_start_workers, overriding, read_start_rank
+from shoal.integrations.base import count_start_workers, patching, read_start_rank
 from shoal.integrations.workers import Workers, from_bytes, to_bytes
 
 _log = logging.getLogger(__name__)
@@ -179,7 +179,7 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
     def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
         self.has_read_whole |= self.workers is None
         # Accelerate would shard the loader for `num_processes`.
-        with overriding(self, processes=1):
+        with patching(self, processes=1):
             return super().prepare_data_loader(*args, **kwargs)
 
     def hand_over_scaler(self) -> str:
@@ -214,7 +214,7 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
     on_local_main_process = on_main_process
 
     def as_primary(self) -> AbstractContextManager[None]:
-        return overriding(self, _rank=0)
+        return patching(self, _rank=0)
 
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
         if not self.has_peers:

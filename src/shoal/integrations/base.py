@@ -48,7 +48,7 @@ from shoal.sync import AllReduce
 
 _log = logging.getLogger(__name__)
 
-_OVERRIDES = Patch(
+_ATTRIBUTES = Patch(
     "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
     active="During one call of an adapter, at most until training ends",
     purpose="The framework's own code then runs with the fleet's backward pass, ranks and gathers.",
@@ -96,7 +96,7 @@ def refuse(options: Mapping[str, tuple[object, str]]) -> None:
 
 
 @contextmanager
-def overriding(obj: object, **attributes: object) -> Iterator[None]:
+def patching(obj: object, **attributes: object) -> Iterator[None]:
     """Set instance attributes for the duration of the block."""
     before = {name: vars(obj)[name] for name in attributes if name in vars(obj)}
 
@@ -106,7 +106,7 @@ def overriding(obj: object, **attributes: object) -> Iterator[None]:
         vars(obj).update(before)
 
     vars(obj).update(attributes)
-    undo = _OVERRIDES.track(restore)
+    undo = _ATTRIBUTES.track(restore)
     try:
         yield
     finally:
@@ -491,7 +491,7 @@ class TrainerRun:
             yield is_under_way
         # Only the primary knows which checkpoint files exist. Under a sync rule the hooks' state differs.
         if self.workers.can_gather:
-            with overriding(self, has_started=self.has_started and not self.workers.step_together):
+            with patching(self, has_started=self.has_started and not self.workers.step_together):
                 state = self.workers.receive_from_primary(self.state_dict)
             if state is not None:
                 self.load_state_dict(state)
@@ -689,7 +689,7 @@ class TrainerRun:
 
     def preview_advance(self, batches: int) -> int:
         """Return what :meth:`advance` will return."""
-        with overriding(self, position=copy.copy(self.position)):
+        with patching(self, position=copy.copy(self.position)):
             return self.advance(batches)
 
     @property

@@ -16,7 +16,7 @@ from shoal._support.patches import Patch
 from shoal._support.trees import map_tensors
 from shoal.errors import UsageError
 from shoal.fleet import default_group
-from shoal.fleet.default_group.overrides import broadcast_module
+from shoal.fleet.default_group.torch_patches import broadcast_module
 from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.sharded import reshard_models

@@ -12,7 +12,7 @@ from shoal.integrations.base import (
     is_sharded_run,
     join_modules,
     may_join_a_run,
-    overriding,
+    patching,
     read_start_rank,
     refuse,
     require_extra,
@@ -210,19 +210,19 @@ class ShoalTrainer(Trainer):
         # The fleet's loop takes the place of the event that precedes that loop.
         with (
             ExitStack() as self._until_finished,
-            overriding(
+            patching(
                 self,
                 get_train_dataloader=partial(self._load_data, self.get_train_dataloader),
                 set_initial_training_values=partial(self._plan, self.set_initial_training_values),
             ),
-            overriding(self.callback_handler, on_train_begin=self._train_with_fleet),
+            patching(self.callback_handler, on_train_begin=self._train_with_fleet),
         ):
             return super().train(resume_from_checkpoint, *args, **kwargs)
 
     def _load_data(self, load: Callable[[], Any]) -> Any:
         if self._is_fleet_open:  # A callback is asking.
             return load()
-        with overriding(self.accelerator, prepare_data_loader=lambda loader, **_: loader):
+        with patching(self.accelerator, prepare_data_loader=lambda loader, **_: loader):
             return load()
 
     def _plan(self, plan: Callable[..., Any], args: Any, loader: Any) -> tuple[Any, ...]:
@@ -252,7 +252,7 @@ class ShoalTrainer(Trainer):
             return super()._load_optimizer_and_scheduler(checkpoint)
         shard_optimizer(self.optimizer)
         # With several processes, Trainer would load the whole state onto the GPU.
-        with overriding(self.args.distributed_state, num_processes=1):
+        with patching(self.args.distributed_state, num_processes=1):
             super()._load_optimizer_and_scheduler(checkpoint)
 
     def _train_with_fleet(self, *_: Any, **__: Any) -> Any:
@@ -264,9 +264,9 @@ class ShoalTrainer(Trainer):
         stack.callback(close_unless_sharded, run.fleet)
         redirect_functions(self.accelerator)
         self.accelerator.has_read_whole = False
-        stack.enter_context(overriding(self.accelerator, workers=run.workers))
+        stack.enter_context(patching(self.accelerator, workers=run.workers))
         stack.enter_context(run.workers.sharing(True))
-        with overriding(self, _is_fleet_open=True):
+        with patching(self, _is_fleet_open=True):
             self._run_epochs(self._epochs)
         stack.enter_context(run.fleet.long_operation())
         best = self.state.best_model_checkpoint
@@ -275,7 +275,7 @@ class ShoalTrainer(Trainer):
             self.state.best_model_checkpoint = str(directory)
         if self.args.should_save and best:  # With a limit of 1, Trainer now deletes the last one.
             limit_bucket(self._output_dir, self.args.save_total_limit, [best])
-        stack.enter_context(overriding(self.args, eval_on_start=False))
+        stack.enter_context(patching(self.args, eval_on_start=False))
         return self.control
 
     @property
@@ -325,7 +325,7 @@ class ShoalTrainer(Trainer):
                 missing_checkpoint=self._missing_checkpoint,
             )
         if steps != self._reference_steps and self._is_scheduler_planned:
-            with overriding(self, lr_scheduler=None):
+            with patching(self, lr_scheduler=None):
                 run.replan(lambda: [self.create_scheduler(self._reference_steps)])
         run.workers.on_rank_change = self._update_rank
 
@@ -350,7 +350,7 @@ class ShoalTrainer(Trainer):
         self._set_rank(run.workers.rank)
         self._begin_training()
         if args.eval_on_start and run.is_at_start:
-            with fleet.long_operation(), overriding(self, _split_validation=False):
+            with fleet.long_operation(), patching(self, _split_validation=False):
                 self._evaluate(None, self._ignored_keys, skip_scheduler=True)
         limits = (None, args.max_steps) if args.max_steps > 0 else (total, None)
         with closing(run.epochs(*limits)) as epochs:
@@ -415,7 +415,7 @@ class ShoalTrainer(Trainer):
         """Run Trainer's own loss formula with the numbers that it would have under DDP."""
         run, args = self._run, self.args
         counted = len(step) - step.plan.fillers
-        with overriding(args.distributed_state, num_processes=1):  # The items are summed below.
+        with patching(args.distributed_state, num_processes=1):  # The items are summed below.
             batches, items = self.get_batch_samples(
                 step.micro_batches, counted or len(step), args.device
             )
@@ -432,7 +432,7 @@ class ShoalTrainer(Trainer):
             step.backward(loss.squeeze() * (count / processes), weight=run.batch_size)
 
         self._call_event("on_step_begin")
-        with overriding(self.accelerator, backward=backward, processes=processes):
+        with patching(self.accelerator, backward=backward, processes=processes):
             for number, inputs in enumerate(batches, 1):
                 self.accelerator.sync_gradients = number == len(step)
                 self._track_num_input_tokens(inputs if number <= counted else _drop_rows(inputs))
@@ -490,7 +490,7 @@ class ShoalTrainer(Trainer):
                 if type(callback).__module__.startswith("transformers.integrations"):
                     vars(callback)["_initialized"] = False
             # The callbacks may have asked for an evaluation or a checkpoint that is still to come.
-            with overriding(self, control=copy.copy(self.control)):
+            with patching(self, control=copy.copy(self.control)):
                 self._begin_training()
 
     def _begin_training(self) -> None:
@@ -545,8 +545,8 @@ class ShoalTrainer(Trainer):
         workers, self.accelerator.has_read_whole = self.accelerator.workers, False
         with (
             nullcontext() if workers is None else workers.sharing(False),
-            overriding(self.accelerator, is_local=True),
-            overriding(self.args.distributed_state, num_processes=1),
+            patching(self.accelerator, is_local=True),
+            patching(self.args.distributed_state, num_processes=1),
         ):
             is_together = self._is_fleet_open and self._evaluates_together
             if is_together and can_split(self, self._split_validation):
@@ -559,7 +559,7 @@ class ShoalTrainer(Trainer):
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> Any:
         # A callback may call evaluate() on one worker only, so only the loop's own call is divided.
-        with overriding(self, _evaluates_together=True):
+        with patching(self, _evaluates_together=True):
             scores = super()._evaluate(*args, **kwargs)
         if self._is_fleet_open:
             if self.args.save_strategy == "best" and self._run.workers.step_together:
@@ -581,7 +581,7 @@ class ShoalTrainer(Trainer):
         output, step = workers.latest_output_model(), state.global_step
 
         def write() -> None:
-            with workers.showing(output), overriding(self.state, global_step=step):
+            with workers.showing(output), patching(self.state, global_step=step):
                 save()
             bucket_files.keep(path)
             protected = [str(path), self.state.best_model_checkpoint]

@@ -12,7 +12,7 @@ from transformers.trainer_pt_utils import find_batch_size, nested_concat
 from transformers.trainer_utils import EvalLoopOutput, EvalPrediction, denumpify_detensorize
 
 from shoal._support.torch_internals import tree_map_only
-from shoal.integrations.base import overriding
+from shoal.integrations.base import patching
 from shoal.integrations.workers import SharedPass
 
 # These packages keep nothing from one evaluation batch to the next, except TRL's `_metrics`.
@@ -53,7 +53,7 @@ def evaluate_shares(
         return tree_map_only(np.ndarray, torch.from_numpy, [blocks, dict(batch_metrics)])
 
     recorder = trainer.compute_metrics and record_inputs
-    with overriding(trainer, prediction_step=record_loss, compute_metrics=recorder):
+    with patching(trainer, prediction_step=record_loss, compute_metrics=recorder):
         for start, loader in shared.blocks(report):
             blocks.append({"start": start, "losses": [], "inputs": None})
             output = loop(loader)

@@ -26,7 +26,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from shoal._support.bucket import URL_VARIABLE
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.base import keeping_weights, overriding
+from shoal.integrations.base import keeping_weights, patching
 from shoal.integrations.rank_entries import SaveHooks
 
 _log = logging.getLogger(__name__)
@@ -196,8 +196,8 @@ class TransformersState:
         def write(directory: str) -> None:
             state = copy.deepcopy(trainer.state)
             with (
-                overriding(trainer.args, output_dir=directory, push_to_hub=False),
-                overriding(trainer, state=state, current_flos=0, _is_fleet_open=False),
+                patching(trainer.args, output_dir=directory, push_to_hub=False),
+                patching(trainer, state=state, current_flos=0, _is_fleet_open=False),
             ):
                 trainer._save_checkpoint(trainer.model_wrapped, None)
             for name in (OPTIMIZER_NAME, SCHEDULER_NAME):

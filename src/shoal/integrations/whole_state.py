@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from shoal._support.dtensors import is_sharded, local_part, span_of, wrap_like
 from shoal._support.trees import map_tensors
 from shoal.fleet.step.sharded import list_fsdp_modules
-from shoal.integrations.base import overriding, read_start_rank
+from shoal.integrations.base import patching, read_start_rank
 from shoal.integrations.workers import Workers
 
 _hooked: WeakSet[object] = WeakSet()
@@ -96,7 +96,7 @@ def write_unsharded(
             stack.enter_context(_replacing(models, dict(zip(parameters, weights, strict=True))))
             for optimizer, entries in zip(optimizers, states, strict=True):
                 whole = {p: entry for p, entry in zip(parameters, entries, strict=True) if entry}
-                stack.enter_context(overriding(optimizer, state=defaultdict(dict, whole)))
+                stack.enter_context(patching(optimizer, state=defaultdict(dict, whole)))
             write()
 
     write_gathered(workers, read, write_whole)
@@ -139,7 +139,7 @@ def showing_ties(model: nn.Module) -> Iterator[None]:
         select_part(value, parameter).copy_(local_part(parameter.detach()))
     with _replacing([model], values):
         state = model.state_dict()
-    with overriding(model, state_dict=lambda: state):
+    with patching(model, state_dict=lambda: state):
         yield
 
 

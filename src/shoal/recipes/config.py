@@ -64,7 +64,7 @@ class Recipe:
             if self.sources.get(f"workload_parameters.{name}", "user") != "user"
         ]
 
-    def override(self, values: Mapping[str, Any], source: str = "user") -> Recipe:
+    def with_settings(self, values: Mapping[str, Any], source: str = "user") -> Recipe:
         """Merge in settings. A table with another ``name`` replaces the old table."""
         table = ConfigTable(values)
         table.check_keys(_KEYS, {"batch_size": "local_batch", "sync": "rule", "lr": "optimizer"})
@@ -104,7 +104,7 @@ def _flatten(values: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 def _apply_entry(recipe: Recipe, entry: Mapping[str, Any]) -> Recipe:
     for source in ("published", "reported", "ours"):
-        recipe = recipe.override(entry.get(source, {}), source)
+        recipe = recipe.with_settings(entry.get(source, {}), source)
     variants = {**recipe.variants, **entry.get("variants", {})}
     return replace(recipe, variants=variants, paper=entry.get("paper", recipe.paper))
 
@@ -141,7 +141,7 @@ def load_recipe(reference: str, variants: Sequence[str] = ()) -> Recipe:
         ]:
             recipe = recipe.select(variant)
         own = {k: v for k, v in table.values.items() if k not in ("extends", "variants")}
-        return replace(recipe.override(own), base=path.parent)
+        return replace(recipe.with_settings(own), base=path.parent)
 
 
 class _RecipeParser(argparse.ArgumentParser):
@@ -163,7 +163,7 @@ def parse_command(reference: str, arguments: Sequence[str] = ()) -> Recipe:
     recipe = load_recipe(reference, options.variant)
     with error_context(reference):
         if options.smoke:
-            smoke = recipe.override(recipe.settings.get("smoke", {}))
+            smoke = recipe.with_settings(recipe.settings.get("smoke", {}))
             sources = {
                 k.removeprefix("smoke."): v
                 for k, v in recipe.sources.items()
@@ -171,11 +171,11 @@ def parse_command(reference: str, arguments: Sequence[str] = ()) -> Recipe:
             }
             recipe = replace(smoke, sources={**smoke.sources, **sources}, is_smoke=True)
         for assignment in options.set:
-            recipe = recipe.override(_parse_assignment(assignment))
+            recipe = recipe.with_settings(_parse_assignment(assignment))
         if options.data is not None:
             if not Path(options.data).exists():
                 raise UsageError(f"--data {options.data} does not exist.")
-            recipe = recipe.override({"workload_parameters": {"data": options.data}})
+            recipe = recipe.with_settings({"workload_parameters": {"data": options.data}})
         _check_settings(ConfigTable(recipe.settings))
         if recipe.needs_data and not recipe.is_smoke:
             raise UsageError(
@@ -232,5 +232,5 @@ def match_checkpoint(recipe: Recipe, run_dir: Path) -> Recipe:
         return recipe
     states = run_dir.glob("checkpoints/**/step-*/state.json")
     if any(_LINEAR_HEAD.search(path.read_bytes()) for path in states):
-        return recipe.override({"workload_parameters": {"hidden_layers": 0}}, "ours")
+        return recipe.with_settings({"workload_parameters": {"hidden_layers": 0}}, "ours")
     return recipe

@@ -126,14 +126,14 @@ def _read_curve(name: str, table: ConfigTable, base: Path | None) -> CurveSpec:
             f"{table.path} is not named after an optimizer. Set its `optimizer` to one of "
             f"{', '.join(OPTIMIZER_NAMES)}."
         )
-    overrides, fixed = table.table("space_at"), table.table("fixed")
-    for key in overrides:
+    space_at, fixed = table.table("space_at"), table.table("fixed")
+    for key in space_at:
         if not key.isdecimal():
-            raise UsageError(f"The keys of {overrides.path} must be batch sizes, got {key!r}.")
+            raise UsageError(f"The keys of {space_at.path} must be batch sizes, got {key!r}.")
     fields: dict[str, Any] = {
         "optimizer": name,
         "space": _read_space(table.table("space", required=True)),
-        "spaces": {int(key): _read_space(overrides.table(key)) for key in overrides},
+        "spaces": {int(key): _read_space(space_at.table(key)) for key in space_at},
         "fixed": {key: fixed.require(key, float) for key in fixed},
         "groups": read_groups(table),
         **table.pick(options=dict, schedule_options=dict, optimizer_fingerprint=str),

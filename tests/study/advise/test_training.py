@@ -17,7 +17,7 @@ from shoal.errors import UsageError
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.recipes.config import parse_command
 from shoal.scaling import Measured
-from shoal.study.advise.recipe import format_overrides
+from shoal.study.advise.recipe import format_set_options
 from shoal.testing.threads import run_workers
 from tests.launcher.supervised import until
 from tests.scaling.test_measured import ADVICE
@@ -152,7 +152,7 @@ def test_bad_advice_option_starts_nothing(arguments, message, capsys):
 def test_advice_replaces_the_optimizer_and_names_what_it_does_not_apply(caplog):
     write_advice(optimizer={"name": "sgd", "lr": 0.1}, parameters=0)
     Path("r.toml").write_text(RECIPE.replace("heavy_ball", "sgd"))
-    options = format_overrides(Path("study"), parse_command("r.toml"))
+    options = format_set_options(Path("study"), parse_command("r.toml"))
     recipe = parse_command("r.toml", [*options, "--set=optimizer.clip=1"])
     assert recipe.settings["optimizer"] == {"name": "sgd", "lr": 0.1, "clip": 1}
     assert "has no momentum" in caplog.text and "model or loss" in caplog.text

@@ -365,7 +365,7 @@ class DatasetReader(EpochReader):
         last, seed = self.progress.data, self.progress.seed
         is_from_0_2 = last.get("epoch") == epoch and "since" not in last
         sampled = run_sampler(
-            self.settings, seed=seed, epoch=epoch, missed=missed, overrides_epoch=is_from_0_2
+            self.settings, seed=seed, epoch=epoch, missed=missed, forces_epoch=is_from_0_2
         )
         if self.size not in (len(sampled.indices), MAX_SAMPLES):
             raise UsageError(

@@ -42,7 +42,7 @@ LOADER_ITERATOR = Patch(
 _START_FROM_OTHER_VALUES = (optim.ASGD, optim.NAdam, optim.Rprop)
 
 
-class _Override:
+class _ThreadPatch:
     """Replaces a function for the threads that are in :meth:`apply`.
 
     Args:
@@ -115,9 +115,11 @@ def _redirect_dropped_iterator(
     set_attribute(loader, name, value)
 
 
-_initial_state = _Override(INITIAL_STATE, torch_internals.INIT_OPTIMIZER_STATE, _create_zero_state)
+_initial_state = _ThreadPatch(
+    INITIAL_STATE, torch_internals.INIT_OPTIMIZER_STATE, _create_zero_state
+)
 # A patch of load_state_dict would miss the bound method in register(load=loader.load_state_dict).
-_loader_iterator = _Override(LOADER_ITERATOR, "__setattr__", _redirect_dropped_iterator)
+_loader_iterator = _ThreadPatch(LOADER_ITERATOR, "__setattr__", _redirect_dropped_iterator)
 
 
 def saving() -> AbstractContextManager[None]:

@@ -30,7 +30,7 @@ from torch import Tensor, nn
 
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
-from shoal.fleet.step.overrides import MethodOverrides
+from shoal.fleet.step.method_patches import MethodPatches
 from shoal.fleet.step.reducer import AllReduceCall
 
 logger = logging.getLogger(__name__)
@@ -107,7 +107,7 @@ class RunningStatistics:
         self._in_step = False
         self.save_baseline()
 
-    def watch_loads(self, overrides: MethodOverrides) -> None:
+    def watch_loads(self, patches: MethodPatches) -> None:
         """Keep statistics that are loaded or reset during a step from counting as an update."""
 
         def rebase(layer: nn.Module, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
@@ -116,8 +116,8 @@ class RunningStatistics:
                 self._save_base()
 
         for layer in self.layers:
-            overrides.add(layer, "_load_from_state_dict", rebase)
-            overrides.add(layer, "reset_running_stats", rebase)
+            patches.add(layer, "_load_from_state_dict", rebase)
+            patches.add(layer, "reset_running_stats", rebase)
 
     def save_baseline(self) -> None:
         """Record that all workers have the current values."""

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from shoal._support.torch_internals import input_metadata_of
 from shoal._support.trees import map_children, map_tensors
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.step.overrides import MethodOverrides
+from shoal.fleet.step.method_patches import MethodPatches
 
 logger = logging.getLogger(__name__)
 
@@ -110,7 +110,7 @@ def check_precision(precision: str, model: nn.Module) -> None:
 
 
 def install_autocast(
-    model: nn.Module, device_type: str, dtype: torch.dtype, overrides: MethodOverrides
+    model: nn.Module, device_type: str, dtype: torch.dtype, patches: MethodPatches
 ) -> None:
     """Run ``forward`` and Lightning-style step methods under autocast, with float32 outputs.
 
@@ -127,7 +127,7 @@ def install_autocast(
 
     for name in _ENTRY_POINTS:
         if callable(getattr(type(model), name, None)):
-            overrides.add(model, name, run)
+            patches.add(model, name, run)
     vars(model)["forward"].__func__.autocast = device_type, dtype
 
 
@@ -135,7 +135,7 @@ def inherit_autocast(copied: nn.Module, model: nn.Module) -> None:
     """Make a copy of ``model`` compute in the same precision."""
     if autocast := getattr(model.forward, "autocast", None):
         device_type, dtype = autocast
-        install_autocast(copied, device_type, dtype, MethodOverrides())
+        install_autocast(copied, device_type, dtype, MethodPatches())
 
 
 def warn_if_autocast_was_bypassed(loss: Tensor, precision: str) -> None:

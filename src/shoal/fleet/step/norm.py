@@ -24,7 +24,7 @@ from shoal.distributed.base import World
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.step.collectives import StepCollectives
-from shoal.fleet.step.overrides import MethodOverrides
+from shoal.fleet.step.method_patches import MethodPatches
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ def _parse_ghost_size(mode: str) -> int:
 
 
 def install_norm(
-    model: nn.Module, mode: str, world: World | None, overrides: MethodOverrides
+    model: nn.Module, mode: str, world: World | None, patches: MethodPatches
 ) -> BatchNormSynchronizer | None:
     """Apply ``mode`` to the BatchNorm layers, and return their synchronizer if they need one.
 
@@ -87,7 +87,7 @@ def install_norm(
 
     run_eagerly: Any = torch.compiler.disable(_run_synchronized) if synced else None
     for layer in layers:
-        overrides.add(layer, "forward", forward)
+        patches.add(layer, "forward", forward)
     return synchronizer
 
 

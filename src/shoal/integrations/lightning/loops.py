@@ -22,7 +22,7 @@ from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.training_step import StepState, TrainingStep
-from shoal.integrations.base import TrainerRun, is_launched, overriding, refuse, skip_on_all_workers
+from shoal.integrations.base import TrainerRun, is_launched, patching, refuse, skip_on_all_workers
 from shoal.integrations.lightning.metrics import (
     copy_totals,
     find_metrics,
@@ -115,7 +115,7 @@ class ElasticFitLoop(_FitLoop):
         self.reset()
         if (epoch := loop.val_loop.load_epoch) is not None and self.trainer.val_dataloaders is None:
             self.trainer.validating = True  # A joiner makes the loaders as the run has made them.
-            with overriding(self.epoch_progress.current, completed=epoch):
+            with patching(self.epoch_progress.current, completed=epoch):
                 loop.val_loop.setup_data()
             self.trainer.training = True
         with run.running_hooks(replay=not run.is_at_start):
@@ -142,7 +142,7 @@ class ElasticFitLoop(_FitLoop):
             self.loading and every and trainer.current_epoch - self.loading["epoch"] >= every
         )
         loading = self._describe_loading() if is_reload else None
-        with overriding(trainer.strategy, is_loading=True):
+        with patching(trainer.strategy, is_loading=True):
             super().setup_data()
         if self._data_fetcher is not fetcher:  # The first call may create the data module's state.
             self.loading = loading or self._describe_loading()
@@ -162,8 +162,8 @@ class ElasticFitLoop(_FitLoop):
         ):
             with (
                 run.running_hooks(replay=True),
-                overriding(progress, completed=loading["epoch"]),
-                overriding(trainer, reload_dataloaders_every_n_epochs=-math.inf),
+                patching(progress, completed=loading["epoch"]),
+                patching(trainer, reload_dataloaders_every_n_epochs=-math.inf),
             ):
                 if loading["datamodule"]:
                     trainer.datamodule.load_state_dict(unpack(loading["datamodule"]))
@@ -498,8 +498,8 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         run = self.trainer_run
         with (
             run.fleet.long_operation(),
-            overriding(run.workers, is_isolated=True),
-            overriding(self, is_accumulating=True, _is_validation_due=True),
+            patching(run.workers, is_isolated=True),
+            patching(self, is_accumulating=True, _is_validation_due=True),
         ):
             self.on_advance_end(BatchFetcher(iter(()), done=False))  # pyright: ignore
         run.position.validated_batches = batches
@@ -610,7 +610,7 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         if self._keeps_zeros:
             self.trainer_run.fill_gradients()
         # The base class runs the hooks and clips once the optimizer has called its closure.
-        with overriding(optimizer, step=lambda closure: closure()):
+        with patching(optimizer, step=lambda closure: closure()):
             plugin, module = self.trainer.precision_plugin, self.trainer.lightning_module
             Precision.optimizer_step(plugin, optimizer, module, lambda: None)
         self._count_step(is_committed=self.step.commit())

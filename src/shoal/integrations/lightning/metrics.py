@@ -13,7 +13,7 @@ from torchmetrics import Metric
 
 from shoal._support.torch_internals import tree_leaves
 from shoal.fleet.evaluation.metrics import MetricMerger
-from shoal.integrations.base import overriding
+from shoal.integrations.base import patching
 from shoal.integrations.workers import Workers
 
 
@@ -110,5 +110,5 @@ def synchronizing(
             if workers and workers.can_gather and name not in complete:
                 hooks["dist_sync_fn"] = metric.dist_sync_fn or gather
                 hooks["distributed_available_fn"] = lambda: workers.shares
-            stack.enter_context(overriding(metric, **hooks))
+            stack.enter_context(patching(metric, **hooks))
         yield

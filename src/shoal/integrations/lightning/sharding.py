@@ -15,7 +15,7 @@ from torch import nn
 from shoal._support.dtensors import is_sharded, local_part
 from shoal._support.patches import Patch
 from shoal._support.torch_internals import list_fsdp_groups, list_hooks_without_fsdp, pair_gathered
-from shoal.integrations.base import overriding, refuse
+from shoal.integrations.base import patching, refuse
 from shoal.integrations.lightning.package import PACKAGE, callbacks
 from shoal.integrations.whole_state import select_part
 
@@ -40,12 +40,12 @@ def run_as_forward(module: Any, step: Callable[[], Any]) -> Any:
 
     def run(_: Any) -> Any:
         # A call of `self(x)` in the step would free the weights in the middle of the backward pass.
-        with overriding(module, **list_hooks_without_fsdp(module)), _keeping_writes(module):
+        with patching(module, **list_hooks_without_fsdp(module)), _keeping_writes(module):
             return step()
 
     if not issubclass(type(module), FSDPModule):
         return step()
-    with overriding(module, shoal_step=MethodType(run, module)):
+    with patching(module, shoal_step=MethodType(run, module)):
         register_fsdp_forward_method(module, "shoal_step")
         return module.shoal_step()
 

@@ -14,7 +14,7 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.base import TrainerRun, overriding, refuse
+from shoal.integrations.base import TrainerRun, patching, refuse
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
     PACKAGE,
@@ -97,7 +97,7 @@ class TrainerState:
 
     @contextmanager
     def as_primary(self) -> Iterator[None]:
-        with overriding(self._trainer.strategy, _rank=0), overriding(rank_zero_only, rank=0):
+        with patching(self._trainer.strategy, _rank=0), patching(rank_zero_only, rank=0):
             yield
 
     def _list_fleet_entries(self) -> dict[str, Any]:
@@ -116,7 +116,7 @@ class TrainerState:
 
     def save_checkpoint(self) -> Any:
         trainer, weights = self._trainer, self._trainer.lightning_module.state_dict
-        with overriding(trainer.strategy, lightning_module_state_dict=weights):
+        with patching(trainer.strategy, lightning_module_state_dict=weights):
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
         for key in ("optimizer_states", "lr_schedulers", "loops"):
             checkpoint.pop(key, None)
@@ -135,15 +135,15 @@ class TrainerState:
             checkpoint[key] = values | checkpoint.get(key, {})
         with (
             ExitStack() as stack,
-            overriding(connector, _loaded_checkpoint=checkpoint),
-            overriding(trainer.strategy, load_model_state_dict=lambda *_, **__: None),
+            patching(connector, _loaded_checkpoint=checkpoint),
+            patching(trainer.strategy, load_model_state_dict=lambda *_, **__: None),
         ):
             # A callback may load into something that its on_fit_start creates. Every hook runs again
             # after on_train_start, where an error counts.
             for callback in trainer.callbacks if self.is_joining else ():
                 hooks = ("on_load_checkpoint", "load_state_dict")
                 lenient = {name: _ignoring_missing(getattr(callback, name)) for name in hooks}
-                stack.enter_context(overriding(callback, **lenient))
+                stack.enter_context(patching(callback, **lenient))
             connector.restore_model()
             connector.restore_datamodule()
             connector.restore_callbacks()

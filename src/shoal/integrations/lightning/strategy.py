@@ -37,7 +37,7 @@ from shoal.integrations.base import (
     is_first_worker,
     is_launched,
     is_sharded_run,
-    overriding,
+    patching,
     read_start_rank,
     refuse,
     taking_turns,
@@ -263,10 +263,10 @@ class ShoalStrategy(SingleDeviceStrategy):
         loops = trainer.validate_loop, trainer.test_loop, trainer.predict_loop
         for loop in (trainer.fit_loop, trainer.fit_loop.epoch_loop.val_loop, *loops):
             source = loop._data_source
-            self._override(source, dataloader=partial(self._load_whole, source.dataloader))
+            self._patch(source, dataloader=partial(self._load_whole, source.dataloader))
         if is_sharded_run():
             for loop in (trainer.fit_loop.epoch_loop.val_loop, *loops):
-                self._override(loop, inference_mode=False)  # FSDP reuses what it has gathered.
+                self._patch(loop, inference_mode=False)  # FSDP reuses what it has gathered.
             if self.lightning_module.device_mesh is None:
                 self.lightning_module._device_mesh = create_mesh(self.root_device)
         if trainer.state.fn != "fit":
@@ -298,11 +298,11 @@ class ShoalStrategy(SingleDeviceStrategy):
 
         A hook that reads the rank may have taken a shard, so it runs again as for one process.
         """
-        with overriding(self, _loader_size=count_start_workers(), _reads=set()):
+        with patching(self, _loader_size=count_start_workers(), _reads=set()):
             shards = load()
             if "rank" not in self._reads or self._loader_size == 1:
                 return shards
-        with overriding(self, _loader_size=1, _reads=set()):
+        with patching(self, _loader_size=1, _reads=set()):
             loaders = load()
             if "size" not in self._reads:
                 _warn_about_shards(
@@ -311,8 +311,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         leaves = (tree_leaves(getattr(one, "flattened", one)) for one in (shards, loaders))
         for shard, whole in zip(*leaves, strict=False):
             if type(getattr(whole, "batch_sampler", None)) is BatchSampler:
-                self._override(whole.batch_sampler, batch_size=shard.batch_sampler.batch_size)
-                self._override(whole, batch_size=shard.batch_size)
+                self._patch(whole.batch_sampler, batch_size=shard.batch_sampler.batch_size)
+                self._patch(whole, batch_size=shard.batch_size)
         return loaders
 
     def process_dataloader(self, dataloader: object) -> object:
@@ -321,11 +321,11 @@ class ShoalStrategy(SingleDeviceStrategy):
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
             is_plain = type(sampler) is DistributedSampler
             size = len(sampler.dataset) if is_plain else sampler.total_size  # pyright: ignore
-            self._override(sampler, num_replicas=1, rank=0, num_samples=size, total_size=size)
+            self._patch(sampler, num_replicas=1, rank=0, num_samples=size, total_size=size)
         return dataloader
 
-    def _override(self, obj: object, **attributes: object) -> None:
-        self._until_teardown.enter_context(overriding(obj, **attributes))
+    def _patch(self, obj: object, **attributes: object) -> None:
+        self._until_teardown.enter_context(patching(obj, **attributes))
 
     @property
     def _is_sharded(self) -> bool:
@@ -427,7 +427,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         run.join(resume_option="ckpt_path" if checkpoint else None)
         self._workers = run.workers
         plugin = self.precision_plugin
-        self._override(plugin, backward=partial(self._backward, plugin.backward))
+        self._patch(plugin, backward=partial(self._backward, plugin.backward))
         if run.planned_workers != planned:
             self._loop.attach(run)
             run.replan(self._configure_schedulers_again)
@@ -435,15 +435,13 @@ class ShoalStrategy(SingleDeviceStrategy):
             trainer.fit_loop.repeat_loading(*self._state.loadings)
         self._state.is_joining = False
         if checkpoint or not run.is_at_start:
-            self._override(trainer, num_sanity_val_steps=0)
+            self._patch(trainer, num_sanity_val_steps=0)
         numbers = (signal.SIGTERM, signal.SIGUSR1)
         self._signal_handlers = {number: signal.getsignal(number) for number in numbers}
         _skip_saving_config(trainer)
         for callback in trainer.callbacks:
             if isinstance(callback, callbacks.ModelCheckpoint):
-                self._override(
-                    callback, file_exists=partial(self._file_exists, callback.file_exists)
-                )
+                self._patch(callback, file_exists=partial(self._file_exists, callback.file_exists))
         self.update_rank(is_training=False)
         run.workers.on_rank_change = self.update_rank
 
@@ -655,7 +653,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     def _file_exists(self, check: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
         """Answer as the primary does, which may be writing the file now, so that names agree."""
         is_known = not self.is_global_zero and str(filepath) in self._state.files
-        with overriding(self, broadcast=lambda exists: exists):
+        with patching(self, broadcast=lambda exists: exists):
             return check(filepath, trainer) or is_known
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from shoal.distributed.control.metric_names import name_metric
 from shoal.fleet.evaluation.metrics import MetricMerger
-from shoal.integrations.base import TrainerRun, overriding
+from shoal.integrations.base import TrainerRun, patching
 from shoal.integrations.lightning.metrics import (
     find_metrics,
     merge_logged,
@@ -45,7 +45,7 @@ class ElasticValidationLoop(_EvaluationLoop):
     def setup_data(self) -> None:
         before, strategy = self.trainer.val_dataloaders, self.trainer.strategy
         # Lightning adds up the loaders' lengths.
-        with self._trainer_run.workers.sharing(False), overriding(strategy, is_loading=True):
+        with self._trainer_run.workers.sharing(False), patching(strategy, is_loading=True):
             super().setup_data()
         if self.trainer.val_dataloaders is not before:
             self.load_epoch = self.trainer.current_epoch

@@ -99,10 +99,10 @@ class _Scheduler:
             self.at_edge.append(f"batch {batch}")
         return found
 
-    def _train(self, name: str, overrides: Settings) -> JobResult:
+    def _train(self, name: str, changes: Settings) -> JobResult:
         trainer = _TRAINERS[self._table["kind"]]
         work = self._work / name.replace(" ", "-")
-        settings = merge(self._settings, overrides)
+        settings = merge(self._settings, changes)
         precision = choose_precision(self._table, self._read_seed(settings.get("seed")))
         if allows_bf16(self._table):
             settings = merge(settings, {"workload_parameters": {"precision": precision}})
@@ -120,8 +120,8 @@ class _Scheduler:
                 if run := cache.read(path.stem):
                     yield run
 
-    def _run_once(self, name: str, /, **overrides: Any) -> JobResult:
-        job = TrainingJob(name=name, run=partial(self._train, name, overrides))
+    def _run_once(self, name: str, /, **changes: Any) -> JobResult:
+        job = TrainingJob(name=name, run=partial(self._train, name, changes))
         return self._pool.run([job])[0]
 
     def _configure(self, method: str, stage: str) -> Settings:

@@ -187,7 +187,7 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
     """Train a recipe on a fleet of virtual workers, which is resized if the settings say ``grows``."""
     before, after = experiment["workers"]
     values = {key: value for key, value in settings.items() if key != "grows"}
-    recipe = Recipe().override(values | {"local_batch": after * settings["local_batch"]})
+    recipe = Recipe().with_settings(values | {"local_batch": after * settings["local_batch"]})
     marks = {
         "join": experiment["grow_at_samples"],
         "leave": experiment.get("shrink_at_samples", []),

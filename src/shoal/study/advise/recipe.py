@@ -1,4 +1,4 @@
-"""Apply advice to ``shoal run``: as a recipe, or as the overrides of a recipe or a script."""
+"""Apply advice to ``shoal run``: as a recipe, as options for one, or as a script's overrides."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def build_training_advice(
     )
 
 
-def format_overrides(directory: Path, recipe: Recipe) -> list[str]:
+def format_set_options(directory: Path, recipe: Recipe) -> list[str]:
     """Return the ``--set`` options with which a recipe follows the advice in ``directory``."""
     advice = TrainingAdvice.read(directory)
     Advised(advice).check_local_batch(recipe.settings["local_batch"])

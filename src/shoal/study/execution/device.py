@@ -76,7 +76,7 @@ def exact_arithmetic(
         return
     # torch reads this once, at the first CUDA matrix product.
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
-    # Loading a workload runs user code, which may enable TF32, so it comes before the overrides.
+    # Loading a workload runs user code, which may enable TF32, so it comes first.
     with torch.cuda.device(device):
         setup()
     cudnn: Any = torch.backends.cudnn

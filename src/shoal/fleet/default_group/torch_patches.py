@@ -152,7 +152,7 @@ class _Functions:
         return None if group == dist.GroupMember.NON_GROUP_MEMBER else self._group
 
 
-def override_torch(group: ElasticDefaultGroup) -> list[Undo]:
+def patch_torch(group: ElasticDefaultGroup) -> list[Undo]:
     """Install the replacements, and return the functions that remove them."""
     functions = _Functions(group)
     return [

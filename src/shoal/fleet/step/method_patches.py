@@ -1,4 +1,4 @@
-"""Override methods of the user's modules without changing their class, copies or pickles."""
+"""Patch methods of the user's modules without changing their class, copies or pickles."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ _METHODS = Patch(
 )
 
 
-class MethodOverrides:
-    """A set of instance-level method overrides that can be removed together."""
+class MethodPatches:
+    """A set of instance-level method patches that can be removed together."""
 
     def __init__(self) -> None:
         # For each module and name: the installed method and the instance attribute that it hides.
