@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import shoal
 from benchmarks.pairing import Row, paired
-from shoal.fleet.sources.fingerprint import fingerprint_dataset
+from shoal.data.fingerprint import fingerprint_dataset
 
 GROUPS = ("read", "resume", "check")
 ROWS, BATCH = 4096, 64

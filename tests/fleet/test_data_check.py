@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, random_split
 
 import shoal
-from shoal.fleet.sources.fingerprint import fingerprint_dataset
+from shoal.data.fingerprint import fingerprint_dataset
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.data_parity import build, collect, losses
 

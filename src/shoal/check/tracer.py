@@ -13,11 +13,11 @@ import torch
 from shoal._support.patches import Patch
 from shoal.check import digests
 from shoal.check.trace import Row, TraceWriter, read_trace
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.default_group.registration import list_early_reads
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.overrides.scheduler_length import find_decay_steps
 from shoal.fleet.session import Lifecycle, WorkerSession
-from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.step.batch_policy import Proportional
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.training_step import TrainingStep

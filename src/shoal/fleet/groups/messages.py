@@ -11,8 +11,8 @@ from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import Position, SyncPoint
 from shoal.distributed.election import elect
 from shoal.errors import DivergedError, ShoalError, UsageError
+from shoal.fleet.data_check import compare_workers
 from shoal.fleet.rounds.messages import Message, ReplicaReport
-from shoal.fleet.sources.fingerprint import compare_workers
 
 InterGroupOp = Literal["entry", "round", "epoch", "end"]
 ERRORS = {"diverged": DivergedError, "usage": UsageError, "other": ShoalError}

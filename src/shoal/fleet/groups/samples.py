@@ -28,10 +28,10 @@ from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.shards import shard_span
 from shoal.data.spans import GroupSegment, Span
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.groups.messages import GroupReport
 from shoal.fleet.groups.stored import StoredFields, stored
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import TrainingProgress
 
 # A stream's stripes start short, so that a short stream is split evenly, and grow to keep coverage small.

@@ -30,7 +30,7 @@ from shoal.distributed.base import Membership
 from shoal.distributed.control.coordination_client import CoordinationClient
 from shoal.distributed.control.failover import check_supervisor
 from shoal.errors import ResumableStop
-from shoal.fleet.sources.source import BatchSource
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.step.plan import Batching, StepPlan
 
 

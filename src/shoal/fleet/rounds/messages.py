@@ -16,7 +16,7 @@ from typing import Any, Self
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.distributed.base import Membership, SyncPoint
 from shoal.errors import DivergedError, UsageError
-from shoal.fleet.sources.fingerprint import compare_workers
+from shoal.fleet.data_check import compare_workers
 from shoal.fleet.step.checksum import DATA_MISMATCH
 
 _CALLS = {"train": "trains", "output": "evaluates", "end": "has ended its epochs"}

@@ -12,29 +12,20 @@ one such as ``max_seq_len_cached`` describes that tensor. :mod:`shoal.fleet.vari
 
 from __future__ import annotations
 
-import json
-import random
 import weakref
 from collections.abc import Container, Mapping
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from shoal._support.generators import GENERATORS, GLOBAL_GENERATORS, read_generator, write_generator
 from shoal._support.torch_internals import non_persistent_names, own_buffers
 from shoal._support.trees import checksum, list_tensors
 from shoal.fleet.script.stack import MODULE_INTERNALS
 
 Values = dict[str, Any]
-
-GENERATORS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-GLOBAL_GENERATORS = (
-    torch.default_generator,
-    vars(np.random.mtrand)["_rand"],
-    vars(random)["_inst"],
-)
 
 
 class ChangedAttributes:
@@ -223,25 +214,3 @@ def _list_generators(owner: object) -> Values:
         for key, value in vars(owner).items()
         if type(value) in GENERATORS and value not in GLOBAL_GENERATORS
     }
-
-
-def read_generator(generator: Any) -> str:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state().numpy().tobytes().hex()
-    if isinstance(generator, random.Random):
-        return json.dumps(generator.getstate())
-    is_legacy = isinstance(generator, np.random.RandomState)
-    state = generator.get_state(legacy=False) if is_legacy else generator.bit_generator.state
-    return json.dumps(state, default=lambda array: array.tolist())
-
-
-def write_generator(generator: Any, text: str) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.set_state(torch.frombuffer(bytearray.fromhex(text), dtype=torch.uint8))
-    elif isinstance(generator, random.Random):
-        version, words, normal = json.loads(text)
-        generator.setstate((version, tuple(words), normal))
-    elif isinstance(generator, np.random.RandomState):
-        generator.set_state(json.loads(text))
-    else:
-        generator.bit_generator.state = json.loads(text)

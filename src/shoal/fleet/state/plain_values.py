@@ -16,9 +16,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from shoal._support.generators import GENERATORS, read_generator, write_generator
 from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
-from shoal.fleet.state.attributes import GENERATORS, read_generator, write_generator
 from shoal.fleet.state.meters import MeterState, is_meter
 
 _log = logging.getLogger(__name__)

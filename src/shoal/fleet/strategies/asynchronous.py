@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, cast
 from shoal.data.coverage import EMPTY, Coverage
 from shoal.data.spans import LostPolicy
 from shoal.errors import DivergedError, ResumableStop, ShoalError
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.rounds.async_leader import AsyncRounds
 from shoal.fleet.rounds.driver import SyncDriver
 from shoal.fleet.rounds.events import event_row
@@ -39,7 +40,6 @@ from shoal.fleet.rounds.messages import WorkerReport
 from shoal.fleet.rounds.parameter_server_client import ServerLost
 from shoal.fleet.rounds.trigger import BackgroundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.strategies.base import LeavePoint
 from shoal.fleet.strategies.periodic import DEFAULT_PERIOD_STEPS, PeriodicStrategy
 from shoal.sync.base import Event

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 from torch import nn
 
 from shoal.distributed.base import Membership
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.session import Collective, WorkerSession
-from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.balance import SpeedBalancer

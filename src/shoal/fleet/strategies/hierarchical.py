@@ -36,6 +36,7 @@ from shoal.data.spans import Span
 from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import ExchangeFailed, UsageError
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.groups.broadcast import OperationStatus, deserialize_result, poll_operation
 from shoal.fleet.groups.driver import GroupSyncDriver
 from shoal.fleet.groups.link import GroupLink
@@ -48,7 +49,6 @@ from shoal.fleet.groups.trigger import GroupTrigger
 from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
 from shoal.fleet.rounds.output_model import LocalModelSelector, Which, load_output_model
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan

@@ -40,6 +40,7 @@ from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.distributed.control.failover import check_supervisor
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import DivergedError, ExchangeFailed, ResumableStop, ShoalError, UsageError
+from shoal.fleet.batch_source import BatchSource
 from shoal.fleet.checks import consistency
 from shoal.fleet.rank_state import Place
 from shoal.fleet.rounds.accounts import SampleAccounts
@@ -58,7 +59,6 @@ from shoal.fleet.rounds.output_model import WHICH, OutputModelCache, Which, list
 from shoal.fleet.rounds.replica import STATE_KEY
 from shoal.fleet.rounds.trigger import DISTANT_SECONDS, RoundTrigger
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
-from shoal.fleet.sources.source import BatchSource
 from shoal.fleet.state.progress import GatherMessage, MessageKind, StopPoint
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.fleet.step.plan import StepPlan

@@ -14,8 +14,8 @@ import torch
 from torch import nn
 
 from shoal._support.dtensors import local_part
+from shoal._support.generators import GLOBAL_GENERATORS
 from shoal.fleet.session import WorkerSession
-from shoal.fleet.state.attributes import GLOBAL_GENERATORS
 from shoal.fleet.state.parts import Ownership, Part
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from shoal.fleet.state.attributes import read_generator, write_generator
+from shoal._support.generators import read_generator, write_generator
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of
 from shoal.fleet.variables.search import Baseline, Record

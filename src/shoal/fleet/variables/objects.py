@@ -34,11 +34,11 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from shoal._support.dtensors import is_sharded_class, local_part
+from shoal._support.generators import GENERATORS
 from shoal._support.tensors import byte_view, is_dense
 from shoal._support.torch_internals import MODULE_TABLES, version_of
 from shoal._support.trees import read_bytes
 from shoal.fleet.script.stack import MODULE_INTERNALS, find_dict_descriptor
-from shoal.fleet.state.attributes import GENERATORS
 
 MISSING: Any = object()
 """The value of a field that does not exist."""

@@ -8,12 +8,20 @@ from collections import deque
 from collections.abc import Callable, Sized
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, Protocol
 
 from torch.utils.data import default_collate
 
+from shoal._support.generators import (
+    GENERATORS,
+    GLOBAL_GENERATORS,
+    read_generator,
+    write_generator,
+)
 from shoal._support.trees import list_tensors
 from shoal.data.draws import Draws, Upcoming
+from shoal.data.fingerprint import Fingerprint, fingerprint_dataset
+from shoal.data.legacy_fingerprint import match_legacy_fingerprint
 from shoal.data.loaders import (
     LoaderSettings,
     SampledEpoch,
@@ -40,19 +48,28 @@ from shoal.data.streams import (
     open_window,
     repeat_passes,
 )
-from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import ShoalError, UsageError
-from shoal.fleet.sources.fingerprint import Fingerprint, fingerprint_dataset
-from shoal.fleet.sources.legacy_fingerprint import match_legacy_fingerprint
-from shoal.fleet.state.attributes import (
-    GENERATORS,
-    GLOBAL_GENERATORS,
-    read_generator,
-    write_generator,
-)
-from shoal.fleet.state.progress import TrainingProgress
 
 _log = logging.getLogger(__name__)
+
+
+class DataProgress(Protocol):
+    """The part of a run's progress that readers use. ``TrainingProgress`` documents the fields."""
+
+    step: int
+    lineage: str
+    seed: int
+    completed_epochs: int
+    data: dict[str, Any]
+    fingerprint: str
+    legacy_fingerprint: list[float]
+    sets_differ: bool
+
+    @property
+    def epoch(self) -> int: ...
+
+    @property
+    def offset(self) -> int: ...
 
 
 class EpochReader(ABC):
@@ -65,7 +82,7 @@ class EpochReader(ABC):
         interleaved: the current step, if a sampler's indices are dealt to its micro-batches in turn.
     """
 
-    def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
+    def __init__(self, settings: LoaderSettings, progress: DataProgress) -> None:
         self.settings, self.progress = settings, progress
         self.size = MAX_SAMPLES
         self.checksum = ("", 0)
@@ -134,7 +151,7 @@ class DatasetReader(EpochReader):
     def __init__(
         self,
         settings: LoaderSettings,
-        progress: TrainingProgress,
+        progress: DataProgress,
         *,
         pin_memory: bool,
         restores: bool = False,
@@ -384,17 +401,24 @@ class DatasetReader(EpochReader):
 
 
 class StreamReader(EpochReader):
-    """Reads a stream that is the same on every worker. ``busy`` tells the watchdog about a replay."""
+    """Reads a stream that is the same on every worker.
+
+    Args:
+        busy: tells the watchdog about a replay.
+        check_state: raises UsageError if a checkpoint cannot hold the stream's own state.
+    """
 
     def __init__(
         self,
         settings: LoaderSettings,
-        progress: TrainingProgress,
+        progress: DataProgress,
         *,
         busy: Callable[[], AbstractContextManager[None]],
+        check_state: Callable[[object], object],
     ) -> None:
         super().__init__(settings, progress)
         self._busy = busy
+        self._check_state = check_state
         self._stream = Stream(settings)
         self._window: StreamWindow | None = None
         self._saves_state = True
@@ -491,7 +515,7 @@ class StreamReader(EpochReader):
             bookmark |= {"head": head, "earlier": self._earlier_passes(), "is_new": is_new}
         if self._saves_state and bookmark["saved"] is not self.progress.data.get("saved"):
             try:
-                copy_to_host(bookmark["saved"], "stream")
+                self._check_state(bookmark["saved"])
             except UsageError as error:
                 self._saves_state = False
                 _log.warning("%s Until then, a join or a resume replays the stream.", error)
@@ -510,7 +534,7 @@ class StreamReader(EpochReader):
 class LiveStreamReader(EpochReader):
     """Fills this worker's batches from its own stream, and restarts the stream when it ends."""
 
-    def __init__(self, settings: LoaderSettings, progress: TrainingProgress) -> None:
+    def __init__(self, settings: LoaderSettings, progress: DataProgress) -> None:
         super().__init__(settings, progress)
         self._stream = Stream(settings)
         self._pass: StreamPass | None = None
@@ -551,7 +575,7 @@ class LiveStreamReader(EpochReader):
 class NoDataReader(EpochReader):
     """One endless epoch whose batches are None, for a script that reads its own data."""
 
-    def __init__(self, progress: TrainingProgress) -> None:
+    def __init__(self, progress: DataProgress) -> None:
         super().__init__(parse_loader([None]), progress)
 
     def available(self, stop: int) -> int:
@@ -583,7 +607,7 @@ class EvaluationReader:
             settings = replace(settings, dataset=samples, is_loader=True)
         elif is_permutation(settings.sampler, settings.dataset):
             settings = replace(settings, sampler=None)
-        self._reader = DatasetReader(settings, TrainingProgress(), pin_memory=False, restores=True)
+        self._reader = DatasetReader(settings, DataProgress(), pin_memory=False, restores=True)
         self._boundaries = self._reader.boundaries
         self.chunk = 1 if settings.is_prebatched else settings.batch_size or local_batch
         self.n = len(self._boundaries) - 1 if self._boundaries else self._reader.length

@@ -15,15 +15,17 @@ from itertools import islice, pairwise
 from typing import Any
 
 from shoal.data.draws import Upcoming
+from shoal.data.epoch_readers import DatasetReader, EpochReader
+from shoal.data.fingerprint import Fingerprint
 from shoal.data.loaders import LoaderSettings
 from shoal.data.order import MAX_SAMPLES
 from shoal.data.spans import GroupSegment, Span
 from shoal.distributed.base import Membership
 from shoal.errors import UsageError
 from shoal.fleet.arguments import check_batch_sizes, check_count
+from shoal.fleet.data_check import DataCheck
 from shoal.fleet.growth import BatchGrowth
-from shoal.fleet.sources.fingerprint import DataCheck, Fingerprint
-from shoal.fleet.sources.readers import DatasetReader, EpochReader
+from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.step.batch_policy import BatchPolicy, count_full_batches
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.sync.conflicts import Feature, check_features
@@ -43,6 +45,7 @@ class BatchSource:
     def __init__(
         self,
         reader: EpochReader,
+        progress: TrainingProgress,
         policy: BatchPolicy,
         check: DataCheck,
         *,
@@ -52,7 +55,9 @@ class BatchSource:
         limit_steps: int | None,
         growth: BatchGrowth | None = None,
     ) -> None:
-        self.reader, self._progress, settings = reader, reader.progress, reader.settings
+        self.reader = reader
+        self._progress = progress
+        settings = reader.settings
         local, micro = _resolve_batch_sizes(settings, local_batch, micro_batch)
         self.batching = Batching(
             policy=policy, samples=reader.size, local_batch=local, micro_batch=micro
