@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from shoal.distributed.base import Position
 from shoal.distributed.elastic.membership import changes_between, select_members
 from shoal.distributed.elastic.quorum import QuorumRequest
-from shoal.distributed.election import elect, plan_transfers, rank_order
+from shoal.distributed.election import assign_ranks, elect, plan_transfers, rank_order
 from shoal.errors import UsageError
 
 NAMES = st.builds("{}{}".format, st.sampled_from("wx"), st.integers(0, 12))
@@ -189,3 +189,27 @@ def test_evaluation_admits_only_its_members() -> None:
 def test_joining_machines_do_not_outvote_the_first_at_startup() -> None:
     others = [request(name, torch="0.1.9") for name in ("x1", "x2")]
     assert admitted_by_all(request("w0"), *others, request("x3")) == ["w0", "x3"]
+
+
+def test_rank_zero_starts_the_run_unless_another_has_a_newer_checkpoint() -> None:
+    fleet = dict.fromkeys(["w10", "w2", "w3"], Position(-1, ""))
+    assert elect(fleet).starter == "w2"
+    assert elect(fleet, "w3").starter == "w3"
+    assert elect(fleet | {"w10": Position(-1, "", offer=4)}, "w3").starter == "w10"
+
+
+def test_holders_and_receivers_are_paired_by_number() -> None:
+    holders = dict.fromkeys(["w10", "w2"], Position(0, "x"))
+    election = elect(holders | dict.fromkeys(["w11", "w3"], Position(-1, "")))
+    assert (election.starter, election.sources) == (None, {"w3": "w2", "w11": "w10"})
+
+
+def test_the_state_travels_in_a_chain_through_hosts_without_it() -> None:
+    hosts = {"w0": "a", "w1": "b", "w2": "b", "w3": "b", "w4": "c"}
+    election = elect(dict.fromkeys(hosts, Position(-1, "")))
+    assert plan_transfers(election, hosts) == {"w1": "w0", "w2": "w1", "w3": "w2", "w4": "w3"}
+
+
+def test_start_ranks_hold_only_with_a_rank_zero() -> None:
+    assert assign_ranks({"w0": None, "w1": 2, "w2": 1, "w3": 0}) == ["w3", "w2", "w1", "w0"]
+    assert assign_ranks({"w10": 1, "w2": 2, "w0": None, "w": 3}) == ["w", "w0", "w2", "w10"]

@@ -119,3 +119,31 @@ def test_a_replica_spans_machines_that_are_too_small():
 def test_a_size_that_cannot_work_is_refused(settings, message):
     with pytest.raises(UsageError, match=message):
         LaunchConfig(train_script=Path(__file__), run_dir=Path("run"), start=4, **settings)
+
+
+def test_a_worker_of_another_membership_says_nothing_about_a_vote():
+    me = request(0, 0, is_in_doubt=True)
+    assert replicas.judge(me, quorum(me, request(1, 1, last="another"))) is True
+
+
+def test_positions_are_final_once_nobody_is_connected_or_in_doubt():
+    assert replicas.is_settled(quorum(request(0, 0), request(1, 1)))
+    assert not replicas.is_settled(quorum(request(0, 0), request(1, 1, active="token")))
+    assert not replicas.is_settled(quorum(request(0, 0), request(1, 1, is_in_doubt=True)))
+
+
+def test_the_first_replica_starts_a_new_run():
+    blank = Position(-1, "")
+    ranks = {0: 2, 1: 3, 9: 0, 10: 1}
+    peers = quorum(*(request(n, r % 2, position=blank, start_rank=r) for n, r in ranks.items()))
+    election = replicas.elect_by_shard(peers)
+    assert (election.starter, election.primaries) == ("w9", ("w9", "w10"))
+    assert replicas.find_lost_shard(quorum(peers["w0"])) is None
+    assert replicas.find_newest({}) == blank
+
+
+def test_a_state_counts_before_its_first_commit():
+    positions = [Position(0, lineage) for lineage in "baaa"]
+    peers = quorum(*(request(n, n % 2, position=at) for n, at in enumerate(positions)))
+    assert replicas.elect_by_shard(peers).sources == {"w0": "w2"}
+    assert replicas.find_lost_shard(quorum(peers["w0"])) == 1

@@ -75,3 +75,17 @@ def test_a_representative_that_has_reconnected_is_not_awaited_under_its_old_name
     rule = attended("g1.w1.2")
     assert form(rule, "g0.w0.1", members=["g0.w0.1", "g1.w1.1"]) == []
     assert form(rule, "g1.w1.2") == ["g0.w0.1", "g1.w1.2"]
+
+
+def test_an_overdue_member_is_awaited_again_once_it_has_asked():
+    rule = attended("a", "b", "c", join_seconds=5.0)
+    assert form(rule, "a", "b") == []
+    assert form(rule, now=5.0) == ["a", "b"]
+    for _ in range(2):
+        assert form(rule, "a", "b", now=6.0, members="abc") == ["a", "b"]
+    assert form(rule, "a", "b", "c", now=7.0) == ["a", "b", "c"]
+    assert form(rule, "a", "b", now=8.0, members="abc") == []
+
+
+def test_a_new_supervisor_also_waits_for_those_whom_no_request_names():
+    assert form(attended("a", "b"), "a", members="a") == []

@@ -155,7 +155,7 @@ class HeldLease:
         has_standby: Returns whether an agent could take over.
 
     Attributes:
-        valid_from, valid_until: Between these monotonic times, no other launcher has a valid lease.
+        valid_from, valid_until: Between these times on ``clock``, no other launcher has a valid lease.
 
     Raises:
         LeaseLost: Another launcher was faster.
@@ -169,20 +169,22 @@ class HeldLease:
         *,
         is_early: bool = False,
         has_standby: Callable[[], bool] = lambda: False,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._store = store
+        self._clock = clock
         self._has_standby = has_standby
         self.record = record
         self._is_lost = False
         self._lock = threading.Lock()
-        self.valid_until = time.monotonic() + VALID_FRACTION * record.seconds
+        self.valid_until = self._clock() + VALID_FRACTION * record.seconds
         store.acquire(record, previous)
-        self.valid_from = time.monotonic() + previous.record.seconds if is_early else -math.inf
+        self.valid_from = self._clock() + previous.record.seconds if is_early else -math.inf
         self._renewal = Repeater(self._renew, self._choose_interval)
 
     def count_valid_seconds(self) -> float:
         """Return for how long no other launcher can have a valid lease."""
-        now = time.monotonic()
+        now = self._clock()
         if now < self.valid_from or self._store.is_revoked(self.record.launch):
             return 0.0
         return self.valid_until - now
@@ -200,13 +202,13 @@ class HeldLease:
     def release(self, exit_code: int, *, hands_over: bool) -> None:
         """Store the launch's end. If that keeps failing, the lease expires as after a kill."""
         self._renewal.close()
-        if hands_over and time.monotonic() < self.valid_from:
+        if hands_over and self._clock() < self.valid_from:
             # A release would make the next lease valid at once. The agents see a reset instead.
             self.valid_until = -math.inf
             return
         self.update(exit_code=exit_code, is_handed_over=hands_over)
-        deadline = time.monotonic() + _RELEASE_SECONDS
-        while time.monotonic() < deadline:
+        deadline = self._clock() + _RELEASE_SECONDS
+        while self._clock() < deadline:
             with contextlib.suppress(OSError):
                 self._renew()
                 break
@@ -218,7 +220,7 @@ class HeldLease:
         return min(seconds, self._store.renew_seconds) if self._has_standby() else seconds
 
     def _renew(self) -> None:
-        started = time.monotonic()
+        started = self._clock()
         self.update(renewal=self.record.renewal + 1)
         try:
             self._store.renew(self.record)

@@ -1,0 +1,190 @@
+"""How parts become a checkpoint, and which checkpoint a run resumes from."""
+
+import hashlib
+import json
+import os
+from unittest.mock import Mock
+
+import pytest
+
+from shoal.distributed.control.checkpoint_store import (
+    BLOCK_BYTES,
+    CheckpointDirectory,
+    NoReadableCheckpoint,
+    list_checkpoints,
+    name_step,
+)
+
+FILES = {"first": b"one", "second": b"three"}
+PENDING = f".{name_step(9)}.a.part"
+DRAFT = f"{PENDING}/shard-0.0"
+
+
+@pytest.fixture
+def store(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", Mock())
+    return CheckpointDirectory(tmp_path / "run/checkpoints")
+
+
+def describe(content):
+    return {"bytes": len(content), "sha256": hashlib.sha256(content).hexdigest()}
+
+
+def prepare(store, step, history="a", **fields):
+    """Finish one part for each of ``FILES``, and return the draft of the whole."""
+    pending = f".{name_step(step)}.{history}.part"
+    for shard, (name, content) in enumerate(FILES.items()):
+        draft = f"{pending}/shard-{shard}.0"
+        assert store.claim(draft)
+        store.write(f"{draft}/{name}", 0, content)
+        store.write(f"{draft}/unlisted", 0, b"")
+        store.finish(draft, f"{pending}/shard-{shard}")
+    files = {name: describe(content) for name, content in FILES.items()}
+    manifest = {"files": files, "history": {"lineage": history}, **fields}
+    store.claim(f"{pending}/whole.0")
+    store.write(f"{pending}/whole.0/manifest.json", 0, json.dumps(manifest).encode())
+    return f"{pending}/whole.0"
+
+
+def publish(store, step, history="a", **fields):
+    store.publish(prepare(store, step, history, **fields), step)
+    return store.directory / name_step(step)
+
+
+def list_names(directory):
+    return sorted(os.listdir(directory))
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_checkpoint_has_the_listed_files_of_all_parts(store, monkeypatch, has_links):
+    if not has_links:
+        monkeypatch.setattr(os, "link", Mock(side_effect=OSError))
+    checkpoint = publish(store, 9)
+    assert list_names(store.directory) == ["step-000000000009"]
+    assert list_names(checkpoint) == ["first", "manifest.json", "second"]
+    assert store.read(f"{checkpoint.name}/second", 1, 3) == b"hre"
+    assert (store.read_history(9), store.read_history(8)) == ({"lineage": "a"}, None)
+
+
+def test_nothing_is_published_without_the_lease(store):
+    whole = prepare(store, 9)
+    with pytest.raises(SystemExit):
+        CheckpointDirectory(store.directory, Mock(side_effect=SystemExit)).publish(whole, 9)
+    assert store.choose("before") == ""
+    store.publish(whole, 9)
+    assert store.choose("after") == name_step(9)
+
+
+def test_nothing_is_published_without_every_file(store):
+    whole = prepare(store, 9)
+    store.claim(DRAFT)
+    store.write(f"{DRAFT}/first", 0, FILES["first"])  # An unfinished draft does not count.
+    store.empty(PENDING)
+    status = store.inspect(PENDING)
+    assert (status["parts"], status["drafts"]["shard-0.0"]) == (["shard-0", "shard-1"], 3)
+    with pytest.raises(ValueError, match="first is missing"):
+        store.publish(whole, 9)
+    assert not list_checkpoints(store.directory)
+
+
+def test_only_another_history_replaces_a_steps_checkpoint(store):
+    (publish(store, 9) / "mark").touch()
+    assert (publish(store, 9) / "mark").exists()
+    assert not (publish(store, 9, "b") / "mark").exists()
+    assert store.read_history(9) == {"lineage": "b"}
+
+
+def test_three_checkpoints_are_kept_and_later_ones_do_not_count(store):
+    publish(store, 8)
+    store.claim(f".{name_step(1)}.dead.part/shard-0.0")
+    store.claim(DRAFT)
+    for step in 2, 3, 4, 5:
+        publish(store, step)
+    assert list_names(store.directory) == [PENDING, *map(name_step, (3, 4, 5, 8))]
+
+
+def test_a_claim_keeps_one_earlier_pending_checkpoint_of_its_kind(store):
+    other_kind = f".{name_step(0)}.a.model"
+    parts = [f".{name_step(step)}.a.part" for step in range(1, 5)]
+    for pending in other_kind, *reversed(parts), PENDING:
+        assert store.claim(f"{pending}/shard-0.0")
+    assert list_names(store.directory) == [other_kind, parts[-1], PENDING]
+
+
+def test_others_see_a_draft_grow_and_fail(store):
+    assert store.inspect(PENDING) == {"parts": [], "drafts": {}, "errors": {}}
+    assert store.claim(DRAFT) and not store.claim(DRAFT)
+    for start, data in (0, b"an earlier attempt"), (0, b"ab"), (2, b"cd"), (2, b"cd"):
+        store.write(f"{DRAFT}/file", start, data)
+    assert store.read(f"{DRAFT}/file", 0, 99) == b"abcd"
+    assert store.inspect(PENDING)["drafts"] == {"shard-0.0": 4}
+    for _ in range(2):
+        store.abandon(DRAFT, "full")
+    assert store.inspect(PENDING) == {"parts": [], "drafts": {}, "errors": {"shard-0.0": "full"}}
+
+
+def test_a_long_file_is_synced_as_it_grows_and_read_in_blocks(store):
+    store.claim(DRAFT)
+    for start, syncs in (0, 0), (16 * BLOCK_BYTES - 1, 1), (16 * BLOCK_BYTES + 1, 1):
+        store.write(f"{DRAFT}/sparse", start, b"ab")
+        assert os.fsync.call_count == syncs
+    assert len(store.read(f"{DRAFT}/sparse", 0, 2 * BLOCK_BYTES)) == BLOCK_BYTES
+
+
+def test_the_first_draft_to_finish_becomes_the_part(store):
+    part = f"{PENDING}/shard-0"
+    with pytest.raises(FileNotFoundError):
+        store.finish(DRAFT, part)
+    for attempt in "01":
+        store.claim(f"{part}.{attempt}")
+        store.write(f"{part}.{attempt}/file", 0, attempt.encode())
+    for attempt in "110":  # The first reply is lost.
+        store.finish(f"{part}.{attempt}", part)
+    assert store.read(f"{part}/file", 0, 9) == b"1"
+    assert store.inspect(PENDING) == {"parts": ["shard-0"], "drafts": {}, "errors": {}}
+
+
+def test_only_an_intact_file_is_reused(store):
+    intact = publish(store, 1) / "first"
+    (publish(store, 2) / "first").write_bytes(b"eno")
+    store.claim(DRAFT)
+    for _ in range(2):
+        assert store.reuse(DRAFT, "first") == describe(b"one")
+    assert (store.directory / DRAFT / "first").samefile(intact)
+    assert store.reuse(DRAFT, "new") is None
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "reason"),
+    [
+        ("first", b"on", "truncated"),
+        ("first", b"eno", "checksum"),
+        ("manifest.json", b"{}", "'files'"),
+    ],
+)
+def test_all_shards_of_a_start_choose_one_intact_checkpoint(store, caplog, name, content, reason):
+    older, newer = publish(store, 1), publish(store, 2)
+    assert store.choose("first start") == newer.name
+    (newer / name).write_bytes(content)
+    assert store.choose("first start") == newer.name
+    assert store.choose("second start") == older.name
+    assert newer.name in caplog.text and reason in caplog.text
+    (older / name).write_bytes(content)
+    with pytest.raises(NoReadableCheckpoint, match=r"checkpoints is readable.* a copy, or start"):
+        store.choose("third start")
+
+
+def test_newer_formats_and_other_directories_are_not_chosen(store):
+    readable, newer = publish(store, 1, format=3), publish(store, 2, format=4)
+    publish(store, 3).rename(store.directory / "step-copy")
+    (store.directory / name_step(4)).mkdir()
+    assert list_checkpoints(store.directory) == [readable, newer]
+    assert store.choose("start") == readable.name
+
+
+def test_paths_stay_in_the_directory_and_checkpoints_are_read_only(store):
+    checkpoint = publish(store, 1)
+    with pytest.raises(ValueError, match="not a path in a directory"):
+        store.read("../control.json", 0, 1)
+    with pytest.raises(ValueError, match="not a path in a pending"):
+        store.write(f"{checkpoint.name}/first", 0, b"")
