@@ -11,7 +11,7 @@ export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-gpu test-slurm test-kubernetes nightly bench docs lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-gpu test-slurm test-kubernetes nightly mutation bench docs lint clean
 
 install: $(STAMP)
 
@@ -65,6 +65,11 @@ test-slurm test-kubernetes: test-%: install
 
 nightly: install
 	$(PYTEST) -m nightly --timeout 3600
+
+# AREAS names those of tests/mutation/areas.toml to run, by default all.
+mutation: install
+	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[mutation]'
+	$(BIN)/python -m tests.mutation $(AREAS)
 
 bench: install
 	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench,lightning,transformers]'
