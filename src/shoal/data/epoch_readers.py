@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from typing import Any, Protocol
 
-from torch.utils.data import default_collate
+from torch.utils.data import default_collate  # pyright: ignore[reportUnknownVariableType]
 
 from shoal._support.generators import (
     GENERATORS,
@@ -162,7 +162,7 @@ class DatasetReader(EpochReader):
         self._restores = restores
         self._shards = 0
         self._sampled: SampledEpoch | None = None
-        self._epoch = -1
+        self._epoch: int = -1
         self._refreshed_for = -1
         # The generators' states before their first epoch, and after the latest epoch was drawn.
         self._generator_states: dict[str, list[str]] = {}
@@ -591,13 +591,18 @@ class NoDataReader(EpochReader):
 class EvaluationReader:
     """Reads evaluation data in this process. A stream is first loaded into memory.
 
+    Args:
+        progress: a new one, so that the run's seed and epoch do not affect the data.
+
     Attributes:
         n: the number of items, which are whole batches if the loader makes its own.
         chunk: items per forward pass.
         rows: samples in the batch that was fetched last.
     """
 
-    def __init__(self, data: Any, *, local_batch: int, collate: Collate | None) -> None:
+    def __init__(
+        self, data: Any, progress: DataProgress, *, local_batch: int, collate: Collate | None
+    ) -> None:
         found = parse_loader(data, collate=collate)
         settings = replace(found, num_workers=0, shuffle=False, generator=None)
         if settings.is_stream:
@@ -607,7 +612,7 @@ class EvaluationReader:
             settings = replace(settings, dataset=samples, is_loader=True)
         elif is_permutation(settings.sampler, settings.dataset):
             settings = replace(settings, sampler=None)
-        self._reader = DatasetReader(settings, DataProgress(), pin_memory=False, restores=True)
+        self._reader = DatasetReader(settings, progress, pin_memory=False, restores=True)
         self._boundaries = self._reader.boundaries
         self.chunk = 1 if settings.is_prebatched else settings.batch_size or local_batch
         self.n = len(self._boundaries) - 1 if self._boundaries else self._reader.length
