@@ -5,11 +5,13 @@ from __future__ import annotations
 import itertools
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from shoal.report.figures import PANELS, overview
 from shoal.report.run import load_run
+from shoal.report.text import summarize_run
 
 
 def axes_of(figure, name: str):
@@ -36,6 +38,19 @@ def test_the_learning_rate_is_drawn_with_target_and_ramps(make_run) -> None:
     assert max(lines["actual"].get_ydata()) == pytest.approx(0.08)
     assert set(lines["target"].get_ydata()) == {0.02, 0.04, 0.06, 0.08}
     assert len([patch for patch in axes.patches if str(patch.get_gid()).startswith("ramp")]) == 2
+
+
+@pytest.mark.parametrize(("metric", "panel"), [("loss", "evaluation_loss"), ("error", "scores")])
+def test_a_single_metric_is_shown_as_an_evaluation(make_run, metric: str, panel: str) -> None:
+    evaluations = tuple({"at": at, "scores": {metric: 160 / at}} for at in (320, 640))
+    made = make_run(total=640, script=((0.0, "", ("w0",), 0.0),))
+    run = replace(load_run(made.directory), evaluations=evaluations, summary={})
+    figure = overview(run)
+    label = f"{metric}, last 0.25"
+    holders = [axes for axes in figure.axes if label in axes.get_legend_handles_labels()[1]]
+    assert holders == [axes_of(figure, panel)]
+    assert len(figure.axes) == len(PANELS) - 1
+    assert f"{metric} 0.25" in summarize_run(run)
 
 
 def test_events_are_distinguishable_without_color(make_run) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -85,8 +86,7 @@ def overview(run: RunData, *, width: float = 9.2) -> Figure:
     ``width`` is in inches; below 6 the layout suits a phone. Each panel's axes have the gid
     ``panel-NAME``. An empty run gives empty panels.
     """
-    has_leader = any(row.get("leader") is not None for row in run.rounds)
-    panels = (*PANELS, LEADER_PANEL) if has_leader else PANELS
+    panels = _select_panels(run)
     is_narrow = width < NARROW_BELOW
     seen = {row["kind"] for row in run.events}
     kinds = [*MEMBERSHIP_EVENTS, *(kind for kind in MINOR_EVENTS if kind in seen)]
@@ -108,6 +108,17 @@ def overview(run: RunData, *, width: float = 9.2) -> Figure:
     return figure
 
 
+def _select_panels(run: RunData) -> list[RunPanel]:
+    """Evaluated losses and other scores have different scales, so each kind gets its own panel."""
+    has_losses = any(list_scores(row, losses=True) for row in run.evaluations)
+    has_scores = any(list_scores(row, losses=False) for row in run.evaluations)
+    is_shown = {"evaluation_loss": has_losses, "scores": has_scores or not has_losses}
+    panels = [panel for panel in PANELS if is_shown.get(panel.name, True)]
+    if any(row.get("leader") is not None for row in run.rounds):
+        panels.append(LEADER_PANEL)
+    return panels
+
+
 def _fill(axes: Axes, panel: RunPanel, run: RunData) -> None:
     style_axes(axes)
     axes.grid(False, axis="x")
@@ -117,7 +128,7 @@ def _fill(axes: Axes, panel: RunPanel, run: RunData) -> None:
     title = axes.annotate(
         panel.title, (0, 1), (0, 9), color=INK, gid=f"title-{panel.name}", **_TITLE
     )
-    if len(run.steps) or panel.name in ("scores", "rounds"):
+    if len(run.steps) or panel.name in ("evaluation_loss", "scores", "rounds"):
         panel.draw(axes, run)
     else:
         show_placeholder(axes, "no committed step yet")
@@ -233,7 +244,6 @@ def _draw_loss(axes: Axes, run: RunData) -> None:
         mean = downsample(x[even], smooth(loss[even], window))
         window_steps = round(window * (step[-1] - step[0] + 1) / len(step))
         axes.plot(*mean, color=INK, lw=1.8, label=f"mean of {window_steps:,}")
-    _draw_evaluations(axes, run, losses=True)
     finite = loss[np.isfinite(loss)]
     if not len(finite):
         show_placeholder(axes, "no finite loss")
@@ -254,13 +264,6 @@ def _draw_loss(axes: Axes, run: RunData) -> None:
         axes.plot(shown, [0.05] * len(shown), "x", transform=edge, gid="not-finite", **style)
 
 
-def _draw_scores(axes: Axes, run: RunData) -> None:
-    _draw_evaluations(axes, run, losses=False)
-    axes.margins(y=0.2)
-    if not axes.lines:
-        show_placeholder(axes, "no evaluations")
-
-
 def _draw_evaluations(axes: Axes, run: RunData, *, losses: bool) -> None:
     """Plot either the losses or the other scores."""
     lines: dict[str, list[tuple[float, float]]] = {}
@@ -274,6 +277,9 @@ def _draw_evaluations(axes: Axes, run: RunData, *, losses: bool) -> None:
         label = f"{escape_label(name)}, last {format_number(points[-1][1], 3)}"
         style: dict[str, Any] = _SCORE | {"markevery": math.ceil(len(points) / _MAX_MARKERS)}
         axes.plot(*zip(*points, strict=True), shape, color=colors[place % 4], label=label, **style)
+    axes.margins(y=0.2)
+    if not lines:
+        show_placeholder(axes, "no finite scores" if run.evaluations else "no evaluations")
 
 
 def _draw_throughput(axes: Axes, run: RunData) -> None:
@@ -330,7 +336,8 @@ PANELS = (
     RunPanel("global_batch", "Global batch", 0.85, _draw_global_batch),
     RunPanel("lr", "Learning rate", 1.15, _draw_lr, intervals=5),
     RunPanel("loss", "Training loss", 1.5, _draw_loss, intervals=5),
-    RunPanel("scores", "Evaluation", 1.05, _draw_scores),
+    RunPanel("evaluation_loss", "Evaluation loss", 1.05, partial(_draw_evaluations, losses=True)),
+    RunPanel("scores", "Evaluation", 1.05, partial(_draw_evaluations, losses=False)),
     RunPanel("throughput", "Samples per second", 0.9, _draw_throughput),
 )
 LEADER_PANEL = RunPanel("rounds", "Leaders", 1.1, _draw_rounds)

@@ -21,10 +21,10 @@ from shoal._support.journal import read
 from shoal._support.thinning import count_merged, get_first
 from shoal.check.doctor.run_config import configuration
 from shoal.errors import UsageError
-from shoal.launcher.outputs.lineage import committed_rows, count_unlogged_steps, cut_row
+from shoal.launcher.outputs.lineage import count_unlogged_steps, cut_row
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
-from shoal.launcher.outputs.summary import NEW_STARTS
+from shoal.launcher.outputs.summary import select_committed
 
 MEMBERSHIP_EVENTS = ("join", "leave", "kill")
 MINOR_EVENTS = ("hang", "fleet_lost", "coordinator_restarted", "resume", "checkpoint")
@@ -119,7 +119,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     events = read_events(path) if path.exists() else []
     config = configuration(config, events)
     rows, _ = merge_workers(read_metrics(directory, may_thin=thinned))
-    chain = _select_committed(rows, events)
+    chain = select_committed(rows, events)
     finished = bool(summary) or _has_finished(events)
     if not finished:
         notes.append(_explain_missing_summary(directory))
@@ -180,13 +180,6 @@ def _note_incomplete(journals: Iterable[Path]) -> list[str]:
             if stream.read(1) not in (b"\n", b""):
                 notes.append(f"The last line of {path.name} is incomplete and was skipped.")
     return notes
-
-
-def _select_committed(rows: Sequence[Row], events: Sequence[Row]) -> list[Row]:
-    starts = [row for row in events if row.get("kind") in NEW_STARTS]
-    since = max(list_finite(starts, "time"), default=0.0)
-    fleet_times = list_finite((row for row in starts if row["kind"] == "next_fleet"), "time")
-    return committed_rows(rows, since, fleet_times=fleet_times)
 
 
 def _has_finished(events: Sequence[Row]) -> bool:

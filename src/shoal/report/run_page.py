@@ -58,7 +58,8 @@ def write_run_page(
         events=Table([row for row in run.events if row["kind"] != "checkpoint"], _EVENT_COLUMNS),
         attempts=Table(list(run.attempts), _ATTEMPT_COLUMNS),
         periods=Table(periods, _PERIOD_COLUMNS),
-        noise=format_noise(run.noise_scale) if run.noise_scale else [],
+        # The estimate is for a batch that follows the workers, which a growing batch does not.
+        noise=format_noise(run.noise_scale) if run.noise_scale and not periods else [],
         leaders=_count_by((row for row in run.rounds if row["kind"] == "round"), "leader"),
         kinds=_count_by((*run.events, *run.rounds), "kind"),
         sample_range=sample_range(run),

@@ -80,6 +80,9 @@ def summarize_run(run: RunData) -> str:
         parts.append(f"longest time without progress {format_duration(max(pauses))}")
     if score := final_score(run):
         parts.append(f"{score[0]} {format_number(score[1], 3)}")
+    elif run.evaluations and (losses := list_scores(run.evaluations[-1], losses=True)):
+        name, value = losses[0]
+        parts.append(f"{name} {format_number(value, 3)} in the last evaluation")
     return "; ".join(part for part in parts if part) + "."
 
 

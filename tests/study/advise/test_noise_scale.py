@@ -12,9 +12,10 @@ from torch import nn
 import shoal
 from shoal._support.journal import read
 from shoal.cli import main
-from shoal.launcher.outputs.noise_scale import format_noise, summarize_noise
+from shoal.launcher.outputs.noise_scale import format_noise, format_options, summarize_noise
 from shoal.launcher.outputs.summary import build_summary
 from shoal.report import write_run_report
+from shoal.report.run import load_run
 from shoal.testing.threads import run_workers
 
 X = torch.randn(4096, 40, generator=torch.Generator().manual_seed(0))
@@ -214,6 +215,35 @@ def test_short_or_erratic_run_gets_no_prediction(steps, swing, is_told):
         "8 workers" in line and "0.75x the steps" in line and "1.5x the epochs" in line
     ) == is_told
     assert "2 workers" not in line and ("too short" in line) != is_told
+
+
+def test_console_line_has_the_time_as_well_as_the_steps():
+    rows = plant_rows([64] * 100, ranks=[0])
+    result = summarize_noise(rows, rows)
+    line = format_options(result)
+    assert "0.75x the steps" in line and "time is 0.85x" in line
+    assert format_noise(result)[0] == line
+
+
+@pytest.mark.parametrize(("last_scale", "is_listed"), [(512, True), (1e30, False)])
+def test_periods_are_listed_only_if_each_has_an_interval(last_scale, is_listed):
+    rows = plant_rows([8] * 16 + [64] * 16 + [last_scale] * 16, ranks=[0])
+    text = " ".join(format_noise(summarize_noise(rows, rows)))
+    assert ("until step 48" in text) == is_listed
+
+
+def test_summary_and_report_use_the_same_steps_after_a_takeover(tmp_path):
+    rows = plant_rows([64] * 100, ranks=[0])
+    for step, row in enumerate(rows):
+        row |= {"commits": step + 1, "parent_row": step, "from": 64 * step, "to": 64 * step + 64}
+    late = rows[50] | {"row": "late", "time": 102}  # from a worker that was cut off
+    takeover = {"kind": "start", "time": 101, "adopted": ["w0"]}
+    (tmp_path / "metrics").mkdir()
+    for name, lines in {"metrics/w0": rows, "metrics/w1": [late], "events": [takeover]}.items():
+        (tmp_path / f"{name}.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in lines))
+    estimate = load_run(tmp_path).noise_scale
+    assert estimate == build_summary(tmp_path, 0)["noise_scale"]
+    assert estimate["measured_steps"] == 100
 
 
 def test_pure_noise_has_no_upper_bound():

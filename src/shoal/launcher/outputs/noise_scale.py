@@ -268,11 +268,14 @@ def format_options(result: Row) -> str:
     """Say in one line what twice the workers of :func:`summarize_noise` would need."""
     option = result["options"][-1]
     steps, low, high = option["steps"]
+    time, shortest, longest = option["time"]
+    omitted = ", without communication" if result["workers"] == 1 else ""
     return (
         f"By the gradient noise, {option['workers']} workers at global batch "
         f"{option['global_batch']:,} would reach the same loss in about {steps:.2f}x the steps "
         f"({low:.2f} to {high:.2f}) and {2 * steps:.1f}x the epochs, after retuning the "
-        "learning rate."
+        f"learning rate. The modeled time is {time:.2f}x that of this run "
+        f"({shortest:.2f} to {longest:.2f}){omitted}."
     )
 
 
@@ -282,27 +285,29 @@ def format_noise(result: Row) -> list[str]:
     scale = _format_scale(result["samples"])
     lines = [
         format_options(result) if is_conclusive else TOO_SHORT,
-        f"The noise scale is {scale} samples, from {result['measured_steps']:,} steps. Above it, a "
-        f"larger global batch saves few steps. This run's is {result['global_batch']:,}.",
+        "The noise scale is the global batch above which a larger one saves few steps. From "
+        f"{result['measured_steps']:,} measured steps, it is {scale}. This run's global batch is "
+        f"{result['global_batch']:,}.",
     ]
-    if periods := result["periods"]:
+    periods = result["periods"]
+    # Lower bounds mostly reflect the number of measurements, and would suggest a trend that is not there.
+    if periods and all(None not in period["samples"] for period in periods):
         parts = (f"{_format_scale(p['samples'])} until step {p['end_step']:,}" for p in periods)
-        lines.append(f"During training it was {', then '.join(parts)}.")
+        lines.append(f"During training the noise scale was {', then '.join(parts)}.")
     if not is_conclusive:
         return lines
     communication = "It omits communication, which one worker cannot measure."
     if result["workers"] > 1:
         communication = (
             f"A step took {result['step_seconds']:.3g} s, of which a worker computed "
-            f"for {result['compute_seconds']:.3g} s. The model lets the rest grow as "
-            "in a ring all-reduce."
+            f"for {result['compute_seconds']:.3g} s. The remainder counts as communication, which "
+            "is assumed to grow with the number of workers as a ring all-reduce does."
         )
-    time = "{:.2f}x this run's ({:.2f} to {:.2f})".format(*result["options"][-1]["time"])
     return [
         *lines,
-        f"The modeled time is {time}, with a core or a GPU for each worker. {communication}",
+        f"The modeled time assumes a core or a GPU for each worker. {communication}",
         "With more workers alone, and the same epochs and learning rate, the loss usually ends "
         "higher. The noise scale is a rough guide, so the intervals allow it to be off by a factor "
-        f"of {_PROXY_FACTOR}. It can be further too high if this run's learning rate is too low. "
+        f"of {_PROXY_FACTOR}. If this run's learning rate is too low, it can be too high by more than that. "
         "Before paying for more workers, confirm it with `shoal study run`.",
     ]

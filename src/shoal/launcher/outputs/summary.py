@@ -111,6 +111,18 @@ def format_goal(result: Mapping[str, Any]) -> str:
     )
 
 
+def _find_last_start(events: Sequence[Row]) -> float:
+    """Return the time of the last start. A takeover that adopted the workers discarded no steps."""
+    starts = [event for event in _select(events, *NEW_STARTS) if not event.get("adopted")]
+    return max((get_number(event, "time", 0) for event in starts), default=0.0)
+
+
+def select_committed(metrics: Iterable[Row], events: Sequence[Row]) -> list[Row]:
+    """Return the steps that led to the run's state. The summary and the report both describe these."""
+    fleet_times = [get_number(event, "time", 0) for event in _select(events, "next_fleet")]
+    return committed_rows(metrics, since=_find_last_start(events), fleet_times=fleet_times)
+
+
 def build_summary(
     run_dir: Path, exit_code: int, unwritten: Iterable[Row] = (), *, has_advice: bool = True
 ) -> dict[str, object]:
@@ -127,11 +139,9 @@ def build_summary(
         UsageError: A file is corrupt.
     """
     events = [*read_events(run_dir), *map(dict, unwritten)]
-    starts = [event for event in _select(events, *NEW_STARTS) if not event.get("adopted")]
     metrics, ids = merge_workers(read_metrics(run_dir))
-    since = max((get_number(event, "time", 0) for event in starts), default=0.0)
-    fleet_times = [get_number(event, "time", 0) for event in _select(events, "next_fleet")]
-    chain = committed_rows(metrics, since=since, fleet_times=fleet_times)
+    since = _find_last_start(events)
+    chain = select_committed(metrics, events)
     expected = _expected_samples(events)
     used, repeated, missed = sample_coverage(chain, expected)
     account = _sample_totals(events, since)
