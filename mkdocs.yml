@@ -44,9 +44,12 @@ nav:
   - Start:
       - tutorial.md
       - concepts.md
+      - failure.md
+      - gpu.md
       - restart.md
       - torchrun.md
   - Porting guide:
+      - loop-styles.md
       - The training loop: porting.md
       - state.md
       - data.md

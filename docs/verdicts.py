@@ -1,11 +1,14 @@
 """Rewrite the measured cells of the CIFAR-10 tables in results.md from the stored runs.
 
 A row starts with the id of a claim or the name of an experiment. Its last cells are replaced.
+The README's count of the verdicts is rewritten too.
 """
 
 import io
 import math
 import shutil
+from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -15,6 +18,8 @@ from shoal.reproduce.paper import ClaimResult, ClaimVerdict, load_paper
 from shoal.reproduce.result import ReproductionResult, format_value
 
 PAGE = Path(__file__).with_name("results.md")
+README = Path(__file__).parents[1] / "README.md"
+README_MARKER = "<!-- docs/verdicts.py writes the next paragraph. -->\n\n"
 STORED = Path(__file__).parents[1] / "results" / "cifar10"
 
 
@@ -64,5 +69,32 @@ def update_rows(page: str, result: ReproductionResult) -> str:
     return before + heading + "\n".join(lines)
 
 
+def summarize_verdicts(claims: Sequence[ClaimResult]) -> str:
+    tested = [claim for claim in claims if claim.verdict is not ClaimVerdict.NOT_RUN]
+    reasons = Counter(
+        claim.describe_verdict().removeprefix("not shown: ")
+        for claim in tested
+        if claim.verdict is ClaimVerdict.NOT_SHOWN
+    )
+    listed = "; ".join(f"{reason}: {count}" for reason, count in reasons.most_common())
+    lines = [f"**{reasons.total()} of the {len(tested)} tested claims are not shown** ({listed})."]
+    if len(tested) < len(claims):
+        lines.append(f"Another {len(claims) - len(tested)} have not been run.")
+    ramps = [claim.verdict for claim in tested if claim.id.endswith("-linear")]
+    lines.append(
+        "When workers join, `Dynamic` raises the learning rate gradually. That measurably beats "
+        f"raising it at once in {ramps.count(ClaimVerdict.SHOWN)} of {len(ramps)} experiments."
+    )
+    return "\n".join(lines)
+
+
+def update_readme(readme: str, result: ReproductionResult) -> str:
+    before, rest = readme.split(README_MARKER)
+    _, after = rest.split("\n\n", 1)
+    return f"{before}{README_MARKER}{summarize_verdicts(result.claims)}\n\n{after}"
+
+
 if __name__ == "__main__":
-    PAGE.write_text(update_rows(PAGE.read_text("utf-8"), judge_stored_runs()), "utf-8")
+    judged = judge_stored_runs()
+    PAGE.write_text(update_rows(PAGE.read_text("utf-8"), judged), "utf-8")
+    README.write_text(update_readme(README.read_text("utf-8"), judged), "utf-8")

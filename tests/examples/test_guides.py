@@ -86,6 +86,24 @@ def test_readme_example_trains_and_saves():
     assert Path("model.safetensors").exists()
 
 
+def test_readme_figures_are_in_the_sections_that_they_cite():
+    sections = {
+        section.partition("\n")[0].lower().replace(" ", "-"): section
+        for section in read("docs/results.md").split("\n## ")
+    }
+    rows = re.findall(r"\(docs/results.md#([\w-]+)\) \|(.*)", read("README.md"))
+    figure = re.compile(r"(?<![\d-])\d+(?:\.\d+)?(?: of \d+| s\b)?")
+    assert rows
+    for anchor, row in rows:
+        assert set(figure.findall(row)) <= set(figure.findall(sections[anchor])), anchor
+
+
+def test_sample_advice_is_the_stored_output():
+    assert find_blocks("docs/advice.md", "console") == [
+        read("results/advice/trainer_neox/advice.txt")
+    ]
+
+
 def test_tutorial_example_learns():
     (code,) = find_blocks("docs/tutorial.md", "python")
     assert run_example(code)["scores"]["accuracy"] > 0.9
