@@ -1,8 +1,10 @@
 """The docs' examples run, their commands parse, their links resolve and the reference is current."""
 
+import math
 import re
 import runpy
 import shlex
+import tomllib
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import shoal
 from shoal.cli import application
 from shoal.study import load_spec, load_workload
+from shoal.study.analysis.steps_to_result import FEW_STEPS
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(str(p.relative_to(ROOT)) for p in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -145,6 +148,22 @@ def test_study_example_loads(tmp_path):
     spec = load_spec("study.toml")
     workload = load_workload(spec.workload, {}, base=tmp_path)
     assert spec.goals[0].metric.removeprefix("val/") in workload.metrics
+
+
+def test_study_example_needs_enough_steps_to_resolve():
+    """Even without gradient noise, no rate reaches the goal in too few steps. Some reach it in time."""
+    workload = run_example(find_blocks("docs/studies.md", "python")[0])["workload"]()
+    study = tomllib.loads(find_blocks("docs/studies.md", "toml")[0])
+    space = study["curves"]["sgd"]["space"]["lr"]
+    rates = torch.logspace(math.log10(space["min"]), math.log10(space["max"]), 100)
+    x, y = workload.train
+    weights = torch.zeros(x.shape[1], len(rates))
+    is_reached = []
+    for _ in range(10 * FEW_STEPS):
+        errors = x @ weights - y[:, None]
+        is_reached.append((errors.square().mean(0) < study["goals"][0]["value"]).any())
+        weights -= rates * 2 * (x.T @ errors) / len(x)
+    assert not any(is_reached[:FEW_STEPS]) and is_reached[-1]
 
 
 def test_commands_and_options_exist():

@@ -103,6 +103,17 @@ def test_page_is_self_contained(written: Path, study: StudyAnalysis):
             assert html.escape(rest) in text
 
 
+def test_headline_says_first_that_most_searches_are_too_short(tmp_path: Path):
+    planted = Planted(
+        truths={"sgd": Truth(s_min=3, b_crit=4, luck=0.2)},
+        batches=(4, 64),
+        repeats=1,
+        budget=Budget(feasible=8, draws=30, steps=100),
+    )
+    easy = analyse(planted.tables(), planted.settings, name="easy", parameters=planted.parameters)
+    assert '"headline">The goal is too easy' in write_study_report(easy, tmp_path).read_text()
+
+
 def test_headline_gives_the_main_finding(written: Path, study: StudyAnalysis):
     text = written.read_text()
     headline = re.search(r'<h1 id="headline">(.*?)</h1>', text, re.DOTALL)
