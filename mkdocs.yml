@@ -71,7 +71,23 @@ nav:
       - limits.md
       - results.md
       - cli.md
-      - api.md
+      - API reference:
+          - Overview: api.md
+          - api/init.md
+          - api/fleet.md
+          - api/evaluation.md
+          - api/state.md
+          - api/steps.md
+          - api/integrations.md
+          - api/batch-policies.md
+          - api/scaling.md
+          - api/schedules.md
+          - api/sync.md
+          - api/custom-scaling.md
+          - api/custom-sync.md
+          - api/studies.md
+          - api/data.md
+          - api/errors.md
       - formats.md
       - combinations.md
       - patches.md

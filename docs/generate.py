@@ -1,13 +1,13 @@
-"""Generate cli.md, api.md, combinations.md and patches.md from the source. ``make docs`` runs this."""
+"""Generate cli.md, api.md, api/, combinations.md and patches.md from the source. ``make docs`` runs this."""
 
 import importlib
 import inspect
 import pkgutil
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import typer
 
@@ -17,29 +17,118 @@ from shoal.distributed.elastic import timeouts
 from shoal.recipes.config import read_catalog
 from shoal.sync.conflicts import CONFLICTS
 
-NOTICE = "Generated from the source by `make docs`. Do not edit."
-# A module stands for the classes and functions that it exports.
+NOTICE = "<!-- Generated from the source by `make docs`. Do not edit. -->"
+
+
+class Subject(NamedTuple):
+    """A page of the API reference.
+
+    Among its ``names``, a module stands for its exports and a class for itself and its members.
+    Those that a page names directly appear only there.
+    """
+
+    title: str
+    summary: str
+    names: Sequence[str]
+
+
+def qualify(prefix: str, names: str) -> list[str]:
+    return [f"{prefix}.{name}" for name in names.split()]
+
+
 API = {
-    "Training": [
-        "shoal.init",
-        "shoal.init_process_group",
-        "shoal.Fleet",
-        "shoal.fleet.training_step.TrainingStep",
-        "shoal",
-    ],
-    "Integrations": [
-        "shoal.integrations.lightning",
-        "shoal.integrations.transformers",
-        "shoal.integrations.accelerate",
-        "shoal.integrations.accelerate.Accelerator.epochs",
-    ],
-    "Scaling rules": ["shoal.scaling"],
-    "Schedules": ["shoal.schedules"],
-    "Sync rules": ["shoal.sync"],
-    "Studies": ["shoal.study", "shoal.recipes"],
-    "Data": ["shoal.data"],
-    "Reports": ["shoal.report"],
+    "init": Subject(
+        "Starting a worker",
+        "The calls that come before the [training loop](porting.md).",
+        qualify("shoal", "init init_process_group"),
+    ),
+    "fleet": Subject(
+        "The fleet and its loops",
+        "The run's counters, and the calls of each [loop style](loop-styles.md).",
+        ["shoal.Fleet"],
+    ),
+    "evaluation": Subject(
+        "Evaluation and logging",
+        "Scores, predictions, trackers and collectives [between steps](porting.md#evaluate-log-and-stop).",
+        qualify("shoal.Fleet", "evaluate predict log gather all_reduce probe"),
+    ),
+    "state": Subject(
+        "State and saving",
+        "What [joiners and checkpoints](state.md) get, and how to save the model.",
+        qualify("shoal.Fleet", "register ignore_state save checkpoint on_state_loaded"),
+    ),
+    "steps": Subject(
+        "The step API",
+        "For a framework that owns its training loop.",
+        ["shoal.Fleet.begin_step", "shoal.fleet.training_step.TrainingStep"],
+    ),
+    "integrations": Subject(
+        "Adapters",
+        "For [Lightning, Hugging Face trainers and Accelerate](trainers.md).",
+        qualify(
+            "shoal.integrations", "lightning transformers accelerate accelerate.Accelerator.epochs"
+        ),
+    ),
+    "batch-policies": Subject(
+        "Batch policies",
+        "How the [global batch](concepts.md#batch-size) follows the workers. Pass one as `batch_policy=`.",
+        qualify("shoal", "Proportional Constant Capped Growing"),
+    ),
+    "scaling": Subject(
+        "Scaling rules",
+        "How the [learning rate](concepts.md#learning-rate) follows the batch. Pass one as `scaling=`.",
+        qualify(
+            "shoal.scaling",
+            "Unscaled Dynamic SquareRoot Linear Measured AdaScale Legw NoiseMatched by_name",
+        ),
+    ),
+    "schedules": Subject(
+        "Schedules",
+        "How the learning rate follows the samples seen. Pass one as `schedule=`.",
+        [
+            *qualify(
+                "shoal.schedules", "constant linear_warmup linear_decay cosine polynomial step"
+            ),
+            "shoal.schedules",
+        ],
+    ),
+    "sync": Subject(
+        "Sync rules",
+        "How the workers [synchronize](sync-rules.md). Pass one as `sync=`.",
+        qualify(
+            "shoal.sync",
+            "AllReduce SparseLoCo DiLoCo LocalSGD Leader LeaderGated BMUF Downpour EASGD EAMSGD "
+            "Independent Lookahead PowerSGD SGP SlowMo by_name",
+        ),
+    ),
+    "custom-scaling": Subject(
+        "Writing a scaling rule",
+        "The interface and helpers for [a scaling rule of your own](contributing.md#extending-shoal).",
+        ["shoal.scaling.Rule", "shoal.scaling.Schedule", "shoal.scaling"],
+    ),
+    "custom-sync": Subject(
+        "Writing a sync rule",
+        "The interface and helpers for [a sync rule of your own](contributing.md#extending-shoal).",
+        ["shoal.sync.SyncRule", "shoal.sync"],
+    ),
+    "studies": Subject(
+        "Studies and reports",
+        "Workloads and search spaces for [studies](studies.md), and a run's report.",
+        qualify("shoal", "study.Workload study.StudySpec study recipes report"),
+    ),
+    "data": Subject(
+        "Data helpers",
+        "The examples' data sets, and the functions that order and split samples.",
+        ["shoal.data"],
+    ),
+    "errors": Subject(
+        "Errors and virtual workers",
+        "shoal's exceptions, and scripted joins and failures in one process.",
+        ["shoal.ShoalError", "shoal"],
+    ),
 }
+# The order in which these interfaces are called is in the docstring of their module.
+WITH_MODULE_DOCSTRING = {"Rule", "SyncRule"}
 WITH_MEMBERS = {"Fleet", "TrainingStep", "Rule", "SyncRule", "Exchange"}
 ESCAPES = {"*": "\\*", "<": "&lt;"}
 
@@ -62,7 +151,11 @@ def format_docstring(text: str | None) -> Iterator[str]:
         body = textwrap.dedent(body)
         if heading in ("Args:", "Attributes:", "Raises:"):
             items = re.sub(r"^([\w*][\w*, ]*):", r"- `\1`:", body, flags=re.MULTILINE)
-            yield f"{heading}\n\n{format_prose(items)}"
+            yield f"**{heading}**\n\n{format_prose(items)}"
+        elif heading in ("Returns:", "Note:"):
+            yield f"**{heading}**\n\n{format_prose(body)}"
+        elif heading.startswith(("Source:", "Deviates:")):
+            yield re.sub(r"(?m)^(Source:|Deviates:)", r"\n**\1**", format_prose(block)).lstrip()
         elif heading == "Example:":
             yield f"```pycon\n{body}\n```"
         elif block.startswith("    "):
@@ -84,17 +177,21 @@ def format_signature(name: str, value: Any) -> str:
     return f"```python\n{call}\n```"
 
 
-def describe_object(path: str, value: Any, level: int = 3) -> Iterator[str]:
+def describe_object(path: str, value: Any, placed: set[Any], level: int = 2) -> Iterator[str]:
+    """Describe a class or function, without the members that are ``placed`` elsewhere."""
     name = path.rpartition(".")[2]
-    yield f"{'#' * level} `{path}`"
+    yield f"{'#' * level} `{path.replace('shoal.Fleet.', 'Fleet.')}`"
     has_signature = inspect.isfunction(value) or inspect.isfunction(value.__init__)
     if has_signature and name not in WITH_MEMBERS:
         yield format_signature(name, value)
     yield from format_docstring(value.__doc__)
+    if name in WITH_MODULE_DOCSTRING:
+        yield from format_docstring(inspect.getmodule(value).__doc__)
     if name in WITH_MEMBERS:
         for key, member in vars(value).items():
-            if key[0] != "_" and (inspect.isfunction(member) or isinstance(member, property)):
-                yield from describe_object(f"{name}.{key}", member, level + 1)
+            is_documented = inspect.isfunction(member) or isinstance(member, property)
+            if key[0] != "_" and is_documented and member not in placed:
+                yield from describe_object(f"{name}.{key}", member, placed, level + 1)
 
 
 def find_exports(path: str) -> dict[str, Any]:
@@ -107,23 +204,35 @@ def find_exports(path: str) -> dict[str, Any]:
     return {f"{path}.{name}": getattr(module, name) for name in names if name[0] != "_"}
 
 
-def describe_api() -> Iterator[str]:
-    yield "All names on this page are [public](architecture.md#public-names)."
-    yield " · ".join(f"[{title}](#{title.lower().replace(' ', '-')})" for title in API)
-    seen = set()
-    for title, paths in API.items():
-        yield f"## {title}"
-        for path in paths:
-            for name, value in find_exports(path).items():
-                if (inspect.isclass(value) or inspect.isfunction(value)) and value not in seen:
-                    seen.add(value)
-                    yield from describe_object(name, value)
+def describe_subject(subject: Subject, placed: set[Any]) -> Iterator[str]:
+    yield subject.summary
+    for path in subject.names:
+        for name, value in find_exports(path).items():
+            is_documented = inspect.isclass(value) or inspect.isfunction(value)
+            if is_documented and (name == path or value not in placed):
+                placed.add(value)
+                yield from describe_object(name, value, placed)
+
+
+def describe_api() -> dict[str, list[str]]:
+    """Return the blocks of the index and of each subject's page."""
+    placed = {pkgutil.resolve_name(path) for subject in API.values() for path in subject.names}
+    pages = {}
+    rows = ["| Page | Subject |", "|---|---|"]
+    for name, subject in API.items():
+        text = "\n\n".join(describe_subject(subject, placed))
+        # Links in docstrings are relative to docs/.
+        text = re.sub(r"\]\((?=[\w/-]+\.md)", "](../", text)
+        pages[f"api/{name}.md"] = [f"# {subject.title}", NOTICE, text]
+        rows.append(f"| [{subject.title}](api/{name}.md) | {subject.summary} |")
+    public = "All names on these pages are [public](architecture.md#public-names)."
+    return pages | {"api.md": ["# API reference", NOTICE, public, "\n".join(rows)]}
 
 
 def describe_command(path: str, command: Any) -> Iterator[str]:
     yield f"## `{path}`"
     yield from format_docstring(command.help)
-    rows = []
+    sections: dict[str, list[str]] = {"": []}  # as in --help
     for parameter in command.params:
         if parameter.hidden:
             continue
@@ -138,9 +247,13 @@ def describe_command(path: str, command: Any) -> Iterator[str]:
         if getattr(parameter, "show_default", True) is False and not parameter.required:
             default = ""
         cells = [f"`{usage}`", default, format_prose(" ".join((parameter.help or "").split()))]
+        rows = sections.setdefault(getattr(parameter, "rich_help_panel", None) or "", [])
         rows.append("| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |")
-    if rows:
-        yield "\n".join(["| Argument | Default | Description |", "|---|---|---|", *rows])
+    for title, rows in sections.items():
+        if title:
+            yield f"### {title}"
+        if rows:
+            yield "\n".join(["| Argument | Default | Description |", "|---|---|---|", *rows])
     for name, subcommand in getattr(command, "commands", {}).items():
         if not subcommand.hidden:
             yield from describe_command(f"{path} {name}", subcommand)
@@ -210,7 +323,7 @@ def render_pages() -> dict[str, str]:
             *describe_timeouts(),
             *describe_recipes(),
         ],
-        "api.md": ["# API reference", NOTICE, *describe_api()],
+        **describe_api(),
         "combinations.md": ["# What combines", NOTICE, *describe_conflicts()],
         "patches.md": ["# What shoal patches", NOTICE, *describe_patches()],
     }
@@ -219,4 +332,4 @@ def render_pages() -> dict[str, str]:
 
 if __name__ == "__main__":
     for name, text in render_pages().items():
-        Path(__file__).with_name(name).write_text(text, encoding="utf-8")
+        (Path(__file__).parent / name).write_text(text, encoding="utf-8")

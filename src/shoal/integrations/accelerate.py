@@ -86,23 +86,26 @@ def _zero_grad(module: nn.Module, set_to_none: bool = True) -> None:
 class Accelerator(FleetAccelerator):
     """An ``accelerate.Accelerator`` for the workers of ``shoal run``, or for one process.
 
-    Prepare the training loader before any other, and loop over :meth:`epochs` instead of ``range``.
-    ``num_processes`` and a prepared loader's length are those of DDP on the workers that the launcher
-    started with, so that a script plans the same schedule. After a resize it advances with the data.
-
-    Each training batch needs ``backward`` and ``optimizer.step()``. Accumulate with ``accumulate``, and
-    step a scheduler after the optimizer. A ``break`` ends the run. ``save_state``, ``save_model`` and
-    ``save`` write on the primary.
-
-    Other prepared loaders are divided between the workers during training. Outside training, and for a
-    stream or a custom sampler, every worker reads all of one. In ``zip(train_loader, other)``, put the
-    training loader first; a joiner starts the other anew. Collectives are local inside an epoch of a sync
-    rule.
+    Prepare the training loader before any other, and loop over ``epochs`` instead of ``range``. Each
+    training batch needs ``backward`` and ``optimizer.step()``. Accumulate with ``accumulate``, and step
+    a scheduler after the optimizer.
 
     Args:
         shoal: passed to :func:`shoal.init`, such as ``{"batch_policy": "constant:64"}``. Under
             ``--replica-size``, its entry ``shard_layers`` has the classes of the layers whose weights are
             gathered one at a time, or their names. The default is the model's repeated blocks.
+
+    Note:
+        - ``num_processes`` and a prepared loader's length are those of DDP on the workers that the
+          launcher started with, so that a script plans the same schedule. After a resize, the schedule
+          advances with the data.
+        - A ``break`` ends the run.
+        - ``save_state``, ``save_model`` and ``save`` write on the primary.
+        - During training, the other prepared loaders are divided between the workers. Every worker
+          reads the whole loader outside training, and if it has a stream or a custom sampler.
+        - In ``zip(train_loader, other)``, put the training loader first. A joiner reads ``other`` from
+          its beginning.
+        - Inside an epoch of a sync rule, collectives cover only this worker.
     """
 
     def __init__(self, *args: Any, shoal: dict[str, Any] | None = None, **kwargs: Any) -> None:

@@ -98,18 +98,6 @@ def elastic(
 ) -> TrainerT:
     """Make a ``Trainer``, or an instance of any subclass, train on the workers of ``shoal run``.
 
-    ``args.world_size`` and ``args.process_index`` follow the workers. The size is 1 during an evaluation
-    and under a constant batch. The evaluation loss is that of one process, where DDP multiplies it, and
-    ``total_flos`` is an estimate. A stream's last, incomplete accumulation is a step. ``data_seed`` also
-    seeds dropout.
-
-    Joiners and resumes get the ``TrainerState``, ``ExportableState`` callbacks, what
-    ``_load_from_checkpoint`` reads, and TRL's synchronized reference model. If a shuffled run wrote
-    ``resume_from_checkpoint`` without shoal, the rest of that epoch has another order.
-
-    With a bucket, ``save_total_limit`` applies there too. With ``load_best_model_at_end``, a machine that
-    does not see the best checkpoint keeps a copy in ``output_dir/.best-model``.
-
     Args:
         split_validation: whether the workers divide the evaluation batches during training. By default
             they do, unless a subclass may keep results of its own from batch to batch.
@@ -122,6 +110,21 @@ def elastic(
 
     Raises:
         UsageError: the trainer or one of its arguments is not supported. The trainer is unchanged.
+
+    Note:
+        - ``args.world_size`` and ``args.process_index`` follow the workers. The size is 1 during an
+          evaluation and under a constant batch.
+        - The evaluation loss is what a single process reports, also where DDP would report a multiple
+          of it. ``total_flos`` is an estimate.
+        - If a stream ends during an accumulation, the batches so far make a step.
+        - ``data_seed`` also seeds dropout.
+        - Joiners and resumes get the ``TrainerState``, ``ExportableState`` callbacks, what
+          ``_load_from_checkpoint`` reads, and TRL's synchronized reference model.
+        - If ``resume_from_checkpoint`` names the checkpoint of a shuffled run without shoal, the rest
+          of that epoch has another order.
+        - With a bucket, ``save_total_limit`` applies there too.
+        - With ``load_best_model_at_end``, a machine that does not see the best checkpoint keeps a copy
+          in ``output_dir/.best-model``.
     """
     if not isinstance(trainer, Trainer):
         raise UsageError(f"elastic() takes a transformers.Trainer, got {type(trainer).__name__}.")

@@ -32,10 +32,6 @@ class Downpour(PeriodicRule[DownpourState]):
 
         s <- s + (x - f);   f <- s;   x <- s
 
-    In the background, as for ``EASGD`` and ``EAMSGD``, rank 0 hosts the server. Its link carries every
-    worker's pushes and pulls, and each worker keeps a copy of its last ones. If the server is lost, the
-    newest copy takes over.
-
     Args:
         sync_every: Optimizer steps between pushes, >= 1. A value of 1 is asynchronous SGD.
 
@@ -53,6 +49,12 @@ class Downpour(PeriodicRule[DownpourState]):
         >>> outcome = rule.after_step(rule.init(x, exchange), x - 1.0, exchange, Signals())
         >>> outcome.x.tolist()   # the second worker already sees the first one's step
         [[-1.0], [-2.0]]
+
+    Note:
+        - With ``trigger="background"``, rank 0 hosts the server, as for ``EASGD`` and ``EAMSGD``. Its
+          link carries every worker's pushes and pulls.
+        - Each worker keeps a copy of its last push and pull. If the server is lost, the newest copy
+          takes over.
     """
 
     sync_every: int = integer(1)

@@ -55,11 +55,6 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
 
     An excluded worker is not reset, because a faulty one would then score well enough to be admitted.
 
-    Training losses do not show damage from a period's last step, but a probe does. A falsely low score
-    excludes every healthy worker, which ``verify`` prevents. Raise ``margin`` if the ``round`` events list
-    healthy workers as ``excluded``. The output model ``"mean"`` and pooled BatchNorm statistics include
-    excluded workers, and a checkpoint can hold such a worker's optimizer state.
-
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
         margin: In units of the loss, >= 0. It should exceed the spread of healthy workers' scores.
@@ -90,6 +85,13 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
         >>> x, losses = torch.tensor([[1.0], [3.0], [90.0]]), torch.tensor([0.3, 0.4, 9.0])
         >>> rule.after_step(state, x, Stacked(3), Signals(losses=losses)).x.tolist()
         [[2.0], [2.0], [46.0]]
+
+    Note:
+        - Training losses do not show damage from a period's last step. Scores from ``Fleet.probe`` do.
+        - A falsely low score excludes every healthy worker, which ``verify`` prevents.
+        - Raise ``margin`` if the ``round`` events list healthy workers as ``excluded``.
+        - The output model ``"mean"`` and pooled BatchNorm statistics include excluded workers, and a
+          checkpoint can hold such a worker's optimizer state.
     """
 
     sync_every: int = integer(64)

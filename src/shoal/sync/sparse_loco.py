@@ -47,16 +47,6 @@ class SparseLoCo(PeriodicRule[SparseLoCoState]):
         x <- c + decay (u - m),  e = 0            with residual="replica"
         x <- c,                  e <- u - m       with residual="buffer"
 
-    With ``overlap``, the next round applies m. Until then it travels, and x and u include and exclude it.
-
-    A sample counts as used once its round's message is applied, although its update may have arrived only
-    in part. During training the output model is the center, which lacks the unsent parts and the steps
-    since the last round. The first four periods and the final model use the mean.
-
-    A joiner downloads the center and the outer momentum while the others train. Under SGD, Adam and AdamW
-    it starts with a fresh optimizer state. Each worker keeps about one model's size of messages for this. A
-    group, a simulated worker, and a worker that joins before the first rounds copy a whole replica instead.
-
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
         density: Share of the entries that a message holds, in (0, 1].
@@ -83,6 +73,19 @@ class SparseLoCo(PeriodicRule[SparseLoCoState]):
         >>> outcome = rule.after_step(state, x, Stacked(2), Signals())
         >>> outcome.state.center.tolist(), outcome.x.tolist()
         ([[2.0, 4.0]], [[2.0, 5.0], [1.0, 4.0]])
+
+    Note:
+        - With ``overlap``, m travels while training continues, and the next round applies it. Until
+          then x still includes m, and u excludes it so that it is not sent twice.
+        - A sample counts as used once its round's message is applied, although its update may have
+          arrived only in part.
+        - During training the output model is the center c, which lacks the unsent parts and the steps
+          since the last round. The first four periods and the final model use the workers' mean.
+        - A joiner downloads the center and the outer momentum while the others train. Each worker keeps
+          about one model's size of messages, from which the joiner catches up. Under SGD, Adam and
+          AdamW the joiner starts with a fresh optimizer state.
+        - A group, a simulated worker, and a worker that joins before the first rounds copy a whole
+          replica instead.
     """
 
     sync_every: int = integer(16)

@@ -81,14 +81,6 @@ def classification_error(output: Tensor, target: Tensor) -> Tensor:
 class Workload:
     """A model with its loss, metrics and data. Compare workloads by :attr:`fingerprint`.
 
-    The fingerprint covers the name, the data, ``repr(model)``, the state's shapes and your own source,
-    including config objects, so keep timestamps out of those. Installed packages count only by name, and
-    lazy data by its length and 32 samples. Other changes to those go unnoticed.
-
-    Trials train faster when they are stacked in one tensor program. That needs tensors in memory, a plain
-    ``loss(model(x), y)``, and SGD or AdamW without groups, clipping or tuned parameters of the model or
-    loss.
-
     Args:
         model: Builds a new model. It runs with torch's global generator forked and seeded.
         loss: Maps (output, target) to losses of shape [B]. Training minimizes their mean. With
@@ -112,6 +104,14 @@ class Workload:
 
     Raises:
         UsageError: The splits are inconsistent, or a loss or metric has the wrong shape.
+
+    Note:
+        - The fingerprint covers the name, the data, ``repr(model)``, the state's shapes and your own
+          source, including config objects, so keep timestamps out of those. Installed packages count
+          only by name, and lazy data by its length and 32 samples. Other changes to those go unnoticed.
+        - Trials train faster when they are stacked in one tensor program. That needs tensors in memory,
+          a plain ``loss(model(x), y)``, and SGD or AdamW without groups, clipping or tuned parameters
+          of the model or loss.
     """
 
     name: str

@@ -102,23 +102,6 @@ class ShoalStrategy(SingleDeviceStrategy):
     checkpoints. All arguments except the two below go to :func:`shoal.init`. They are listed so
     that LightningCLI finds them.
 
-    Epoch-level metrics cover all workers, with or without ``sync_dist``. They lack a failed worker's
-    training share, and count a retried batch twice. ``all_gather`` concatenates tensors of different
-    lengths, without DDP's padding. Inside an epoch of a sync rule, ``sync_dist`` is local.
-
-    ``train_dataloader`` is called before ``configure_optimizers`` and ``on_fit_start``, and sees rank 0. A
-    worker gets its DDP rank's samples only if the loader has a ``DistributedSampler`` of its own. Lightning
-    starts a loader's processes once before shoal does, so a stream must not consume its source.
-    ``prepare_data`` runs on every worker, in turn.
-
-    A batch of None adds no gradient, and its worker still applies the others' update. Unlike in Lightning,
-    every accumulated step starts without gradients. -1 from ``on_train_batch_start`` must come from all
-    workers in the same step. A script that uses ``pytorch_lightning`` imports it before this class, and
-    does not import ``lightning``.
-
-    A ``ckpt_path`` from the first epoch assumes an unchanged number of workers. Under a sync rule it must
-    be from an epoch's end.
-
     Args:
         split_validation: whether the workers divide the validation batches, as under DDP. By default
             they do, unless the module or a callback has a hook that may read what it kept from them.
@@ -129,6 +112,25 @@ class ShoalStrategy(SingleDeviceStrategy):
         fleet: this worker's fleet, from ``on_fit_start`` on.
         is_loading: whether Lightning is asking for a loader.
         has_opened_logs: whether this worker has been the one that writes the logs.
+
+    Note:
+        - Epoch-level metrics cover all workers, with or without ``sync_dist``. They lack the training
+          batches of a worker that failed, and count a retried batch twice. Inside an epoch of a sync
+          rule, ``sync_dist`` covers only this worker.
+        - ``all_gather`` concatenates tensors of different lengths, without DDP's padding.
+        - ``train_dataloader`` is called before ``configure_optimizers`` and ``on_fit_start``, and sees
+          rank 0 on every worker. A worker gets its DDP rank's samples only if the loader has a
+          ``DistributedSampler`` of its own.
+        - Lightning starts a loader's processes once before shoal does, so reading a stream must not use
+          up its source.
+        - ``prepare_data`` runs on every worker, in turn.
+        - A batch of None adds no gradient, and its worker still applies the others' update. Unlike in
+          Lightning, every accumulated step starts without gradients.
+        - If ``on_train_batch_start`` returns -1, it must do so on all workers in the same step.
+        - A script that uses ``pytorch_lightning`` must import it before this class, and must not import
+          ``lightning``.
+        - For a ``ckpt_path`` from the first epoch, shoal assumes an unchanged number of workers. Under
+          a sync rule, the checkpoint must be from an epoch's end.
     """
 
     strategy_name = "shoal"
