@@ -101,6 +101,22 @@ def test_numbers_outside_the_state_dict_reach_joiners_idle_workers_and_resumes(t
     assert run(run_dir=tmp_path, resume=True) == (8.0, 9)
 
 
+def test_a_numbers_first_change_after_a_failed_step_is_undone():
+    def run(world):
+        model = classifier()
+        model.updates = 0
+        optimizer = torch.optim.SGD(model.parameters())
+        with shoal.init(model, optimizer, world=world) as fleet:
+            for x, y in fleet.batches(classes(24), local_batch=4):
+                optimizer.zero_grad()
+                F.cross_entropy(model(x), y).backward()
+                optimizer.step()
+                model.updates += 1
+        return model.updates
+
+    assert run_workers(2, run, ThreadScript(failures={0: (0, 1)})) == [3, 3]
+
+
 def test_the_length_of_a_cache_stays_with_its_worker():
     def run(world):
         model = classifier()

@@ -353,7 +353,7 @@ class Rollback:
         parts = self._list_whole_parts()
         with self._long_operation():
             state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
-            self._whole = self._progress.step, copy_to_host(state)
+            self._keep_whole(copy_to_host(state))
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)
 
@@ -364,7 +364,12 @@ class Rollback:
         """
         parts = [part for part in self._list_whole_parts() if not part.runs_hooks]
         state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
-        self._whole = self._progress.step, copy_to_host(state, copy=Tensor.clone)
+        self._keep_whole(copy_to_host(state, copy=Tensor.clone))
+
+    def _keep_whole(self, state: dict[str, Any]) -> None:
+        # The parts hold only the numbers that have changed already.
+        numbers = self._replica.attributes.copy_numbers()
+        self._whole = self._progress.step, {**state, "numbers": numbers}
 
     def _list_whole_parts(self) -> list[Part]:
         """Leave out the views for each rank, since a shared part has all their values."""
@@ -380,6 +385,7 @@ class Rollback:
         with self._long_operation():
             self._replica.restore_model_and_moments(whole[1])
             self._replica.load_changed_parts(whole[1]["parts"])
+        self._replica.attributes.restore_numbers(whole[1]["numbers"])
 
     def discard(self) -> None:
         self._whole = None

@@ -145,7 +145,7 @@ class TrialFleet(Fleet):
         self._interrupts = False
         self._interrupted: BatchSource | None = None
         self._repeats_epoch = False
-        self._restore_attributes: Callable[[], None] | None = None
+        self._restore_modes: Callable[[], None] | None = None
         self._shown_epoch = _ShownEpoch.NOT_SHOWN
         self._next_record = 0
         self._session.on_step.append(self._record_loss)
@@ -284,9 +284,9 @@ class TrialFleet(Fleet):
         if self._goal_metric.unverified is not None:
             self._verify(self._goal_metric.unverified)
             self._goal_metric.unverified = None
-        if self._restore_attributes is not None:
-            self._restore_attributes()
-            self._restore_attributes = None
+        if self._restore_modes is not None:
+            self._restore_modes()
+            self._restore_modes = None
         if self._shown_epoch is _ShownEpoch.STEPPED:
             self._shown_epoch = _ShownEpoch.ENDED
             self._interrupts = self._awaits_report
@@ -312,20 +312,18 @@ class TrialFleet(Fleet):
             return False
         self._interrupted = source
         self._repeats_epoch = True
-        self._restore_attributes = self._copy_attributes()
+        self._restore_modes = self._copy_modes()
         self._loop.undo_rest_of_step()
         self._session.executor.rates.hold(epoch)
         return True
 
-    def _copy_attributes(self) -> Callable[[], None]:
-        """Return a function that restores the modules' modes, and numbers such as a dropout rate."""
+    def _copy_modes(self) -> Callable[[], None]:
+        """Return a function that restores the modules' train or eval modes."""
         sources = [self._model, *(part.source for part in self._replica.parts)]
         roots = [source for source in sources if isinstance(source, torch.nn.Module)]
         modes = [(module, module.training) for root in roots for module in root.modules()]
-        numbers = self._replica.attributes.copy_numbers()
 
         def restore() -> None:
-            self._replica.attributes.restore_numbers(numbers)
             for module, is_training in modes:
                 module.training = is_training
 
