@@ -469,8 +469,8 @@ def test_the_supervisor_stays_until_an_agent_confirms_the_result(serve):
     ending = threading.Thread(target=served.handlers.announce_result, args=(0,))
     ending.start()
     until(lambda: served.call("orders", names=[], agent="a")["exit_code"] == 0, "the result")
-    ending.join(0.2)
-    assert ending.is_alive()  # That reply could have been lost.
+    assert served.handlers._uninformed == {"a"}  # That reply could have been lost.
+    assert ending.is_alive()
     served.call("confirm_result", agent="a")
     ending.join(5)
     assert not ending.is_alive()

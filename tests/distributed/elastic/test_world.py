@@ -22,6 +22,7 @@ from shoal.testing.links import Board
 from shoal.testing.processes import Child, ChildFailed, WorkerProcesses
 from tests.distributed.coordinator import CoordinatorProcess
 from tests.distributed.toy import FAST, rows, train
+from tests.launcher.supervised import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 SLOTS = 40
@@ -91,6 +92,9 @@ class Fleet:
         return self.until(
             child, lambda row: row.get("workers") == workers and row["commits"] > beyond
         )
+
+    def until_logged(self, child: Child, text: str) -> None:
+        until(lambda: text in child.log, f"{text!r} from {child.name}")
 
     def commits(self, child: Child) -> int:
         """Newest commit a worker wrote."""
@@ -353,8 +357,7 @@ def test_a_joiner_that_waits_for_the_state_can_be_asked_to_leave(fleet: Fleet) -
     fleet.open()
     fleet.until_width(workers[0], 2, beyond=29)
     joiner = fleet.start(until=10**6)
-    while "membership" not in joiner.log:
-        time.sleep(0.005)
+    fleet.until_logged(joiner, "membership")
     fleet.board.ask_to_leave(2)
     with pytest.raises(ChildFailed, match=r"ResumableStop: .*asked to leave"):
         joiner.result(30)
@@ -432,7 +435,8 @@ def test_a_hung_worker_stops_the_others_until_it_is_killed(fleet: Fleet) -> None
     workers = [fleet.start(until=500, hang_at=40 if slot == 1 else -2) for slot in range(3)]
     fleet.open()
     fleet.until(workers[0], lambda row: row.get("commits") == 40)
-    time.sleep(2.5)
+    fleet.until_width(workers[2], 3, beyond=39)
+    time.sleep(FAST.silent_peer_seconds + 1)
     assert fleet.commits(workers[0]) == 40
     assert not any("failed" in row for row in rows(fleet.directory, "w0"))
     fleet.kill(workers[1])
@@ -478,7 +482,8 @@ def test_joiners_do_not_bootstrap_while_a_trained_worker_lives(fleet: Fleet) -> 
     fleet.until_width(first, 1, beyond=10)
     first.suspend()
     others = [fleet.start(until=10**6) for _ in range(2)]
-    time.sleep(1.5)
+    for other in others:
+        fleet.until_logged(other, "Waiting for a quorum")
     assert not any(rows(fleet.directory, other.name) for other in others)
     first.proceed()
     fleet.until_width(first, 3)
@@ -534,7 +539,7 @@ def test_below_the_minimum_the_fleet_waits_then_stops(fleet: Fleet) -> None:
     fleet.open()
     fleet.until_width(workers[0], 2, beyond=10)
     fleet.kill(workers[1])
-    time.sleep(0.5)
+    fleet.until_logged(workers[0], "1 of at least 2 workers")
     replacement = fleet.start(until=10**6, min_workers=2, timing=patient)
     fleet.until_width(replacement, 2)
     assert 1 not in {row.get("workers") for row in rows(fleet.directory, "w0")}
@@ -569,7 +574,8 @@ def test_joiner_extends_its_timeout_for_a_slow_fleet(fleet: Fleet) -> None:
     first = fleet.start(until=10**6, waits_at=5)
     fleet.until(first, lambda row: row.get("commits") == 5)
     second, third = (fleet.start(until=10**6, timing=impatient) for _ in range(2))
-    time.sleep(1.5)
+    until(lambda: fleet.board.arrived == 3, "the start of the joiners' patience")
+    time.sleep(2 * impatient.patience_seconds)
     third.signal(signal.SIGTERM)
     assert third.wait(20) == 1
     assert "asked to leave while waiting" in third.log
