@@ -23,7 +23,10 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 
 # Deadlines and the speed check only measure how busy the machine is.
 hypothesis.settings.register_profile(
-    "shoal", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "shoal",
+    derandomize=True,
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("shoal")
 

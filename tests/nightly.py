@@ -1,5 +1,6 @@
-"""Divide a test's cases between CI and ``make nightly``."""
+"""Divide a test's cases between ``make test``, the rest of CI and ``make nightly``."""
 
+import hypothesis
 import pytest
 
 
@@ -7,3 +8,24 @@ def keep_in_ci(cases, count):
     """Mark all but the first ``count`` cases as nightly."""
     nightly = [pytest.mark.nightly]
     return [pytest.param(case, marks=nightly * (i >= count)) for i, case in enumerate(cases)]
+
+
+def given_examples(counts, /, *strategies, phases=tuple(hypothesis.Phase), **named_strategies):
+    """Like ``hypothesis.given``, with one seeded case for each entry of ``counts``.
+
+    ``counts`` maps "fast", "slow" or "nightly" to the number of examples in that set of tests.
+    """
+    cases = [
+        pytest.param(count, marks=[] if tier == "fast" else [getattr(pytest.mark, tier)])
+        for tier, count in counts.items()
+    ]
+
+    def decorate(check):
+        def test(examples):
+            seeded = hypothesis.settings(max_examples=examples, derandomize=True, phases=phases)
+            seeded(hypothesis.given(*strategies, **named_strategies)(check))()
+
+        test.pytestmark = getattr(check, "pytestmark", [])
+        return pytest.mark.parametrize("examples", cases)(test)
+
+    return decorate

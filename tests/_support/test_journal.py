@@ -7,11 +7,11 @@ import os
 import threading
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal._support.journal import Journal, decode, encode, read
 from shoal.errors import UsageError
+from tests.nightly import given_examples
 
 ROWS = [
     {"step": 0, "loss": 1.5, "text": 'line\nend, ünïcode \u2028 and "quotes"'},
@@ -144,8 +144,10 @@ def test_nonfinite_paths_are_unambiguous():
         assert decode(encode(row)) == row
 
 
-@given(st.dictionaries(st.text().filter(lambda key: key != "_nonfinite"), json_values, max_size=4))
-@pytest.mark.slow
+@given_examples(
+    {"fast": 10, "slow": 100},
+    st.dictionaries(st.text().filter(lambda key: key != "_nonfinite"), json_values, max_size=4),
+)
 def test_encode_and_decode_are_inverse(row):
     line = encode(row)
     assert "\n" not in line

@@ -11,8 +11,9 @@ QUICK_SEEDS = 40
 LONG_SEEDS = 3000
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(QUICK_SEEDS))
+@pytest.mark.parametrize(
+    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, QUICK_SEEDS))]
+)
 def test_script_gives_the_plain_result(seed):
     compare(Case.draw(seed))
 

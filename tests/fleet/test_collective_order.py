@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 import shoal
@@ -16,6 +16,7 @@ from shoal.fleet.step.batch_policy import Constant
 from shoal.fleet.step.plan import Batching
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest
+from tests.nightly import given_examples
 from tests.survivors import survivors
 
 Sent = dict[int, dict[int, list[tuple[tuple[int, ...], torch.dtype]]]]
@@ -73,17 +74,15 @@ def test_aborted_step_is_aborted_for_workers_that_clip() -> None:
     assert results[1][1] == 8
 
 
-@settings(max_examples=60, deadline=None, derandomize=True)
-@given(
+@given_examples(
+    {"fast": 4, "nightly": 60},
     joins=st.dictionaries(st.integers(2, 3), st.integers(1, 20), max_size=2),
     failures=st.dictionaries(
         st.integers(0, 24), st.sets(st.integers(0, 3), min_size=1), max_size=4
     ),
     leave=st.none() | st.integers(1, 20),
 )
-@pytest.mark.slow
 @pytest.mark.timeout(360)
-@pytest.mark.nightly
 def test_joins_retries_and_leaves_agree_on_every_reduction(
     joins: dict[int, int], failures: dict[int, set[int]], leave: int | None
 ) -> None:

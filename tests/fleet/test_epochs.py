@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import shoal
@@ -25,6 +24,7 @@ from tests.fleet.small_fleet import (
     same_bits,
     train,
 )
+from tests.nightly import given_examples
 from tests.survivors import survivors
 
 Seen = list[tuple[int, int, dict[str, float]]]
@@ -134,15 +134,14 @@ def test_a_worker_that_joins_a_resumed_evaluation_waits(tmp_path: Path) -> None:
     assert joined
 
 
-@settings(max_examples=40, deadline=None, derandomize=True)
-@given(
+@given_examples(
+    {"fast": 4, "slow": 40},
     joins=st.dictionaries(st.integers(2, 3), st.integers(1, 20), max_size=2),
     failures=st.dictionaries(
         st.integers(0, 24), st.sets(st.integers(0, 3), min_size=1), max_size=4
     ),
     kill=st.none() | st.integers(1, 20),
 )
-@pytest.mark.slow
 def test_workers_agree_on_completed_epochs(
     joins: dict[int, int], failures: dict[int, set[int]], kill: int | None
 ) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import Phase, given, settings
+from hypothesis import Phase
 from hypothesis import strategies as st
 
 import shoal
@@ -14,6 +14,7 @@ from shoal import VirtualEvent, VirtualWorld
 from shoal.scaling.base import At
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import Counted, Step, check_counts, count
+from tests.nightly import given_examples
 
 RULES = [
     shoal.scaling.Unscaled(reference_batch=4),
@@ -59,8 +60,8 @@ policies = st.one_of(
 )
 
 
-@settings(max_examples=300, deadline=None, derandomize=True)
-@given(
+@given_examples(
+    {"fast": 20, "nightly": 300},
     samples=st.integers(1, 200),
     workers=st.integers(1, 5),
     local_batch=st.integers(4, 20),
@@ -70,9 +71,7 @@ policies = st.one_of(
     policy=policies,
     rule=st.sampled_from(RULES),
 )
-@pytest.mark.slow
 @pytest.mark.timeout(360)
-@pytest.mark.nightly
 def test_virtual_scripts(
     samples: int,
     workers: int,
@@ -99,8 +98,9 @@ def test_virtual_scripts(
         assert run.seen == samples * epochs
 
 
-@settings(max_examples=80, deadline=None, derandomize=True, phases=[Phase.generate])
-@given(
+@given_examples(
+    {"fast": 5, "nightly": 80},
+    phases=[Phase.generate],
     samples=st.integers(1, 60),
     workers=st.integers(2, 4),
     local_batch=st.integers(3, 12),
@@ -115,9 +115,7 @@ def test_virtual_scripts(
     join=st.none() | st.integers(1, 6),
     evaluate=st.booleans(),
 )
-@pytest.mark.slow
 @pytest.mark.timeout(360)
-@pytest.mark.nightly
 def test_threads(
     samples: int,
     workers: int,

@@ -25,6 +25,7 @@ from shoal.distributed.transfer.serialization import (
     unflatten_state,
 )
 from shoal.errors import UsageError
+from tests.nightly import given_examples
 from tests.state_hash import state_hash
 
 DTYPES = [
@@ -91,9 +92,7 @@ TREES = st.recursive(
 )
 
 
-@settings(deadline=None)
-@given(TREES)
-@pytest.mark.slow
+@given_examples({"fast": 10, "slow": 100}, TREES)
 def test_any_state_round_trips(tree: Tree) -> None:
     data = wire(tree)
     assert len(data) == encode(tree).length_bytes

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
@@ -18,6 +17,7 @@ import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import OPTIMIZERS, accuracy, classes, classifier, digest, train
+from tests.nightly import given_examples
 from tests.survivors import survivors
 
 
@@ -141,8 +141,8 @@ def test_a_constant_buffer_is_not_sent() -> None:
     assert sent[1] - sent[0] == 1, "one mark in the header"
 
 
-@settings(max_examples=40, deadline=None, derandomize=True)
-@given(
+@given_examples(
+    {"fast": 4, "nightly": 40},
     joins=st.dictionaries(st.integers(2, 3), st.integers(1, 12), max_size=2),
     failures=st.dictionaries(
         st.integers(0, 14), st.sets(st.integers(0, 3), min_size=1), max_size=4
@@ -150,9 +150,7 @@ def test_a_constant_buffer_is_not_sent() -> None:
     kill=st.none() | st.integers(1, 10),
     policy=st.sampled_from(["proportional", "constant:4"]),
 )
-@pytest.mark.slow
 @pytest.mark.timeout(360)
-@pytest.mark.nightly
 def test_equal_under_joins_kills_and_failures(
     joins: dict[int, int], failures: dict[int, set[int]], kill: int | None, policy: str
 ) -> None:

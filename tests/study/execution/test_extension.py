@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from shoal.errors import UsageError
@@ -22,6 +21,7 @@ from shoal.study.status import read_status
 from shoal.study.summary import summarize_study
 from shoal.testing.synthetic_curves import SyntheticMeasuring
 from shoal.trials.records import CONFIRM, SearchKey
+from tests.nightly import given_examples
 from tests.study.execution.test_search_integration import never, results, study, work
 from tests.study.search_scenarios import (
     SearchScenario,
@@ -30,8 +30,6 @@ from tests.study.search_scenarios import (
     pick_randomly,
     scenarios,
 )
-
-pytestmark = pytest.mark.slow
 
 
 def larger(spec: StudySpec, **budget: Any) -> StudySpec:
@@ -62,6 +60,7 @@ def confirmed(path: Path, spec: StudySpec) -> list[Any]:
 
 
 @pytest.mark.parametrize("full", [False, True])
+@pytest.mark.slow
 def test_extended_study_matches_a_fresh_one(tmp_path: Path, full: bool) -> None:
     small = study(full=full)
     assert work(tmp_path / "grown", small, never, "one")
@@ -78,6 +77,7 @@ def test_extended_study_matches_a_fresh_one(tmp_path: Path, full: bool) -> None:
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_interrupted_extension_gives_the_same_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
@@ -113,6 +113,7 @@ def test_interrupted_extension_gives_the_same_results(
     assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
+@pytest.mark.slow
 def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
     small = study()
     looks = iter(range(25))
@@ -124,6 +125,7 @@ def test_checkpoint_from_before_the_extension_resumes(tmp_path: Path) -> None:
     assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
+@pytest.mark.slow
 def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
     small = dataclasses.replace(study(feasible=6, draws=7), seed=1)
     assert work(tmp_path / "grown", small, never, "one")
@@ -140,6 +142,7 @@ def test_short_search_resumes_with_a_higher_draw_limit(tmp_path: Path) -> None:
         assert (again == ends[key]) == (key not in short), "the others are left as they were"
 
 
+@pytest.mark.slow
 def test_more_steps_rerun_only_budget_limited_searches(tmp_path: Path) -> None:
     small = study(steps=300, kappa=1.0)
     assert work(tmp_path / "grown", small, never, "one")
@@ -155,6 +158,7 @@ def test_more_steps_rerun_only_budget_limited_searches(tmp_path: Path) -> None:
     assert confirming in kept and 1 < len(kept) < len(ends)
 
 
+@pytest.mark.slow
 def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path / "grown", small, never, "one")
@@ -172,6 +176,7 @@ def test_older_study_directory_can_be_extended(tmp_path: Path) -> None:
     assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
+@pytest.mark.slow
 def test_status_counts_the_added_work(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path / "grown", small, never, "one")
@@ -189,6 +194,7 @@ def test_status_counts_the_added_work(tmp_path: Path) -> None:
     assert all(row.steps is None for row in concluded.analysis.main.rows)
 
 
+@pytest.mark.slow
 def test_a_search_that_has_to_draw_more_is_unfinished_and_not_short(tmp_path: Path) -> None:
     small = study()
     assert work(tmp_path, small, never, "one")
@@ -200,6 +206,7 @@ def test_a_search_that_has_to_draw_more_is_unfinished_and_not_short(tmp_path: Pa
     assert set(found) == {GoalStatus.UNFINISHED}
 
 
+@pytest.mark.slow
 def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
     small = study()
     spec, looks = larger(small, feasible=8, draws=24), iter(range(10_000))
@@ -218,6 +225,7 @@ def test_outdated_runner_exits_after_an_extension(tmp_path: Path) -> None:
     assert read_results(tmp_path / "grown", spec) == read_results(tmp_path / "whole", spec)
 
 
+@pytest.mark.slow
 def test_runner_processes_of_the_smaller_study_are_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +245,7 @@ def test_runner_processes_of_the_smaller_study_are_replaced(
     assert next(statuses, None) is None
 
 
+@pytest.mark.slow
 def test_fewer_trials_are_another_study(tmp_path: Path) -> None:
     spec = study()
     assert not work(tmp_path, spec, lambda: True, "one")
@@ -245,8 +254,7 @@ def test_fewer_trials_are_another_study(tmp_path: Path) -> None:
             work(tmp_path, larger(spec, **change), lambda: True, "two")
 
 
-@settings(max_examples=200)
-@given(scenarios(), st.integers(0, 2**32))
+@given_examples({"fast": 10, "slow": 200}, scenarios(), st.integers(0, 2**32))
 def test_larger_search_reuses_earlier_evaluations(scenario: SearchScenario, seed: int) -> None:
     """Some trials restart, as they do when their weights are gone."""
     rng = random.Random(seed)

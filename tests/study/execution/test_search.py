@@ -12,6 +12,7 @@ from shoal.errors import UsageError
 from shoal.study.analysis.steps_to_result import GoalStatus
 from shoal.study.execution.search import SearchScheduler, SearchState, rung_ends
 from shoal.trials.records import Budget, Curve, Evaluation, Goal, Measured, Outcome
+from tests.nightly import given_examples
 from tests.study.brute_force import steps as brute_force_steps
 from tests.study.search_scenarios import (
     SearchScenario,
@@ -52,9 +53,7 @@ def _better(goal: Goal) -> Callable[[float], bool]:
     return lambda value: value < goal.value
 
 
-@settings(max_examples=300)
-@given(scenarios(), st.integers(0, 2**32))
-@pytest.mark.slow
+@given_examples({"fast": 10, "slow": 300}, scenarios(), st.integers(0, 2**32))
 def test_s_matches_the_definition_in_any_order(scenario: SearchScenario, seed: int) -> None:
     lockstep, shuffled = scenario.search(), scenario.search()
     drive_search(scenario, lockstep, pick_all)
@@ -64,9 +63,7 @@ def test_s_matches_the_definition_in_any_order(scenario: SearchScenario, seed: i
     assert lockstep.result() == shuffled.result()
 
 
-@settings(max_examples=150)
-@given(scenarios(), st.integers(0, 2**32))
-@pytest.mark.slow
+@given_examples({"fast": 10, "slow": 150}, scenarios(), st.integers(0, 2**32))
 def test_interruptions_change_nothing(scenario: SearchScenario, seed: int) -> None:
     """Rebuilt at random moments, from curves that lost a random part of their ends."""
     rng = random.Random(seed)
@@ -111,9 +108,7 @@ def test_extra_training_does_not_change_results(scenario: SearchScenario, seed: 
     assert eager.result() == exact.result()
 
 
-@settings(max_examples=150)
-@given(scenarios())
-@pytest.mark.slow
+@given_examples({"fast": 10, "slow": 150}, scenarios())
 def test_early_stopping_matches_full_training(scenario: SearchScenario) -> None:
     early = scenario.search()
     full = scenario.search(dataclasses.replace(scenario.budget, full=True))
