@@ -133,7 +133,7 @@ def test_killed_final_writer_fails_the_run(tmp_path, how):
     """The primary writes the final outputs last and may run out of memory doing so."""
     scene = GroupScenario(tmp_path, groups=None)
     scene.exits.on_event("w0", {"kind": "finish"})
-    scene.registry.state.finished = True
+    scene.registry.finish()
     for name, code in (("w1", 0), ("w2", -9), ("w3", 0)):
         scene.exits.on_local_exit(scene.registry.record_exit(name, code), code, 0.0)
     assert scene.end.exit_code is None, "w2 had nothing left to do for the others"

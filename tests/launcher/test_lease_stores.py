@@ -188,7 +188,7 @@ def test_a_missing_directory_is_an_outage_for_an_agent(run_dir):
 
 def test_a_shared_directory_has_nothing_to_upload(run_dir):
     storage = connect(run_dir)
-    assert storage.flush() and storage.has_new_model(wait=pytest.fail)
+    assert storage.flush() and storage.wait_for_new_model(wait=pytest.fail)
 
 
 def test_a_supervisors_worker_kills_itself_after_a_takeover(run_dir, monkeypatch):

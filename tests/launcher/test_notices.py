@@ -60,14 +60,14 @@ def test_a_pending_notice_is_found_at_once_and_still_reported(tmp_path, monkeypa
         PreemptionNotices(None, f"test -e {path}", print),
         PreemptionNotices(path, None, print),
     ]
-    assert not any(notices.is_pending(60) for notices in sources)
+    assert not any(notices.check_now(60) for notices in sources)
     path.write_text("w1")
-    assert not sources[1].is_pending()
+    assert not sources[1].check_now()
     path.write_text("\ufeff\r\n")
     for notices in sources:
-        assert notices.is_pending(60)
+        assert notices.check_now(60)
         assert [notices.poll(), notices.poll()] == [[], None]
-        assert notices.is_pending(60)
+        assert notices.check_now(60)
 
 
 def test_a_command_that_times_out_is_not_quoted(monkeypatch):

@@ -56,9 +56,11 @@ def test_max_restarts_0_never_replaces():
 
 def test_repeated_startup_exceptions_mean_a_broken_script():
     policy = RestartPolicy(max_restarts=10, window_seconds=300.0)
-    tries = [policy.is_script_broken(by_exception=True, ever_committed=False) for _ in range(3)]
+    tries = [
+        policy.record_startup_failure(by_exception=True, ever_committed=False) for _ in range(3)
+    ]
     assert tries == [False, False, True]
-    assert not policy.is_script_broken(by_exception=True, ever_committed=True)
+    assert not policy.record_startup_failure(by_exception=True, ever_committed=True)
 
 
 def traceback(error, line=3):
@@ -69,7 +71,7 @@ def test_repeated_error_without_progress_is_detected():
     detector = RepeatedErrorDetector()
 
     def fail(text, samples, now):
-        return detector.is_repeated(text, samples=samples, step=16, started_at=now - 1, now=now)
+        return detector.record(text, samples=samples, step=16, started_at=now - 1, now=now)
 
     assert not fail(traceback("KeyError: 'a'"), 400, 10)
     assert not fail(traceback("KeyError: 'a'"), 400, 10.5), "it failed together with the first"
@@ -93,7 +95,7 @@ def test_repeated_error_without_progress_is_detected():
 def test_any_error_repeats_whatever_its_class_message_or_start_up(text):
     detector = RepeatedErrorDetector()
     assert [
-        detector.is_repeated(text.format(now), samples=0, step=16, started_at=now - 900, now=now)
+        detector.record(text.format(now), samples=0, step=16, started_at=now - 900, now=now)
         for now in (1000, 2000)
     ] == [False, True]
 

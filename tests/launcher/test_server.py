@@ -337,7 +337,7 @@ def test_resize_cancels_pending_starts_first():
 
 def test_finished_run_rejects_resize_and_join():
     registry = WorkerRegistry(start=1)
-    registry.state.finished = True
+    registry.finish()
     with pytest.raises(UsageError, match="the run is ending"):
         registry.resize(2)
     with pytest.raises(UsageError, match="the run is ending"):

@@ -215,7 +215,7 @@ class _WorkerExits:
         step = max(get_number(row, "global_batch", 1) for row in rows)
         traceback = last_traceback(rundir.log_file(self._config.run_dir, name))
         times = {"started_at": self.started_at[name], "now": time.monotonic()}
-        if code > 0 and self._repeated_errors.is_repeated(
+        if code > 0 and self._repeated_errors.record(
             traceback, samples=samples, step=step, **times
         ):
             self.repeated_tracebacks[name] = traceback

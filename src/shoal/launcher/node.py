@@ -1,14 +1,6 @@
 """One machine's part in a run, as a state machine over the run's lease (:mod:`.lease`).
 
-::
-
-    waiting ──the holder answers──► agent ──the lease is free──► supervisor
-       │  ▲                          │ ▲                             │
-       │  │                          └─┘ another holder answers      │
-       │  └─────────────────the lease is lost: its workers are killed┤
-       └────────────────the lease is free, and no agent is left─────►┘
-
-An agent's workers keep running through all of this. Each agent holds a copy of the supervisor's table of
+An agent's workers keep running when the lease moves. Each agent holds a copy of the supervisor's table of
 workers, so the one that takes over knows the survivors on all machines and adopts them. Workers that its
 table lacks are killed and replaced. If the copy is too old to trust, the workers write a checkpoint and
 exit. Then, or if no trained worker is left, the takeover is a resume.
@@ -17,6 +9,7 @@ exit. Then, or if no trained worker is left, the takeover is a resume.
 from __future__ import annotations
 
 import contextlib
+import enum
 import secrets
 import time
 from collections.abc import Callable, Mapping
@@ -46,6 +39,41 @@ TICK_SECONDS = 0.1
 PRECEDENCE_SECONDS = 1.0
 # An agent that has not heard the supervisor for this many leases may have fallen behind the run.
 ADOPTION_LEASES = 3
+
+
+class Role(enum.Enum):
+    """What a machine is to the run."""
+
+    WAITING = enum.auto()
+    """It has had no part in the run yet, and has only its own settings."""
+    AGENT = enum.auto()
+    """It has joined a supervisor. It stays an agent while it looks for that one's successor."""
+    SUPERVISOR = enum.auto()
+    """It holds the lease."""
+    FORMER_SUPERVISOR = enum.auto()
+    """It has lost the lease and killed its workers. It still has the run's settings."""
+
+
+# A machine becomes an agent when the lease's holder answers, and the supervisor when it takes the lease.
+_NEXT_ROLES = {
+    Role.WAITING: {Role.AGENT, Role.SUPERVISOR},
+    Role.AGENT: {Role.AGENT, Role.SUPERVISOR},
+    Role.SUPERVISOR: {Role.FORMER_SUPERVISOR},
+    Role.FORMER_SUPERVISOR: {Role.AGENT, Role.SUPERVISOR},
+}
+
+
+class _Action(enum.Enum):
+    """What a machine that is not the supervisor does about the lease."""
+
+    FOLLOW = enum.auto()
+    """Be the agent of its holder, or wait for one."""
+    TAKE_OVER = enum.auto()
+    """Try to take it."""
+    STOP_WORKERS = enum.auto()
+    """Have the workers write a checkpoint and exit, because the copy of the table is too old."""
+    KILL_WORKERS = enum.auto()
+    """Kill the workers, which no supervisor will adopt."""
 
 
 @dataclass(frozen=True)
@@ -108,7 +136,7 @@ def run_node(
 
 
 class _Node:
-    """Changes this machine's role as the lease changes. ``config.takeover`` is set once it has had one."""
+    """Changes this machine's role as the lease changes."""
 
     def __init__(
         self,
@@ -126,6 +154,7 @@ class _Node:
         self.workers = workers
         self.may_start = may_start
 
+        self._role = Role.WAITING if agent.needs_workers else Role.AGENT
         self._supervisor: Supervisor | None = None
         self._id = secrets.token_hex(8)
         self._heartbeat = contextlib.ExitStack()
@@ -153,11 +182,9 @@ class _Node:
             record = view.stored.record
             # A machine that came too late to join must not start the finished run again.
             came_late = record.exit_code == 0 and bool(agent.link.launch)
-            if (agent.config.takeover or came_late) and not view.error and record.has_ended:
+            if (self._has_taken_part or came_late) and not view.error and record.has_ended:
                 return self._finish(record.exit_code)
-            if not self._may_take_over(view):
-                self._follow(view)
-            elif result := self._supervise(view):
+            if result := self._act(view):
                 return result
             config = agent.config
             waits = config.patience_seconds + config.drain_seconds + config.lease_seconds
@@ -172,6 +199,14 @@ class _Node:
         self._set_heartbeat("")
         for thread in self._threads:
             thread.close(wait=False)
+
+    def _become(self, role: Role) -> None:
+        assert role in _NEXT_ROLES[self._role], f"{self._role} cannot become {role}"
+        self._role = role
+
+    @property
+    def _has_taken_part(self) -> bool:
+        return self._role is not Role.WAITING
 
     def _finish(self, result: int | None) -> NodeResult:
         code = self.agent.finish(result, has_unsent_files=self._has_unsent_files)
@@ -188,7 +223,7 @@ class _Node:
         is_due = (
             not self.agent.is_supervisor_healthy or time.monotonic() - self._polled_at > seconds
         )
-        if is_due and self._supervisor is None:
+        if is_due and self._role is not Role.SUPERVISOR:
             self._polled_at = time.monotonic()
             self._observer.poll(self.agent.supervisor_reset_at, self.agent.link.launch)
             if self._has_lost_supervisor():
@@ -238,25 +273,42 @@ class _Node:
             with contextlib.suppress(OSError):
                 store.renew_agent(launch, self._id)
 
-    def _may_take_over(self, view: LeaseView) -> bool:
+    def _act(self, view: LeaseView) -> NodeResult | None:
+        """React to the lease once. Return a result if this machine has supervised until its end."""
+        action = self._choose_action(view)
+        if action is _Action.TAKE_OVER:
+            return self._supervise(view)
+        if action is _Action.STOP_WORKERS:
+            self.agent.give_up()
+        elif action is _Action.KILL_WORKERS:
+            self.agent.discard_workers()
+        self._follow(view)
+        return None
+
+    def _choose_action(self, view: LeaseView) -> _Action:
         agent = self.agent
         record = view.stored.record
         if view.free_since is None or agent.is_stopping:
-            return False
+            return _Action.FOLLOW
         if not agent.processes:
             is_held = view.agents - {self._id} or agent.is_supervisor_healthy
-            return not is_held and (self.may_start or agent.config.takeover)
+            may_supervise = self.may_start or self._has_taken_part
+            return _Action.TAKE_OVER if may_supervise and not is_held else _Action.FOLLOW
         if agent.has_given_up or not self._has_lost_supervisor():
-            return False
-        free_seconds = time.monotonic() - view.free_since
+            return _Action.FOLLOW
         if agent.link.silent_seconds > ADOPTION_LEASES * record.seconds:
             # Workers that a later launch has not adopted may not write.
-            agent.give_up() if record.launch == agent.link.launch else agent.discard_workers()
-        elif any(name in self.machine.workers for name in agent.survivors):
-            return agent.survivors[0] in self.machine.workers or free_seconds > PRECEDENCE_SECONDS
-        elif not agent.survivors or free_seconds > 3 * PRECEDENCE_SECONDS:
-            agent.discard_workers()  # The survivors' machines are gone, or store a checkpoint first.
-        return False
+            may_write = record.launch == agent.link.launch
+            return _Action.STOP_WORKERS if may_write else _Action.KILL_WORKERS
+        free_seconds = time.monotonic() - view.free_since
+        if any(name in self.machine.workers for name in agent.survivors):
+            has_primary = agent.survivors[0] in self.machine.workers
+            is_due = has_primary or free_seconds > PRECEDENCE_SECONDS
+            return _Action.TAKE_OVER if is_due else _Action.FOLLOW
+        if not agent.survivors or free_seconds > 3 * PRECEDENCE_SECONDS:
+            # The survivors' machines are gone, or store a checkpoint first.
+            return _Action.KILL_WORKERS
+        return _Action.FOLLOW
 
     def _follow(self, view: LeaseView) -> None:
         """Become the agent of the lease's holder, if this machine is not yet."""
@@ -269,7 +321,7 @@ class _Node:
             if not agent.link.launch:
                 self._report(view.error or "no machine supervises the run yet")
             return
-        means_to_join = config.takeover or config.auto_resume or not self.may_start
+        means_to_join = self._has_taken_part or config.auto_resume or not self.may_start
         if self.workers or not (means_to_join or config.bucket_url or record.is_takeover):
             if view.is_renewed:
                 raise rundir.RunInUse(config.run_dir)
@@ -286,6 +338,7 @@ class _Node:
             return None
         except (UsageError, OSError) as error:
             return self._report(str(error))
+        self._become(Role.AGENT)
         self._problem = ""
         self.machine.print(f"Joined the supervisor at {record.address}.")
 
@@ -308,10 +361,11 @@ class _Node:
             return None
         except (UsageError, OSError) as error:
             may_pass = isinstance(error, OSError) and self.storage.is_mirrored
-            if not (config.takeover or may_pass):
+            if not (self._has_taken_part or may_pass):
                 raise
             return self._report(f"cannot take the lease: {error}")
         self._supervisor = supervisor
+        self._become(Role.SUPERVISOR)
         if config.takeover:
             reason = "was handed over" if view.stored.record.is_handed_over else "has expired"
             if view.is_early:
@@ -327,6 +381,7 @@ class _Node:
             agent.link.token = supervisor.endpoint.token
             self._waiting_since = time.monotonic()
             self._observer.poll()
+            self._become(Role.FORMER_SUPERVISOR)
             return None
         finally:
             self._supervisor = None

@@ -52,7 +52,7 @@ class PreemptionNotices:
             self._is_preempted = self._is_reported = True
         return names
 
-    def is_pending(self, seconds: float = 2.0) -> bool:
+    def check_now(self, seconds: float = 2.0) -> bool:
         """Return whether the machine has a notice, asking the command now. :meth:`poll` still reports it."""
         return self._is_preempted or self._read_file()[1] == [] or self._ask(seconds)
 

@@ -103,7 +103,7 @@ class RestartPolicy:
             return None
         return now + compute_delay(count)
 
-    def is_script_broken(self, *, by_exception: bool, ever_committed: bool) -> bool:
+    def record_startup_failure(self, *, by_exception: bool, ever_committed: bool) -> bool:
         """Record a failure and return whether the script keeps raising before its first step."""
         if ever_committed:
             return False
@@ -117,7 +117,7 @@ class RepeatedErrorDetector:
     def __init__(self) -> None:
         self._seen: dict[str, tuple[float, float]] = {}  # samples and time, by exception
 
-    def is_repeated(
+    def record(
         self, traceback: str, *, samples: float, step: float, started_at: float, now: float
     ) -> bool:
         """Record a worker's exception and return whether it repeats an earlier one.

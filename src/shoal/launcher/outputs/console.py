@@ -52,7 +52,7 @@ class _Log:
         self._size = 0
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
-    def has_grown(self) -> bool:
+    def poll_size(self) -> bool:
         """Return whether anything was written since the previous call."""
         before = self._size
         with contextlib.suppress(OSError):
@@ -83,12 +83,12 @@ class _Log:
         return bool(_DEBUGGER_PROMPT.search(read_tail(self.path, 16)))
 
     def skip_old_output(self) -> None:
-        """Skip what was written before the previous call, as far as :meth:`has_grown` had seen it."""
+        """Skip what was written before the previous call, as far as :meth:`poll_size` had seen it."""
         self._offset = max(self._offset, self._mark)
         self._mark = self._size
 
     def thin(self, limit_bytes: float) -> None:
-        """Shrink the log if :meth:`has_grown` has seen it above the limit."""
+        """Shrink the log if :meth:`poll_size` has seen it above the limit."""
         if self._size <= limit_bytes:
             return
         with contextlib.suppress(OSError):
@@ -101,7 +101,7 @@ class _Log:
             self._scanned = max(whole, self._scanned - removed)
 
     def skip_all(self) -> None:
-        self.has_grown()
+        self.poll_size()
         self._offset = max(self._offset, self._size)
 
 
@@ -232,7 +232,7 @@ class RunConsole:
     def _scan_logs(self) -> None:
         for name, log in self._logs.items():
             # A large fleet's logs are mostly unchanged, and each system call waits for the GIL.
-            if has_grown := log.has_grown():
+            if has_grown := log.poll_size():
                 self._show_warnings(name)
             if has_grown and log.ends_in_prompt():
                 if self.debugged and name not in self.debugged:

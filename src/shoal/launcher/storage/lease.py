@@ -337,7 +337,7 @@ class RunStorage(Protocol):
         """
         return True
 
-    def has_new_model(self, wait: Callable[[], None]) -> bool:
+    def wait_for_new_model(self, wait: Callable[[], None]) -> bool:
         """Return whether this launch's final model is stored, once the agents have stored their files."""
         return True
 

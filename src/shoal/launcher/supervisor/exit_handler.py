@@ -281,7 +281,7 @@ class ExitHandler:
         elif decision.replace and not stopping:
             # Workers that are too few to train only wait for this one's replacement.
             can_continue = others_train and len(training) >= self.config.minimum
-            is_repeated = decision.is_crash and self._is_repeated_error(member, now)
+            is_repeated = decision.is_crash and self._record_error(member, now)
             is_final = (is_repeated and not can_continue) or error == "bdb.BdbQuit"
             if is_repeated and not can_continue and self.repeat_setup(member):
                 self._repeated_errors = RepeatedErrorDetector()
@@ -429,11 +429,12 @@ class ExitHandler:
             return
         self.shutdown.fail(FAILURE, message, already_stopping=False)
 
-    def _is_repeated_error(self, member: WorkerRecord, now: float) -> bool:
+    def _record_error(self, member: WorkerRecord, now: float) -> bool:
+        """Record a worker's exception, and return whether it repeats an earlier one."""
         samples = max(get_number(m.row, "samples", 0) for m in self.registry.members())
         step = get_number(member.row, "global_batch", 1)
         traceback = last_traceback(self.outputs.log_path(member.name))
-        return self._repeated_errors.is_repeated(
+        return self._repeated_errors.record(
             traceback, samples=samples, step=step, started_at=member.started_at, now=now
         )
 
@@ -488,7 +489,7 @@ class ExitHandler:
         is_unrecoverable: bool = False,
     ) -> None:
         registry, config = self.registry, self.config
-        give_up = is_unrecoverable or self._policy.is_script_broken(
+        give_up = is_unrecoverable or self._policy.record_startup_failure(
             by_exception=decision.is_crash, ever_committed=registry.state.ever_committed
         )
         self._max_commits = max([self._max_commits, *(m.commits for m in registry.members())])

@@ -48,12 +48,13 @@ _HOW_TO_RESUME = (
 _PORTING = "A script that calls shoal loses one step instead, and restarts only the failed worker."
 
 
-class Phase(enum.Enum):
+class AttemptPhase(enum.Enum):
     """Where the current attempt is."""
 
     WAITING = enum.auto()
     """For the delay after a failure, and then for its workers to be registered."""
     RUNNING = enum.auto()
+    """Its workers have their ranks, and run the script."""
     ENDING = enum.auto()
     """Its workers were told to end, and some have not exited yet."""
 
@@ -77,7 +78,7 @@ class RestartCoordinator:
         self.exits = exits
         self.workers = workers
 
-        self._phase = Phase.RUNNING if modes.attempt.is_open else Phase.WAITING
+        self._phase = AttemptPhase.RUNNING if modes.attempt.is_open else AttemptPhase.WAITING
         self._announced_mode = Mode.UNDECIDED
         self._policy = RestartPolicy(config.max_restarts)
         self._stalls = StallDetector(config.hang_seconds, config.lease_seconds)
@@ -106,7 +107,7 @@ class RestartCoordinator:
         return any(m.code == SUCCESS and m.leave_requested_at is None for m in self._exited)
 
     def allows_starts(self, now: float) -> bool:
-        return not self.is_active or (self._phase is Phase.WAITING and now >= self._due_at)
+        return not self.is_active or (self._phase is AttemptPhase.WAITING and now >= self._due_at)
 
     def on_exit(self, member: WorkerRecord) -> None:
         """Log an exit. What it means is decided once all ranks have exited."""
@@ -124,11 +125,11 @@ class RestartCoordinator:
         """Advance the current attempt. Call it before workers are started."""
         if self._announced_mode is not Mode.RESTART or self.registry.state.is_ending:
             return
-        if self._phase is Phase.WAITING and any(m not in self._ending for m in self._exited):
+        if self._phase is AttemptPhase.WAITING and any(m not in self._ending for m in self._exited):
             self._end_attempt(now)  # A worker has failed before it got its variables.
-        if self._phase is Phase.RUNNING:
+        if self._phase is AttemptPhase.RUNNING:
             self._watch_attempt(now)
-        if self._phase is Phase.ENDING:
+        if self._phase is AttemptPhase.ENDING:
             self._await_exits(now)
 
     def check_takeover(self) -> None:
@@ -190,7 +191,7 @@ class RestartCoordinator:
                 self._finish()
         elif self._is_resized():
             self._end_attempt(now)
-        if self._phase is Phase.RUNNING and not registry.state.is_ending:
+        if self._phase is AttemptPhase.RUNNING and not registry.state.is_ending:
             self._warn_about_idle_workers()
             self._handle_stalls(now)
 
@@ -256,7 +257,7 @@ class RestartCoordinator:
         is_failure = self._has_failure() or self._is_stalled
         drain_seconds = self.config.drain_seconds
         self._due_at = now + (min(drain_seconds, FAILURE_DRAIN_SECONDS) if is_failure else math.inf)
-        self._phase = Phase.ENDING
+        self._phase = AttemptPhase.ENDING
         self.modes.attempt.is_open = False
         self._ending = [*self._exited, *self.registry.alive()]
         for member in self._ending:
@@ -302,7 +303,7 @@ class RestartCoordinator:
         self._exited = [m for m in self._exited if m not in self._ending]
         self._is_stalled = False
         self._due_at = due_at
-        self._phase = Phase.WAITING
+        self._phase = AttemptPhase.WAITING
         self.modes.begin(Mode.RESTART, Attempt(number=attempt.number + 1, is_open=False))
 
     def _become_elastic(self) -> None:
@@ -345,7 +346,7 @@ class RestartCoordinator:
             now, took_part=has_advanced, fleet_commits=self._advances
         )
         self._has_trained |= has_advanced or self.modes.attempt.steps > 0
-        is_broken = self._policy.is_script_broken(
+        is_broken = self._policy.record_startup_failure(
             by_exception=has_raised, ever_committed=self._has_trained
         )
         is_usage_error = culprit is not None and culprit.code == USER_ERROR
@@ -421,7 +422,7 @@ class RestartCoordinator:
 
     def record_stop(self) -> None:
         """Log the attempt that a stop of the run has ended."""
-        if self._phase is Phase.RUNNING and self.registry.state.stopping:
+        if self._phase is AttemptPhase.RUNNING and self.registry.state.stopping:
             self._record_attempt("stop")
 
     # Beginning an attempt
@@ -442,7 +443,7 @@ class RestartCoordinator:
             arguments = self._choose_arguments(number)
         except UsageError as error:
             return self.exits.fail(USER_ERROR, str(error))
-        self._phase = Phase.RUNNING
+        self._phase = AttemptPhase.RUNNING
         self._began_at = now
         self._stalls.restart(now)
         self.modes.begin(Mode.RESTART, Attempt(number=number, arguments=arguments))

@@ -157,7 +157,7 @@ class BucketStorage(RunStorage):
             )
         return not error
 
-    def has_new_model(self, wait: Callable[[], None]) -> bool:
+    def wait_for_new_model(self, wait: Callable[[], None]) -> bool:
         observer = LeaseObserver(self.lease)
         while True:
             view = observer.poll()  # first, since an agent uploads before it leaves
