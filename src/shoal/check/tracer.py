@@ -135,7 +135,7 @@ class FleetTracer:
             script_seed=torch.initial_seed(),
         )
         if total := self._instructions.total_samples:
-            session._schedule = session._schedule.resolve(total)
+            session.fix_schedule_length(total)
 
     def _await_survivor(self, session: WorkerSession) -> None:
         """Keep the replacement from joining before the planned step."""

@@ -16,7 +16,6 @@ from shoal._support.setup_end import end_setup
 from shoal.distributed.control.setup_client import wait_for_fleet
 from shoal.distributed.single import SingleWorld
 from shoal.errors import ResumableStop, UsageError
-from shoal.fleet.session import Lifecycle
 from shoal.fleet.strategies.base import SyncStrategy
 
 
@@ -94,7 +93,7 @@ class FleetSequence:
                 "of it. To add a machine after a script's first fleet, share the run directory."
             )
         session.begin("open")
-        session.lifecycle = Lifecycle.LEFT
+        session.end_membership()
 
     def _count(self) -> None:
         self._has_joined = True

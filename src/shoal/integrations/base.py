@@ -343,7 +343,8 @@ class TrainerRun:
             optimizer = self.updates.fleet_optimizer
         self.fleet = init(model, optimizer, scheduler="manual", **{**defaults, **self._options})
         with self._closing_on_error():
-            self.fleet._session.repeats_epoch_end = repeats_epoch_end
+            if not repeats_epoch_end:
+                self.fleet._session.leave_epoch_end_to_trainer()
             self.fleet._joins_when_read = False
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
             if self.updates is not None:
@@ -513,7 +514,7 @@ class TrainerRun:
 
     def limit_steps(self, max_steps: int) -> None:
         """End the run when the framework has counted this many steps."""
-        self.fleet._session.max_steps = max(1, max_steps - self.extra_steps)
+        self.fleet._session.limit_steps(max(1, max_steps - self.extra_steps))
 
     def skip_rest_of_epoch(self, step: TrainingStep) -> None:
         """Discard ``step`` and end the epoch. Every worker that has a batch must call this."""

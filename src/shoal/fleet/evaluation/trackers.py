@@ -213,7 +213,8 @@ class ExperimentTrackers:
     def _open(self, name: str) -> MetricWriter:
         self._writers[name] = WRITERS[name](self._run)
         # Exit handlers run in reverse order, and the fleet must close before the library does.
-        atexit.register(self._session.on_exit)
+        for close in self._session.on_exit:
+            atexit.register(close)
         return self._writers[name]
 
     def close(self, *, failed: bool = False) -> None:

@@ -107,11 +107,7 @@ class EndAtStep:
     step: int
 
     def __call__(self, committed: CommittedStep) -> None:
-        progress = self.session.executor.progress
-        left = max(0, self.step - progress.step)
-        self.session.end_samples = progress.cursor + left * committed.plan.global_batch
-        if not left:
-            self.session.stop_requested = True
+        self.session.end_at_step(self.step, committed.plan.global_batch)
 
 
 def resolve_advice(

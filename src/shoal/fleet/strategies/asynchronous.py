@@ -112,7 +112,7 @@ class AsyncStrategy(PeriodicStrategy):
 
     def _commit_sync_point(self) -> None:
         super()._commit_sync_point()
-        self.session.departed = self.quorum.sync_point.leaving
+        self.session.note_departures(self.quorum.sync_point.leaving)
         self._take_lease()
         if self._own.is_interrupted:
             self._run_own_round()

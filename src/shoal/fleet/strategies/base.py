@@ -57,6 +57,11 @@ class SyncStrategy(ABC):
         self.session.complete_leave()
         return self.session.is_writer
 
+    @property
+    def is_run_over(self) -> bool:
+        """Whether the end of this worker's loop is the run's. Other groups may train on."""
+        return True
+
     @abstractmethod
     def begin(self, kind: Collective) -> Membership:
         """Finish pending communication and start a collective; see :meth:`WorkerSession.begin`."""
@@ -127,8 +132,7 @@ class SyncStrategy(ABC):
 
     def _set_source(self, source: BatchSource) -> None:
         """Select the next epoch's data, without communicating."""
-        self.session.source = source
-        source.start_epoch()
+        self.session.start_epoch(source)
 
     @abstractmethod
     def _join_epoch(self) -> None:

@@ -123,17 +123,21 @@ class HierarchicalStrategy(AllReduceStrategy):
         self._step_positions = Coverage()  # of all members, in the step that was planned last
         self._untrained = Coverage()  # before that step
         self._shared = _GroupState()
-        self.session.is_run_over = False
+        self._is_run_over = False
         self._polls = _PollHistory()
         self.replica.register(GROUP_STATE, self)
         self.replica.started = self._reset_entry
+
+    @property
+    def is_run_over(self) -> bool:
+        return self._is_run_over
 
     def state_dict(self) -> dict[str, Any]:
         return {
             "rounds": self.rounds.state_dict(),
             "group": self._link.group,
             "groups": self._link.groups,
-            "ended": self.session.is_run_over,
+            "ended": self._is_run_over,
             "accounts": self.samples.state_dict(),
             **self._shared.state_dict(),
         }
@@ -149,7 +153,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         # States of earlier releases lack these keys.
         newer = {"training": groups, "waits": False, "compared": False, "signaled": False}
         self._shared.load_state_dict(newer | state_dict)
-        self.session.is_run_over = bool(state_dict["ended"])
+        self._is_run_over = bool(state_dict["ended"])
         if "accounts" in state_dict:
             self.samples.load_state_dict(state_dict["accounts"])
         else:
@@ -158,7 +162,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def _reset_entry(self) -> None:
         self._shared.entered = False
-        self.session.is_run_over = False
+        self._is_run_over = False
         # The resumed script may have more epochs, so the loop decides again whether this one is over.
         self.samples.status = EpochStatus.TRAINING
         self._shared.waits = False
@@ -202,7 +206,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     def next_step(self) -> StepPlan | None:
         self._follow_syncs()
         if self.session.is_writer and self._trigger.has_heard_stop:
-            self.session.stop_requested = True
+            self.session.request_stop()
         while (plan := super().next_step()) is None:
             if self.session.is_epoch_over or self.progress.stopped:
                 return None
@@ -278,7 +282,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             log_pull(session.recorder, rounds, lr=step.lr, step=self.progress.step)
         samples = step.plan.stop - step.plan.start if step.weight else 0
         rounds.observe(lr=step.lr, loss=step.loss, samples=samples)
-        session.is_run_over = False
+        self._is_run_over = False
         self._shared.has_compared_replicas = False
         self._shared.is_round_signaled = bool(session.executor.summed_signals[ROUND_SIGNAL])
         if not self._is_round_due:
@@ -332,14 +336,14 @@ class HierarchicalStrategy(AllReduceStrategy):
         # An exception may have ended the loop, so the other groups must not wait for this one.
         self._representative.close()
         if self.session.is_writer and self._shared.entered:
-            self.session.rest_of_leave = self._fetch_final_models
+            self.session.continue_leave_later(self._fetch_final_models)
 
     def _fetch_final_models(self) -> None:
         """Fetch the output models for a group whose members have all left."""
         self.session.recorder.phase("quorum")
         representative = self._representative
         deadline = time.monotonic() + FINAL_EXCHANGE_TIMEOUT_SECONDS
-        while not self.session.is_run_over and time.monotonic() < deadline:
+        while not self._is_run_over and time.monotonic() < deadline:
             attempt = representative.present or representative.start(
                 self._report("end"), self.progress.lineage
             )
@@ -348,7 +352,7 @@ class HierarchicalStrategy(AllReduceStrategy):
                 representative.done()
                 self._apply(deserialize_result(attempt.blob))
         representative.close()
-        if not self.session.is_run_over:
+        if not self._is_run_over:
             _log.warning(
                 "Group %d has ended early while other groups continue, so it saves its own model. Call "
                 "fleet.stop() to end all groups with one model.",
@@ -367,7 +371,7 @@ class HierarchicalStrategy(AllReduceStrategy):
         is_ending = (
             self.session.lifecycle is Lifecycle.FINISHED and self._shared.has_compared_replicas
         )
-        return "end" if is_ending and not self.session.is_run_over else None
+        return "end" if is_ending and not self._is_run_over else None
 
     def _run_operations(self, next_kind: Collective) -> None:
         session = self.session
@@ -516,7 +520,7 @@ class HierarchicalStrategy(AllReduceStrategy):
     def _apply_end(self, result: OperationResult) -> None:
         recorder = self.session.recorder
         step = self.progress.step
-        self.session.is_run_over = True
+        self._is_run_over = True
         for which, state in result.served.items():
             model = self.session.executor.model
             self._selector.served[which] = load_output_model(cast(Which, which), step, state, model)
@@ -621,7 +625,7 @@ class HierarchicalStrategy(AllReduceStrategy):
 
     def close(self) -> None:
         session = self.session
-        is_preempted = session.has_left and self._link.leave_requested() and not session.is_run_over
+        is_preempted = session.has_left and self._link.leave_requested() and not self._is_run_over
         if is_preempted and session.is_writer and self._shared.entered:
             # No sync follows, so the launcher merges the coverage of the groups' last checkpoints.
             used = (self.samples.surviving | self.rounds.coverage) - self.samples.lost

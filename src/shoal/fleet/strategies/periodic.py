@@ -160,11 +160,11 @@ class PeriodicStrategy(SyncStrategy):
             source.check_fixed_shards()
 
     def _join_epoch(self) -> None:
-        self.session.epochs.drawing = self.progress.epoch
+        self.session.epochs.draw_from(self.progress.epoch)
         if self.lease is None or self.lease.is_over or self._source.ends_early:
             self._synchronize()
             # A worker that joins at an epoch's last sync point has nothing to train in that epoch.
-            self.session.epochs.drawing = self._quorum_epoch
+            self.session.epochs.draw_from(self._quorum_epoch)
             self.end_step(checkpoint=True)
         else:
             self.session.bind_source()
@@ -304,7 +304,7 @@ class PeriodicStrategy(SyncStrategy):
             self._request = WorkerReport()
         if self.session.replica.expected_kind in ("train", "output", "evaluate"):
             self.session.epochs.follow_peers()
-            self.session.epochs.drawing = self._quorum_epoch
+            self.session.epochs.draw_from(self._quorum_epoch)
         if done:
             step = self.progress.step
             reports = self._reports
@@ -785,7 +785,7 @@ class PeriodicStrategy(SyncStrategy):
         self.session.begin_leave()
         if not self.world.left and self.session.source is not None:
             self._synchronize()
-        self.session.lifecycle = Lifecycle.LEFT
+        self.session.end_membership()
         self.outputs.show()
 
     def finalize(self) -> None:
