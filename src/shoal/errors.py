@@ -15,6 +15,9 @@ _EXCEPTHOOK = Patch(
     purpose="An uncaught error of shoal's prints one line and sets the exit code.",
 )
 
+UNUSABLE_DEVICE = "This worker cannot use its device."
+"""Begins each :class:`UsageError` for which the launcher sets a joining worker's device aside."""
+
 
 class ShoalError(Exception):
     """Base class of shoal's errors. ``exit_code`` is the process's exit code."""

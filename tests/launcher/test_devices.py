@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from shoal.cli import main
-from shoal.errors import UsageError
+from shoal.errors import UNUSABLE_DEVICE, UsageError
 from shoal.launcher import agent
 from shoal.launcher.membership.devices import DeviceHealth, SetAsideTable
-from shoal.launcher.rundir import find_control
+from shoal.launcher.rundir import find_control, log_file
 from shoal.launcher.supervisor.server import ControlHandlers
 from shoal.launcher.worker.worker_main import DIVERGED
 from tests.launcher import supervised
@@ -121,6 +121,48 @@ def test_timeouts_and_divergence_expire_and_set_no_device_aside(device, code):
     assert all(device.is_replaced(code, seconds=1000) for _ in range(6))
     assert [device.is_replaced(code) for _ in range(3)] == [True, True, False]
     assert not device.devices.set_aside
+
+
+@pytest.mark.parametrize(
+    ("output", "reasons"),
+    [
+        ("shoal: Found shoal source 12 on the worker, 34 on the supervisor.", []),
+        (f"shoal: {UNUSABLE_DEVICE} NCCL failed:\nECC error", ["NCCL failed: ECC error"]),
+    ],
+)
+def test_only_a_usage_error_about_the_device_sets_it_aside(device, tmp_path, output, reasons):
+    for log in (device.scene.out.log_path("w4"), log_file(tmp_path / "run", "x4")):
+        log.parent.mkdir(parents=True, exist_ok=True)
+        log.write_text(output)
+    assert not device.is_replaced(2)
+    assert [row["reason"] for row in device.devices.set_aside.values()] == reasons
+    assert device.scene.end.exit_code is None
+
+
+OTHER_SOURCE = """
+import os
+from shoal.distributed.control import client
+if os.environ["SHOAL_WORKER"] not in ("w0", "w1", "w2"):
+    client._LOADED_DIGEST = "edited"
+"""
+
+
+@pytest.mark.processes
+def test_another_source_is_reported_and_stops_a_run_that_needs_the_worker(run, tmp_path):
+    message = "Found shoal source edited on the worker"
+    one = run(OTHER_SOURCE + TRAIN, "--workers=2:3")
+    one.until_at_work("w0", "w1", "w2")
+    one.control("resize", workers=2)
+    one.until_events("worker_exited", 1)
+    address, token = find_control(str(one.run_dir))
+    there = {"run_dir": tmp_path / "far", "environment": {"SHOAL_TOKEN": token}}
+    assert run(OTHER_SOURCE + TRAIN, "--join", address, "--workers=1", **there).wait() == 2
+    assert message in one.until_events("note", 1)[0]["text"]
+
+    os.kill(one.pids()["w1"], signal.SIGKILL)
+    assert one.wait() == 75
+    assert message in one.err.partition("w4 is not replaced")[2]
+    assert not one.events("device_set_aside")
 
 
 # In this launcher, SIGKILL does not reach w1. The kernel ends that worker with its parent.

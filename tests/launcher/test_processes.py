@@ -14,7 +14,7 @@ import pytest
 
 from shoal.check.doctor.machine import inspect_machine
 from shoal.distributed.control.client import RequestRejected
-from shoal.errors import UsageError
+from shoal.errors import UNUSABLE_DEVICE, UsageError
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.node import run_node
 from shoal.launcher.worker import guard_main, worker_main
@@ -306,10 +306,14 @@ def test_below_the_minimum_and_out_of_restarts_the_run_stops_resumable(run):
     }
 
 
-def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
+@pytest.mark.parametrize(
+    ("error", "shown", "released"),
+    [("another model", "shoal: another model", []), (f"{UNUSABLE_DEVICE} No GPU", "No GPU", [1])],
+)
+def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run, error, shown, released):
     joiners = WORKER + (
         "from shoal.errors import ResumableStop, UsageError\n"
-        "if link.name == 'w1':\n    raise UsageError('another model')\n"
+        f"if link.name == 'w1':\n    raise UsageError({error!r})\n"
         "if link.name == 'w2':\n    raise ResumableStop('it was not admitted')\n"
         "train()\n"
     )
@@ -317,7 +321,7 @@ def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
     one.until_at_work("w0")
     one.control("resize", workers=2)
     (note,) = one.until_events("note", 1)
-    assert note["text"] == "w1 is not replaced: shoal: another model"
+    assert note["text"] == f"w1 is not replaced: {shown}"
     assert one.control("status")["workers"] == 1
     one.control("resize", workers=2)
     one.until_at_work("w0", "w3")
@@ -325,7 +329,7 @@ def test_rejected_or_timed_out_joiner_does_not_stop_the_run(run):
     assert one.wait() == 0
     summary = json.loads((one.run_dir / "summary.json").read_text())
     assert summary["workers"] == {"w0": 0, "w1": 2, "w2": 75, "w3": 0}
-    assert [event["device"] for event in one.events("device_released")] == [1]
+    assert [event["device"] for event in one.events("device_released")] == released
     assert summary["restarts_of_survivors"] == 0
 
 

@@ -50,7 +50,7 @@ from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.storage.lease import RUNNING_FRACTION
-from shoal.launcher.supervisor.exit_handler import advise_on, describe_failure
+from shoal.launcher.supervisor.exit_handler import advise_on, describe_failure, find_device_error
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker.worker_main import DIVERGED
 from shoal.launcher.worker_group import Endpoint
@@ -249,7 +249,8 @@ class _WorkerExits:
             self.own_code, self.message = FAILURE, last_line(log)
         elif code == USER_ERROR:
             self.own_code, self.message = USER_ERROR, last_line(log)
-            self._devices.exclude(name, self.message)
+            if device_error := find_device_error(log):
+                self._devices.exclude(name, device_error)
         else:
             due = self._devices.schedule_restart(
                 name,
@@ -278,7 +279,7 @@ class _WorkerExits:
         return self._due is not None
 
     def forget_failure(self) -> None:
-        """Let the run's result be the agent's, although one of its devices has failed."""
+        """Let the run's result be the agent's, although a device has failed or a joiner was refused."""
         if self.own_code in (FAILURE, USER_ERROR):
             self.own_code = RESUMABLE
             self.message = ""
@@ -785,7 +786,9 @@ class NodeAgent:
                 continue
             if self._exits.take_restart(name, code, reply, is_stopping=self.is_stopping):
                 self._exits.postponed += 1
-            elif code == SUCCESS and self._devices.set_aside:
+            elif code == SUCCESS and (
+                self._devices.set_aside or self._exits.own_code == USER_ERROR
+            ):
                 self._exits.forget_failure()
             self._announce_set_aside(name)
             is_moved = reply.get("rejoin") and code != DIVERGED
@@ -810,6 +813,9 @@ class NodeAgent:
     def _report_exit(self, name: str, code: int) -> dict[str, Any] | None:
         """Report an exit. Return the supervisor's reply, or None if it is silent."""
         body = {"name": name, "code": code, "error": self._exits.repeated_tracebacks.get(name, "")}
+        log = rundir.log_file(self.config.run_dir, name)
+        if code == USER_ERROR and self.link.mode is not Mode.RESTART:
+            body["refusal"] = find_device_error(log) or last_line(log)
         # A standby learns the result from the lease.
         agent = "" if self.is_standby else self.link.agent_id
         try:

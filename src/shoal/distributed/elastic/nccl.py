@@ -40,7 +40,7 @@ from shoal._support.torch_internals import c10d as dist
 from shoal._support.torch_internals import find_nccl_backend, set_option
 from shoal.distributed.elastic import threads
 from shoal.distributed.transfer.sockets import interface_of
-from shoal.errors import ResumableStop, UsageError
+from shoal.errors import UNUSABLE_DEVICE, ResumableStop, UsageError
 
 _log = logging.getLogger(__name__)
 _PAUSE_SECONDS = 20e-6
@@ -89,6 +89,7 @@ def check_alone(name: str, device: torch.device) -> None:
         connect(dist.HashStore(), [name], 0, device, lambda: False).abort()
     except RuntimeError as error:
         raise UsageError(
+            f"{UNUSABLE_DEVICE} "
             f"Worker {name} cannot join, because NCCL does not work on {device}: {error}. {_ADVICE}"
         ) from error
 
@@ -119,7 +120,9 @@ class ConnectionFailures:
         self._all += 1
         has_hung = seconds > _CONNECT_SECONDS / 2
         if is_new and (self._own >= 2 or self._all >= 4 or has_hung):
-            raise UsageError(f"Worker {self._name} gives up. {error}. {_ADVICE}") from error
+            raise UsageError(
+                f"{UNUSABLE_DEVICE} Worker {self._name} gives up. {error}. {_ADVICE}"
+            ) from error
         if self._own >= 6:
             raise ResumableStop(f"Worker {self._name} gives up. {error}. {_ADVICE}") from error
 
@@ -204,6 +207,7 @@ def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torc
     first = found.index(found[rank])
     if first != rank:
         raise UsageError(
+            f"{UNUSABLE_DEVICE} "
             f"{names[first]} already uses {device}, and NCCL cannot share a GPU. Omit the "
             "device argument so that each worker gets its own, or start fewer workers on "
             "this machine."

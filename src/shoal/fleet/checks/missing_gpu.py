@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from shoal.errors import UsageError
+from shoal.errors import UNUSABLE_DEVICE, UsageError
 
 _log = logging.getLogger(__name__)
 _DEVICE_FILES = Path("/dev")
@@ -26,7 +26,7 @@ def check_cpu_is_meant(*, is_automatic: bool) -> None:
     problem = f"{sign}, but CUDA is unavailable"
     advice = "Check the driver with nvidia-smi, or set CUDA_VISIBLE_DEVICES= to use the CPU."
     if is_automatic and "LOCAL_RANK" in os.environ:
-        raise UsageError(f"{problem}. {advice}")
+        raise UsageError(f"{UNUSABLE_DEVICE} {problem}. {advice}")
     # The script or its framework may have fallen back by itself.
     _log.warning("%s, so this worker trains on the CPU. %s", problem, advice)
 

@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from shoal._support.fs import last_line
+from shoal._support.fs import last_line, read_tail
+from shoal.errors import UNUSABLE_DEVICE
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.membership.devices import DeviceHealth
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
@@ -60,6 +61,13 @@ def describe_failure(log: Path, code: int, *, has_hung: bool) -> str:
     # CUDA's errors end in several lines of general advice.
     errors = re.findall(r"^[\w.]+(?:Error|Exception)\b.*", last_traceback(log), re.MULTILINE)
     return errors[-1] if errors else last_line(log) or f"exit code {code}"
+
+
+def find_device_error(log: Path) -> str:
+    """Return a worker's usage error if it blames the device, or else ""."""
+    # NCCL's errors have several lines, and it may print more as the process exits.
+    _, _, rest = read_tail(log).partition(f"shoal: {UNUSABLE_DEVICE}")
+    return " ".join(rest.split())
 
 
 class RunShutdown:
@@ -290,9 +298,21 @@ class ExitHandler:
         elif decision.reason == "user-error" and self.workers.exclude_node(member.name, training):
             self.outputs.note(f"The node of {member.name} is no longer used: {last_line(log)}")
         elif decision.reason == "user-error":
-            registry.grow(-1)
-            self.outputs.note(f"{member.name} is not replaced: {last_line(log)}")
-            self.devices.exclude(member.name, last_line(log))
+            self._drop_refused_joiner(member.name)
+
+    def _drop_refused_joiner(self, name: str) -> None:
+        """Go on without a worker whose replacement would have the same usage error."""
+        registry = self.registry
+        log = self.outputs.log_path(name)
+        device_error = find_device_error(log)
+        text = f"{name} is not replaced: {device_error or last_line(log)}"
+        registry.grow(-1)
+        self.outputs.note(text)
+        is_too_small = registry.target_local + registry.remote_workers < self.config.minimum
+        if device_error:
+            self.devices.exclude(name, device_error)
+        elif is_too_small and not (registry.state.is_ending or registry.state.is_handing_over):
+            self.fail(RESUMABLE, text)  # The others write a checkpoint instead of waiting.
 
     def on_spawn_failure(self, member: WorkerRecord, error: OSError, now: float) -> None:
         text = f"{member.name} could not be started: {error.strerror or error}"
