@@ -11,7 +11,7 @@ from shoal._support.lazy import export_lazily
 
 __version__ = "0.5.0"
 
-sys.meta_path.append(ReleasedPathFinder())
+sys.meta_path.insert(0, ReleasedPathFinder())
 
 if TYPE_CHECKING:
     from shoal import data, scaling, sync

@@ -1,7 +1,8 @@
 """Keep the import paths of earlier releases working, in programs, pickles and stored settings.
 
-To move a released module or package, add a row to ``MOVED``. The finder comes last in
-``sys.meta_path``, so it is asked only for modules that do not exist.
+To move a released module or package, add a row to ``MOVED``. The finder comes first in
+``sys.meta_path``, because an updated checkout keeps a moved package's directory for its ``__pycache__``,
+and Python would import that as an empty package.
 """
 
 from __future__ import annotations

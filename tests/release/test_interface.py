@@ -4,6 +4,7 @@ import importlib
 import inspect
 import json
 import pkgutil
+import sys
 
 import pytest
 
@@ -88,6 +89,15 @@ def test_a_released_path_holds_the_present_objects(name):
     is_module = inspect.ismodule  # A released package's modules are forwarded one by one.
     differing = [key for key in names if getattr(released, key) is not getattr(present, key)]
     assert all(is_module(getattr(present, key)) for key in differing)
+
+
+def test_a_leftover_directory_does_not_hide_a_released_path(tmp_path, monkeypatch):
+    (tmp_path / "recipes" / "__pycache__").mkdir(parents=True)
+    study = importlib.import_module("shoal.study")
+    monkeypatch.setattr(study, "__path__", [*study.__path__, str(tmp_path)])
+    monkeypatch.delitem(sys.modules, "shoal.study.recipes", raising=False)
+    released = importlib.import_module("shoal.study.recipes")
+    assert released.workload is importlib.import_module("shoal.recipes").workload
 
 
 def test_a_module_that_never_existed_is_not_found():
