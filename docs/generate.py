@@ -157,7 +157,7 @@ def format_docstring(text: str | None) -> Iterator[str]:
         elif heading.startswith(("Source:", "Deviates:")):
             yield re.sub(r"(?m)^(Source:|Deviates:)", r"\n**\1**", format_prose(block)).lstrip()
         elif heading == "Example:":
-            yield f"```pycon\n{body}\n```"
+            yield f"**{heading}**\n\n```pycon\n{body}\n```"
         elif block.startswith("    "):
             yield f"```text\n{textwrap.dedent(block)}\n```"
         elif block:

@@ -70,7 +70,8 @@ def test_page_and_command_describe_the_estimate(tmp_path, capsys):
     lines = capsys.readouterr().out.splitlines()
     assert re.search("2 workers at global batch 64 .* same loss .* steps .* retuning", lines[0])
     assert "During training" in lines[2] and "modeled time" in lines[3]
-    assert lines[0] in write_run_report(tmp_path).read_text()
+    page = write_run_report(tmp_path).read_text()
+    assert lines[0] in page and "<code>shoal study run</code>" in page
     assert main(["advise", str(tmp_path), "--budget=1"]) == 2
 
 
