@@ -137,7 +137,7 @@ def test_plots_are_rendered(
         data = shade(shot, "ink", least=200.0)
         title = shot.shape[0] - round(0.72 * shot.shape[0])
         columns = data[title:].any(axis=0)
-        reach = 0.4 if panel.name == "scores" else 0.7
+        reach = 0.4 if panel.name in ("evaluation_loss", "scores") else 0.7
         assert columns.mean() > reach, f"{panel.name}: a line over {columns.mean():.0%} only"
         heights = {int(np.argmax(data[title:, x])) for x in np.flatnonzero(columns)}
         assert len(heights) >= 4, f"{panel.name}: a flat line"

@@ -271,12 +271,11 @@ def _draw_evaluations(axes: Axes, run: RunData, *, losses: bool) -> None:
         if math.isfinite(at := to_float(row["at"])):
             for name, value in list_scores(row, losses=losses):
                 lines.setdefault(name, []).append((at, value))
-    colors = SERIES[1:] + SERIES[:1] if losses else SERIES
     for place, (name, points) in enumerate(lines.items()):
         shape = "osD^"[place % 4] + ("-", "--", "-.", ":")[place // 4 % 4]
         label = f"{escape_label(name)}, last {format_number(points[-1][1], 3)}"
         style: dict[str, Any] = _SCORE | {"markevery": math.ceil(len(points) / _MAX_MARKERS)}
-        axes.plot(*zip(*points, strict=True), shape, color=colors[place % 4], label=label, **style)
+        axes.plot(*zip(*points, strict=True), shape, color=SERIES[place % 4], label=label, **style)
     axes.margins(y=0.2)
     if not lines:
         show_placeholder(axes, "no finite scores" if run.evaluations else "no evaluations")
