@@ -98,7 +98,8 @@ def find_server(script="train.py"):
     (server,) = (
         pid
         for pid, link in links.items()
-        if "fork-server" in os.readlink(link) and script in Path(f"/proc/{pid}/cmdline").read_text()
+        if link.stat().st_nlink == 0  # Only a server's log has no name.
+        and script in Path(f"/proc/{pid}/cmdline").read_text()
     )
     return server
 

@@ -14,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO, ClassVar, NoReturn
@@ -29,6 +30,13 @@ KILL_SECONDS = 60.0
 
 # This process adopts orphans only while it waits for a fork, because it reaps no others.
 _waiting: set[ChildProcess] = set()
+
+
+def _open_server_log() -> IO[bytes]:
+    """Return a file without a name, in memory if possible, so that a full disk stops no worker."""
+    if hasattr(os, "memfd_create"):  # Builds for an old glibc lack it, such as conda's.
+        return os.fdopen(os.memfd_create("fork-server"), "ab")
+    return tempfile.TemporaryFile()
 
 
 class _Child:
@@ -302,7 +310,7 @@ class ForkServer:
     def _open(self) -> socket.socket:
         """Create the log and the connection of a new server, and return its end."""
         self.close()
-        self._log = self._owned.enter_context(os.fdopen(os.memfd_create("fork-server"), "ab"))
+        self._log = self._owned.enter_context(_open_server_log())
         self._requests, theirs = socket.socketpair()
         self._owned.enter_context(self._requests).setblocking(False)
         return theirs
