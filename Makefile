@@ -11,7 +11,7 @@ export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-gpu test-slurm test-kubernetes nightly mutation bench docs lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-newest-python test-gpu test-slurm test-kubernetes nightly mutation bench docs lint clean
 
 install: $(STAMP)
 
@@ -55,6 +55,22 @@ test-oldest: install
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $(VENV)/oldest transformers==5.20.0
 	PYTHONPATH=$(VENV)/oldest $(BIN)/python -m pytest tests/integrations/test_transformers.py \
 		-m "not processes" -k "not stream and not all_workers and not survives"
+
+# These tests cover the code that reads frames, bytecode or reference counts, forks, or adds audit hooks.
+INTERPRETER_TESTS := tests/data/test_isolation.py tests/fleet/test_balance.py \
+	tests/fleet/test_batch_counter.py tests/fleet/test_omitted_state.py tests/fleet/test_plain_loop.py \
+	tests/fleet/test_variables.py tests/launcher/forking \
+	tests/fleet/step/test_optimizer_state.py::test_a_kept_gradient_is_not_overwritten \
+	tests/launcher/test_setup_files.py tests/study/test_fingerprints.py \
+	tests/workloads/test_study_workload.py
+NEWEST_PYTHON ?= python3.14
+NEWEST_VENV := $(VENV)/newest-python
+
+test-newest-python:
+	test -x $(NEWEST_VENV)/bin/python || $(NEWEST_PYTHON) -m venv $(NEWEST_VENV)
+	$(NEWEST_VENV)/bin/python -m pip install --quiet --no-compile --constraint constraints.txt \
+		--editable '.[report,examples,study]' pytest pytest-timeout hypothesis lightning
+	$(NEWEST_VENV)/bin/python -m pytest -m "$(REGULAR)" $(INTERPRETER_TESTS)
 
 test-gpu: install
 	$(BIN)/python -m pytest -m gpu tests/gpu --tb=short
