@@ -54,7 +54,7 @@ class Holder:
         """Count each sync point as a commit."""
         return Position(self.sync_points, str(self.sync_points) if self.sync_points >= 0 else "")
 
-    def bootstrap(self) -> None:
+    def bootstrap(self, *, lineage: str = "", seed: int | None = None) -> None:
         """Start at zero."""
         self.sync_points = 0
 

@@ -33,13 +33,13 @@ class GroupReplica(Replica):
         self.lock = threading.RLock()
         self.healed_at = ""
 
-    def bootstrap(self) -> None:
+    def bootstrap(self, *, lineage: str = "", seed: int | None = None) -> None:
         """Initialize the group. Its checkpoint is stale, and ignored, if other groups are training."""
         held = self._checkpoints
         if self.fleet_trained():
             self._checkpoints = None
         try:
-            super().bootstrap()
+            super().bootstrap(lineage=lineage, seed=seed)
         finally:
             self._checkpoints = held
         self.started()

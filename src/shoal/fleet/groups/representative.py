@@ -86,7 +86,7 @@ class GroupStateHolder:
         """Return the position of the group's latest report."""
         return position_of(self.report, independent=self.independent)
 
-    def bootstrap(self) -> None:
+    def bootstrap(self, *, lineage: str = "", seed: int | None = None) -> None:
         """Do nothing, because the group has already initialized itself."""
 
     def snapshot(self) -> dict[str, Tree]:
