@@ -117,6 +117,24 @@ def test_a_numbers_first_change_after_a_failed_step_is_undone():
     assert run_workers(2, run, ThreadScript(failures={0: (0, 1)})) == [3, 3]
 
 
+def test_a_joiner_keeps_an_assigned_number_that_the_state_does_not_carry():
+    def run(world):
+        model = classifier()
+        model.temperature = 1.0
+        seen = set()
+        with shoal.init(model, torch.optim.SGD(model.parameters()), world=world) as fleet:
+            for epoch in fleet.epochs(2):
+                model.temperature = 0.5**epoch
+                for x, y in fleet.batches(classes(24), local_batch=4):
+                    model.last_input = x
+                    seen.add(model.temperature)
+                    fleet.backward(F.cross_entropy(model(x), y))
+                    fleet.step()
+        return seen
+
+    assert run_workers(2, run, ThreadScript(joins={1: 8})) == [{1.0, 0.5}, {0.5}]
+
+
 def test_the_length_of_a_cache_stays_with_its_worker():
     def run(world):
         model = classifier()

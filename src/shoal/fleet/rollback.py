@@ -344,16 +344,18 @@ class Rollback:
         """Whether the code that runs now will be undone."""
         return self._whole is not None and self._whole[0] == self._progress.step
 
-    def copy_all(self, *, with_rates_of: int | None = None) -> None:
+    def copy_all(self, *, with_rates_of: int | None = None, is_loaded: bool = False) -> None:
         """Copy the state for :meth:`undo_repeat`, which precedes the next step at the latest.
 
         Args:
             with_rates_of: the epoch whose rates are rewound too, unless that is arranged already.
+            is_loaded: whether the state may be a peer's or a checkpoint's. A number that it did not carry
+                then keeps what the script assigns, because this worker's copy is only its initial value.
         """
         parts = self._list_whole_parts()
         with self._long_operation():
             state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
-            self._keep_whole(copy_to_host(state))
+            self._keep_whole(copy_to_host(state), with_numbers=not is_loaded)
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)
 
@@ -364,11 +366,11 @@ class Rollback:
         """
         parts = [part for part in self._list_whole_parts() if not part.runs_hooks]
         state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
-        self._keep_whole(copy_to_host(state, copy=Tensor.clone))
+        self._keep_whole(copy_to_host(state, copy=Tensor.clone), with_numbers=True)
 
-    def _keep_whole(self, state: dict[str, Any]) -> None:
+    def _keep_whole(self, state: dict[str, Any], *, with_numbers: bool) -> None:
         # The parts hold only the numbers that have changed already.
-        numbers = self._replica.attributes.copy_numbers()
+        numbers = self._replica.attributes.copy_numbers() if with_numbers else {}
         self._whole = self._progress.step, {**state, "numbers": numbers}
 
     def _list_whole_parts(self) -> list[Part]:
