@@ -26,6 +26,7 @@ MOVED = {
     "shoal.reproduce.tuning": "shoal.study.rate_search",
     "shoal.storage": "shoal.study.storage",
     "shoal.study.engines": "shoal.engines",
+    "shoal.study.pages.simulation": "shoal.simulation.page",
     "shoal.study.recipes": "shoal.recipes",
     "shoal.study.simulation": "shoal.simulation",
     "shoal.study.trials": "shoal.trials",

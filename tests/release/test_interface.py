@@ -103,3 +103,8 @@ def test_a_leftover_directory_does_not_hide_a_released_path(tmp_path, monkeypatc
 def test_a_module_that_never_existed_is_not_found():
     with pytest.raises(ModuleNotFoundError, match=r"shoal\.study\.engines\.missing"):
         importlib.import_module("shoal.study.engines.missing")
+
+
+def test_a_recipe_keeps_the_method_that_released_demos_call():
+    recipe = pkgutil.resolve_name("shoal.study.recipes.config:Recipe")
+    assert recipe.override is recipe.with_settings

@@ -81,6 +81,8 @@ class Recipe:
         sources = {**self.sources, **dict.fromkeys(_flatten(values), source)}
         return replace(self, settings=settings, sources=sources)
 
+    override = with_settings  # its released name
+
     def select(self, variant: str) -> Recipe:
         """Apply a variant."""
         if variant not in self.variants:
