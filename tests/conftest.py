@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -13,6 +14,7 @@ import hypothesis
 import pytest
 import torch
 
+from shoal.fleet.default_group import registration
 from shoal.fleet.script.stack import ScriptStack
 from shoal.testing import processes
 from tests.startup import sitecustomize
@@ -24,7 +26,6 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 # Deadlines and the speed check only measure how busy the machine is.
 hypothesis.settings.register_profile(
     "shoal",
-    derandomize=True,
     deadline=None,
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
@@ -32,6 +33,16 @@ hypothesis.settings.load_profile("shoal")
 
 # Data loaders share the fork server, so set its preloaded modules before any test can start it.
 processes.context()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Imports create millions of objects and little garbage."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
 
 
 @pytest.fixture(autouse=True)
@@ -50,6 +61,23 @@ def freeze_heap():
     """Keep imported libraries out of garbage collections and of each fleet's search for schedulers."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True)
+def freeze_late_imports():
+    """Do the same for a library that a test has imported."""
+    before = len(sys.modules)
+    yield
+    if len(sys.modules) > before + 20:
+        gc.collect()
+        gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def forget_open_fleets():
+    """A script may leave its fleet open until it exits. The next file's collectives must not use that."""
+    yield
+    registration._registration.fleets.clear()
 
 
 @pytest.fixture(autouse=True, scope="session")

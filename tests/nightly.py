@@ -11,7 +11,7 @@ def keep_in_ci(cases, count):
 
 
 def given_examples(counts, /, *strategies, phases=tuple(hypothesis.Phase), **named_strategies):
-    """Like ``hypothesis.given``, with one seeded case for each entry of ``counts``.
+    """Like ``hypothesis.given``, with one case for each entry of ``counts``. All but nightly ones are seeded.
 
     ``counts`` maps "fast", "slow" or "nightly" to the number of examples in that set of tests.
     """
@@ -22,8 +22,11 @@ def given_examples(counts, /, *strategies, phases=tuple(hypothesis.Phase), **nam
 
     def decorate(check):
         def test(examples):
-            seeded = hypothesis.settings(max_examples=examples, derandomize=True, phases=phases)
-            seeded(hypothesis.given(*strategies, **named_strategies)(check))()
+            is_seeded = examples != counts.get("nightly")
+            settings = hypothesis.settings(
+                max_examples=examples, derandomize=is_seeded, phases=phases
+            )
+            settings(hypothesis.given(*strategies, **named_strategies)(check))()
 
         test.pytestmark = getattr(check, "pytestmark", [])
         return pytest.mark.parametrize("examples", cases)(test)
