@@ -133,6 +133,14 @@ def test_damaged_later_checkpoints_displace_no_intact_one(directory):
     assert open_worker(directory).has_step(2)
 
 
+def test_a_damaged_checkpoint_is_not_taken_for_the_work_of_a_dead_writer(directory):
+    write(directory, 7)
+    damage(directory, 7)
+    claim(directory, 7)
+    open_worker(directory).write_once(snapshot(3), 7)
+    assert load_weight(open_worker(directory)) == 3
+
+
 def test_a_failed_write_is_reported_and_leaves_nothing(directory, monkeypatch):
     worker = open_worker(directory)
     monkeypatch.setattr(module, "check_lease", Mock(side_effect=OSError("full")))

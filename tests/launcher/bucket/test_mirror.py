@@ -177,6 +177,17 @@ def test_three_checkpoints_are_kept_and_a_damaged_one_is_skipped(url, tmp_path):
     assert download(bucket, tmp_path / "copy") == {"weights": b"4", "frozen-0": b"same"}
 
 
+def test_later_checkpoints_displace_no_earlier_one_that_is_written_after_them(url, tmp_path):
+    bucket = Bucket(url)
+    for run, steps in ("first", (1, 8, 9)), ("resumed", (2,)):
+        uploader = create_uploader(bucket, tmp_path / run)
+        for step in steps:
+            write_checkpoint(tmp_path / run, step, weights=b"%d" % step)
+            assert uploader.flush(0) == ""
+    (keys,) = mirror.list_manifests(bucket.list()).values()
+    assert list(map(mirror.parse_step, keys)) == [1, 2, 8, 9]
+
+
 @pytest.mark.parametrize("damage", [None, b"", b"sane"], ids=["deleted", "cut", "changed"])
 def test_a_damaged_file_is_uploaded_again(url, tmp_path, damage):
     bucket = Bucket(url)

@@ -546,7 +546,7 @@ class RunUploader:
             self.check_lease()
             self.bucket.write(key, manifest)
             self._sent_frozen.clear()
-            self._prune(parent, stored | {key: manifest})
+            self._prune(parent, stored | {key: manifest}, newest=key)
         self._sent_manifests[key] = manifest
         self._checkpoint = {"step": parse_step(key), "time": time.time()}
 
@@ -561,14 +561,15 @@ class RunUploader:
                 self.bucket.upload(key, file)
                 self.damaged.discard(key)
 
-    def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes]) -> None:
+    def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes], *, newest: str) -> None:
         """Delete old checkpoints, manifest first, and the files of uploads that died long ago."""
-        keys = sorted(manifests)
-        if len(keys) <= KEPT_CHECKPOINTS:
+        # Later steps may be damaged, and must not displace these.
+        old = sorted(key for key in manifests if key <= newest)[:-KEPT_CHECKPOINTS]
+        if not old:
             return  # no manifest is old enough to tell a dead upload from another survivor's
         self.check_lease()
-        kept = keys[-KEPT_CHECKPOINTS:]
-        for key in keys[:-KEPT_CHECKPOINTS]:
+        kept = manifests.keys() - old
+        for key in old:
             self.bucket.delete(key)
         objects = self.bucket.list(str(parent))
         # A newer file may belong to another machine's upload in progress.
