@@ -32,7 +32,17 @@ def test_coverage_is_a_set(one, other, first, last):
     assert Coverage.decode(cover(one).encode()) == cover(one)
 
 
-@pytest.mark.parametrize("text", ["3", "4-2", "1-2-3", "a-b", "1-2,", "-1-2"])
+def test_equal_positions_have_equal_spans():
+    parts = Coverage.of([(2, 4), (6, 6)]), Coverage.of([(0, 2)])
+    assert Coverage.union(parts).spans == ((0, 4),)
+
+
+def test_spans_are_cut_where_epochs_end():
+    coverage = Coverage.of([(3, 10), (12, 16)])
+    assert coverage.split_epochs(4) == [(3, 4), (4, 8), (8, 10), (12, 16)]
+
+
+@pytest.mark.parametrize("text", ["3", "2-2", "4-2", "1-2-3", "a-b", "1-2,", "-1-2"])
 def test_malformed_text_is_rejected(text):
     with pytest.raises(ValueError, match=r"expected ranges|invalid literal"):
         Coverage.decode(text)
@@ -55,6 +65,37 @@ def test_each_position_is_used_written_off_or_free(samples, turns):
         assert ledger.epoch >= epoch
         assert (ledger.used, ledger.discarded + ledger.skipped) == (len(held), len(given_up))
         assert set(listed(ledger.free)) == set(range(*ledger.epoch_span)) - held - given_up
+
+
+def test_a_sample_lost_after_its_epoch_is_offered_until_it_is_trained_or_abandoned():
+    ledger = SampleLedger(samples=4)
+    ledger.reconcile(cover(range(4)))
+    ledger.reconcile(cover([3]), rereads=True)
+    assert (listed(ledger.late), ledger.used, ledger.discarded) == ([0, 1, 2], 1, 3)
+    ledger.reconcile(cover([0, 3]), abandoned=cover([1]), rereads=True)
+    assert (listed(ledger.late), ledger.used, ledger.discarded) == ([2], 2, 2)
+    ledger.reconcile(cover([0, 3]))  # The epoch can no longer be read.
+    assert (listed(ledger.late), ledger.epoch) == ([], 1)
+
+
+def test_released_states_may_lack_entries():
+    empty = SampleLedger(samples=8)
+    pool = {"samples": 8, "mark": 0, "returned": [], "discarded": 0, "leases": {}}
+    assert SampleLedger.from_state({"samples": 8}) == empty
+    assert migrate_leases({"pool": pool, "drawn": {}}, samples=8, epoch=0) == empty
+    assert migrate_leases({"mark": {}}, samples=8, epoch=0) == empty
+    assert migrate_leases({"mark": {}}, samples=None, epoch=0) is None
+
+
+def test_released_skipped_and_missed_samples_are_not_used():
+    pool = {"samples": 8, "mark": 8, "returned": [], "discarded": 0, "leases": {}, "skipped": 2}
+    ledger = migrate_leases({"pool": pool, "drawn": {}, "missed": 1}, samples=8, epoch=1)
+    assert (ledger.used, ledger.discarded, ledger.skipped) == (5, 1, 2)
+
+
+def test_released_background_state_counts_within_each_epoch():
+    state = {"mark": {"epochs": [[2, 8, 3, []]]}}
+    assert migrate_leases(state, samples=8, epoch=2).free.spans == ((19, 24),)
 
 
 def test_released_periodic_state_keeps_its_counts():

@@ -186,9 +186,11 @@ def test_a_missing_directory_is_an_outage_for_an_agent(run_dir):
     holder.renew(replace(record, exit_code=2))  # which has nothing left to remove
 
 
-def test_a_shared_directory_has_nothing_to_upload(run_dir):
-    storage = connect(run_dir)
-    assert storage.flush() and storage.wait_for_new_model(wait=pytest.fail)
+def test_one_listing_that_misses_the_lease_does_not_end_the_run(run_dir, monkeypatch):
+    holder, record = start_run(run_dir)
+    listings, listdir = [[failover.LOCK_FILE]], os.listdir
+    monkeypatch.setattr(os, "listdir", lambda path: listings.pop() if listings else listdir(path))
+    assert holder.read().record == record
 
 
 def test_a_supervisors_worker_kills_itself_after_a_takeover(run_dir, monkeypatch):

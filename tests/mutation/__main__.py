@@ -29,7 +29,6 @@ PYTEST_OPTIONS = [
     "-pno:cacheprovider",
     "-mnot (slow or processes or nightly)",
     "-Wignore::pytest.PytestUnknownMarkWarning",
-    "-otmp_path_retention_policy=none",
 ]
 
 

@@ -1,5 +1,6 @@
 """Which workers get which shard, form replicas, are spares and commit in doubt."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -140,6 +141,12 @@ def test_the_first_replica_starts_a_new_run():
     assert (election.starter, election.primaries) == ("w9", ("w9", "w10"))
     assert replicas.find_lost_shard(quorum(peers["w0"])) is None
     assert replicas.find_newest({}) == blank
+
+
+def test_without_shards_a_tie_goes_to_the_first_worker():
+    tied = request(0, 0), request(1, 0, position=Position(5, "b"))
+    peers = quorum(*(replace(each, replica_size=1) for each in tied))
+    assert replicas.elect_by_shard(peers).sources == {"w1": "w0"}
 
 
 def test_a_state_counts_before_its_first_commit():

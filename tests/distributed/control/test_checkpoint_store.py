@@ -22,7 +22,7 @@ DRAFT = f"{PENDING}/shard-0.0"
 
 @pytest.fixture
 def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "fsync", Mock())
+    monkeypatch.setattr(os, "fsync", Mock(wraps=os.fstat))
     return CheckpointDirectory(tmp_path / "run/checkpoints")
 
 

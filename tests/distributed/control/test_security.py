@@ -8,6 +8,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -27,12 +28,12 @@ class PromptServer(HttpServer):
 
 
 @contextlib.contextmanager
-def serve(identity=""):
-    server = PromptServer(listen("127.0.0.1"), TOKEN, {"GET /hello": lambda _: b"hello"})
+def serve(identity="", host="127.0.0.1"):
+    server = PromptServer(listen(host), TOKEN, {"GET /hello": lambda _: b"hello"})
     server.identity = identity
     server.start()
     try:
-        yield f"127.0.0.1:{server.port}"
+        yield http.join_address(host, server.port)
     finally:
         server.close(disconnect=True)
 
@@ -49,11 +50,14 @@ def greet(client, headers):
     return reply
 
 
-def make_certificate(directory, name="run"):
-    """Write a self-signed certificate and its key to one file."""
+def make_certificate(directory, name="run", issuer=None):
+    """Write a certificate and its key to one file. Without an issuer it is self-signed."""
     path = directory / f"{name}.pem"
     command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=shoal -keyout - -out -"
-    path.write_bytes(subprocess.run(command.split(), capture_output=True, check=True).stdout)
+    arguments = command.split()
+    if issuer:
+        arguments += ["-subj", f"/CN={name}", "-CA", issuer]
+    path.write_bytes(subprocess.run(arguments, capture_output=True, check=True).stdout)
     return path
 
 
@@ -116,6 +120,15 @@ def test_a_users_client_sends_the_token_or_is_disconnected(headers, status):
     assert (reply.status, reply.will_close) == (status, status == 403)
 
 
+def test_both_ends_agree_on_an_ipv6_address():
+    try:
+        listen("::1").close()
+    except (OSError, UsageError):
+        pytest.skip("needs IPv6 on the loopback interface")
+    with serve(host="::1") as address:
+        assert request(address, "/hello", TOKEN, 30.0) == (200, "hello")
+
+
 def test_only_the_supervisor_is_known_by_a_name_instead_of_its_address():
     with serve(security.SUPERVISOR) as address:
         with Connection(address, TOKEN, 30.0, listener=security.SUPERVISOR) as connection:
@@ -148,6 +161,12 @@ def test_the_handshake_agrees_on_compression_between_machines(monkeypatch, wante
     with serve() as address, Connection(address, TOKEN, 30.0, compresses=wanted) as connection:
         assert connection.body(connection.request("GET", "/hello")) == b"hello"
         assert (connection._stream is not None) == (wanted and is_remote)
+
+        def cancel():
+            connection.check = Mock(side_effect=InterruptedError)
+
+        with pytest.raises(InterruptedError):
+            connection.request("GET", "/hello", on_sent=cancel)
 
 
 @pytest.mark.parametrize(("maximum", "open_files"), [(2, 1000), (2, -1), (1000, 9)])
@@ -194,6 +213,13 @@ def test_tls_options_reach_workers_in_any_directory(tmp_path, monkeypatch):
     with serve() as address, Connection(address, TOKEN, 30.0) as connection:
         assert connection.request("GET", "/hello").status == 200
         assert not connection.socket.session.has_ticket
+
+
+def test_the_runs_certificate_is_trusted_without_its_issuer(tmp_path, monkeypatch):
+    certificate = make_certificate(tmp_path, issuer=make_certificate(tmp_path, "authority"))
+    monkeypatch.setenv("SHOAL_TLS_CERT", str(certificate))
+    with serve() as address:
+        assert request(address, "/hello", TOKEN, 30.0) == (200, "hello")
 
 
 def test_tls_before_1_3_is_refused(tmp_path, monkeypatch):
