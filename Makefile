@@ -69,7 +69,7 @@ NEWEST_VENV := $(VENV)/newest-python
 test-newest-python:
 	test -x $(NEWEST_VENV)/bin/python || $(NEWEST_PYTHON) -m venv $(NEWEST_VENV)
 	$(NEWEST_VENV)/bin/python -m pip install --quiet --no-compile --constraint constraints.txt \
-		--editable '.[report,examples,study]' pytest pytest-timeout hypothesis lightning
+		--editable '.[report,examples,study]' pytest pytest-timeout pytest-xdist hypothesis lightning
 	$(NEWEST_VENV)/bin/python -m pytest -m "$(REGULAR)" $(INTERPRETER_TESTS)
 
 test-gpu: install
