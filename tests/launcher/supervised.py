@@ -52,7 +52,7 @@ def report(step, phase="compute"):
 def work(step):
     report(step)
 
-def train():
+def train(*last_events):
     step = 0
     while not (here / "finish").exists():
         if link.leave_requested():
@@ -60,7 +60,8 @@ def train():
         step += 1
         work(step)
         time.sleep(0.02)
-    link.event({"kind": "finish"})
+    for event in (*last_events, {"kind": "finish"}):
+        link.event(event)
     link.close()
 """
 )

@@ -23,7 +23,8 @@ def work(step):
     row = {"step": step, "samples": step, "commits": step, "phase": "compute"}
     link.report({**row, "wanted_workers": 1 + len(list(here.glob("more-*")))})
 
-train()
+# A takeover expects a final model, unless a worker says that its loop has none.
+train({"kind": "loop_end", "model_error": ""})
 """
 )
 
