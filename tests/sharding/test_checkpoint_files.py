@@ -197,6 +197,14 @@ def test_all_shards_skip_a_checkpoint_with_any_damaged_file(tmp_path):
     check(tmp_path, 3, 2)
 
 
+def test_a_resumed_run_replaces_the_damaged_checkpoint_of_a_step(tmp_path):
+    write(tmp_path, 1, 2)
+    (write(tmp_path, 2, 2) / ".metadata").write_bytes(b"")
+    check(tmp_path, 1, 2)
+    write(tmp_path, 2, 2)
+    check(tmp_path, 2, 2)
+
+
 def test_a_diverged_shard_fails_the_checkpoint_for_all(tmp_path):
     def diverge(state):
         local_part(state["model"]["weight"]).fill_(torch.nan)

@@ -94,6 +94,21 @@ def test_only_another_history_replaces_a_steps_checkpoint(store):
     assert store.read_history(9) == {"lineage": "b"}
 
 
+@pytest.mark.parametrize("is_repaired", [False, True])
+def test_a_step_that_the_resume_skipped_is_written_again(store, is_repaired):
+    older, newer = publish(store, 1), publish(store, 2)
+    (newer / "first").write_bytes(b"eno")
+    supervisor = CheckpointDirectory(store.directory)
+    assert supervisor.choose("first start") == older.name
+    assert store.read_history(2) is None  # Otherwise no shard writes its part.
+    if is_repaired:
+        (newer / "first").write_bytes(FILES["first"])
+    else:
+        publish(store, 2)
+    assert supervisor.choose("second start") == newer.name
+    assert store.read_history(1) == store.read_history(2) == {"lineage": "a"}
+
+
 def test_three_checkpoints_are_kept_and_later_ones_do_not_count(store):
     publish(store, 8)
     store.claim(f".{name_step(1)}.dead.part/shard-0.0")

@@ -40,6 +40,8 @@ BLOCK_BYTES = 2**22
 """The most that one call reads or writes."""
 DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)
 """What reading a damaged checkpoint can raise."""
+_SKIPPED = ".skipped"
+"""An empty file in a checkpoint that the last resume could not read. It saves every writer the checksums."""
 _SYNC_BYTES = 16 * BLOCK_BYTES
 _NAME = re.compile(r"\.?\w[\w.-]*")
 
@@ -70,7 +72,10 @@ class CheckpointStore(Protocol):
         ...
 
     def read_history(self, step: int) -> dict[str, Any] | None:
-        """Return the ``history`` in the manifest of a step's checkpoint, if there is one."""
+        """Return the ``history`` in the manifest of a step's checkpoint, if there is one.
+
+        One that :meth:`choose` has skipped as damaged does not count, so its step is written again.
+        """
         ...
 
     def read(self, path: str, start: int, length: int) -> bytes:
@@ -138,9 +143,14 @@ class CheckpointDirectory(CheckpointStore):
         for path in reversed(found):
             try:
                 check_files(path)
-                return path.name
             except DAMAGE as error:
                 warn_about_damage(path, error)
+                with suppress(OSError):  # A full disk must not prevent the resume.
+                    (path / _SKIPPED).touch()
+            else:
+                with suppress(OSError):  # The mark exists only if the checkpoint was repaired.
+                    (path / _SKIPPED).unlink()
+                return path.name
         if found:
             raise NoReadableCheckpoint(self.directory)
         return ""
@@ -148,7 +158,9 @@ class CheckpointDirectory(CheckpointStore):
     def read_history(self, step: int) -> dict[str, Any] | None:
         with suppress(*DAMAGE):
             os.listdir(self.directory)  # makes NFS revalidate its cache
-            return read_manifest(self.directory / name_step(step))["history"]
+            checkpoint = self.directory / name_step(step)
+            if _SKIPPED not in os.listdir(checkpoint):
+                return read_manifest(checkpoint)["history"]
         return None
 
     def read(self, path: str, start: int, length: int) -> bytes:
