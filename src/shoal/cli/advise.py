@@ -422,8 +422,15 @@ def _report_run(
         others = [_download(other, checkpoints=False) for other in others]
         rules = compare_for_run(data, others, link, **given)
         echo(json.dumps(asdict(rules)) if as_json else "\n".join(format_rules(rules)))
+    elif as_json:
+        echo(json.dumps(data.noise_scale))
+    elif data.has_growing_batch:
+        echo(
+            f"{run} has a growing batch, so its gradient noise gives no estimate for more workers. "
+            "To get one, train with a constant batch."
+        )
     else:
-        echo(json.dumps(data.noise_scale) if as_json else "\n".join(format_noise(data.noise_scale)))
+        echo("\n".join(format_noise(data.noise_scale)))
 
 
 def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:

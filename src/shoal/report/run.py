@@ -47,6 +47,8 @@ class RunData:
         decisions: Events of the advised batch policy.
         attempts: In restart mode, each start of all ranks that has ended.
         noise_scale: What the gradient noise says about other worker counts, if it was measured.
+        has_growing_batch: Whether the batch follows a schedule. The estimate for other worker counts
+            assumes that it follows the workers.
         counts: Samples ``used``, ``repeated`` and ``missed``, or empty if unknown.
         notes: Warnings about incomplete data.
     """
@@ -65,6 +67,7 @@ class RunData:
     decisions: tuple[Row, ...] = ()
     noise_scale: Row | None = None
     attempts: tuple[Row, ...] = ()
+    has_growing_batch: bool = False
 
     @property
     def name(self) -> str:
@@ -154,6 +157,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
         decisions=select("advice", "release"),
         attempts=select("attempt_end"),
         noise_scale=summarize_noise(rows, chain),
+        has_growing_batch=any(row.get("wanted") for row in select("wanted_workers")),
     )
 
 

@@ -38,6 +38,7 @@ def write_run_page(
     tooltips = [_describe_event(row) for row in run.events]
     times = [t for t in list_finite((*run.events, *run.evaluations), "time") if t > 86_400]
     periods = [row for row in as_list(run.summary.get("wanted_workers")) if isinstance(row, dict)]
+    noise = None if run.has_growing_batch else run.noise_scale
 
     def render(width: float, prefix: str) -> str:
         return render_svg(
@@ -58,8 +59,7 @@ def write_run_page(
         events=Table([row for row in run.events if row["kind"] != "checkpoint"], _EVENT_COLUMNS),
         attempts=Table(list(run.attempts), _ATTEMPT_COLUMNS),
         periods=Table(periods, _PERIOD_COLUMNS),
-        # The estimate is for a batch that follows the workers, which a growing batch does not.
-        noise=format_noise(run.noise_scale) if run.noise_scale and not periods else [],
+        noise=format_noise(noise) if noise else [],
         leaders=_count_by((row for row in run.rounds if row["kind"] == "round"), "leader"),
         kinds=_count_by((*run.events, *run.rounds), "kind"),
         sample_range=sample_range(run),

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import shoal
-from shoal._support.journal import read
+from shoal._support.journal import Journal, read
 from shoal.cli import main
 from shoal.launcher.outputs.noise_scale import format_noise, format_options, summarize_noise
 from shoal.launcher.outputs.summary import build_summary
@@ -73,6 +73,13 @@ def test_page_and_command_describe_the_estimate(tmp_path, capsys):
     page = write_run_report(tmp_path).read_text()
     assert lines[0] in page and "<code>shoal study run</code>" in page
     assert main(["advise", str(tmp_path), "--budget=1"]) == 2
+
+    with Journal(tmp_path / "events.jsonl") as events:
+        events.append({"kind": "wanted_workers", "wanted": 2, "reason": "batch", "step": 64})
+    assert main(["advise", str(tmp_path)]) == 0
+    (line,) = capsys.readouterr().out.splitlines()
+    assert "has a growing batch" in line
+    assert "By the gradient noise" not in write_run_report(tmp_path).read_text()
 
 
 def test_run_without_measurements_says_how_to_get_them(tmp_path, capsys):
