@@ -2,6 +2,8 @@
 
 import argparse
 import dataclasses
+import random
+from collections import deque
 
 import numpy as np
 import pytest
@@ -61,6 +63,41 @@ def test_plain_values_reach_a_joiner():
 def test_plain_values_survive_a_resume(tmp_path):
     count_steps(run_dir=tmp_path, stop=2)
     assert count_steps(run_dir=tmp_path, resume=True) == expected_counts()
+
+
+def change_nested_values(world=None, stop=None, **options):
+    model, fleet = start(world=world, batch_policy="constant:2", **options)
+    data = np.arange(8)
+    total, recent, seen, rng = np.zeros(2), deque(maxlen=4), set(), np.random.default_rng(0)
+    table = {-1: data[:2], "aliased": [total, recent, seen, rng], "pairs": {}}
+    fleet.register("table", table)
+    with fleet:
+        for x in fleet.steps(torch.ones(12, 1), local_batch=1, max_steps=6):
+            fleet.backward(model(x).mean())
+            if fleet.step():
+                step = fleet.step_count
+                total += table[-1] + rng.random()
+                table[-1] = table[-1][::-1] + step
+                recent.append(data[step::-1])
+                seen.add(step)
+                table["pairs"][step, 0.5] = np.array(["a" * step]), np.array(step, np.float32)
+                if step == 1:
+                    table["new"] = deque([1], 2), frozenset([1]), np.zeros((0, 2))
+                    table["rngs"] = random.Random(1), np.random.RandomState(1), torch.Generator()
+                    table["rngs"][2].manual_seed(1)
+                if step == stop:
+                    fleet.stop()
+    python, legacy, generator = table["rngs"]
+    draws = python.random(), legacy.rand(), torch.rand((), generator=generator)
+    return repr([data, total, recent, seen, draws, table[-1], table["pairs"], table["new"]])
+
+
+def test_values_in_a_container_reach_a_joiner_and_survive_a_resume(tmp_path, caplog):
+    expected = change_nested_values()
+    assert run_workers(2, change_nested_values, ThreadScript(joins={1: 3})) == [expected] * 2
+    assert "differ" not in caplog.text
+    change_nested_values(run_dir=tmp_path, stop=2)
+    assert change_nested_values(run_dir=tmp_path, resume=True) == expected
 
 
 def test_a_registered_number_whose_result_is_dropped_is_reported(caplog):

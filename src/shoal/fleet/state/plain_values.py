@@ -20,6 +20,7 @@ from shoal._support.generators import GENERATORS, read_generator, write_generato
 from shoal._support.trees import list_tensors
 from shoal.errors import UsageError
 from shoal.fleet.state.meters import MeterState, is_meter
+from shoal.fleet.state.nested_values import decode_array, decode_nested, encode_array, encode_nested
 
 _log = logging.getLogger(__name__)
 
@@ -80,11 +81,9 @@ class ValueState:
             return value.get_state()
         if isinstance(value, GENERATORS):
             return read_generator(value)
-        if isinstance(value, np.ndarray):
-            return torch.from_numpy(np.ascontiguousarray(value).reshape(value.shape))
-        if isinstance(value, deque):
-            return list(value)
-        return dict(value) if isinstance(value, dict) else value
+        if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+            return encode_array(value)
+        return encode_nested(list(value) if isinstance(value, deque) else value)
 
     def is_original(self, value: Any) -> bool:
         return "" in self._list_kept(value)
@@ -121,13 +120,14 @@ class ValueState:
         elif isinstance(own, GENERATORS):
             write_generator(own, saved)
         elif isinstance(own, np.ndarray):
-            if "" not in kept or own.shape != saved.shape:
-                return saved.numpy().copy()
-            own[...] = saved.numpy()
+            array = decode_array(saved)
+            if "" not in kept or own.shape != array.shape:
+                return array.copy()
+            own[...] = array
         else:
             devices = [tensor.device for tensor in list_tensors(own)]
             device = devices[0] if devices else None if layout.get("is_on_cpu") else device
-            return _load(own, saved, "", kept, device)
+            return _load(own, decode_nested(saved), "", kept, device)
         return own
 
 
@@ -143,25 +143,41 @@ def _list_mutable(value: Any, path: str = "", parents: tuple[int, ...] = ()) -> 
 
 
 def _load(own: Any, saved: Any, path: str, kept: set[str], device: torch.device | None) -> Any:
-    """Nothing of ``saved`` ends up in the result, because the same state may be loaded again."""
+    """Load a decoded state. Its tensors and arrays are copied, because it may be loaded again."""
     if isinstance(saved, Tensor):
         fits = isinstance(own, Tensor) and (own.shape, own.dtype) == (saved.shape, saved.dtype)
         if fits and path in kept and 0 not in own.stride():
             return own.copy_(saved)
         return saved.to(own.device if fits else device, copy=True)
+    is_kept = path in kept
+    if isinstance(saved, np.ndarray):
+        fits = isinstance(own, np.ndarray) and (own.shape, own.dtype) == (saved.shape, saved.dtype)
+        if not (fits and is_kept and own.flags.writeable):
+            return saved.copy()
+        own[...] = saved
+        return own
+    if isinstance(saved, GENERATORS) and isinstance(own, type(saved)) and is_kept:
+        write_generator(own, read_generator(saved))
+        return own
+    if isinstance(saved, set) and isinstance(own, set) and is_kept:
+        own.clear()
+        own.update(saved)
+        return own
     if isinstance(saved, dict):
         old = own if isinstance(own, dict) else {}
         items = {k: _load(old.get(k), v, f"{path}/{k}", kept, device) for k, v in saved.items()}
-    elif isinstance(saved, list | tuple):
+    elif isinstance(saved, list | tuple | deque):
         old = dict(enumerate(own)) if isinstance(own, list | tuple | deque) else {}
         items = [_load(old.get(i), v, f"{path}/{i}", kept, device) for i, v in enumerate(saved)]
     else:
         return saved
     if isinstance(saved, tuple):
         return tuple(items)
+    if isinstance(saved, deque) and not (isinstance(own, deque) and own.maxlen == saved.maxlen):
+        return deque(items, saved.maxlen)
     if not isinstance(own, dict if isinstance(saved, dict) else list | deque):
         return items
-    target: Any = own if path in kept else copy.copy(own)  # A copy keeps the type and its settings.
+    target: Any = own if is_kept else copy.copy(own)  # A copy keeps the type and its settings.
     target.clear()
     (target.update if isinstance(target, dict) else target.extend)(items)
     return target
