@@ -64,3 +64,11 @@ def test_worker_environment(tmp_path, monkeypatch):
     environment = worker_environment(settings(tmp_path), "w7", 0, "127.0.0.1:5", "secret")
     assert environment["OMP_NUM_THREADS"] == "3"
     assert "SHOAL_RESUME" not in environment
+
+
+def test_max_restarts_0_does_not_declare_that_a_script_resumes(tmp_path):
+    given = {"is_max_restarts_given": True}
+    assert not settings(tmp_path).may_restart
+    assert not settings(tmp_path, max_restarts=0, **given).may_restart
+    assert settings(tmp_path, max_restarts=1, **given).may_restart
+    assert settings(tmp_path, max_restarts=0, resume_arguments="", **given).may_restart
