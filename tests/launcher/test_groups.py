@@ -209,7 +209,6 @@ def test_clients_know_their_group_and_quorum():
         (["--groups", "3", "--workers", "3:4"], "--groups 3 does not divide --workers 3:4"),
         (["--groups", "2", "--rebalance", "no"], "--rebalance no.* never or leave"),
         (["--rebalance", "leave"], "requires --groups N"),
-        (["--groups", "2", "--join", "127.0.0.1:1"], "Omit --groups"),
     ],
 )
 def test_invalid_options_are_rejected(tmp_path, capsys, options, message):

@@ -62,7 +62,7 @@ def test_next_worker_fills_an_empty_group(run, tmp_path):
     address, token = find_control(str(one.run_dir))
     remote = run(
         TRAIN,
-        *("--join", address, "--workers", "2"),
+        *("--join", address, "--workers", "2", "--groups", "2"),
         run_dir=tmp_path / "far",
         environment={"SHOAL_TOKEN": token},
     )

@@ -36,8 +36,11 @@ def test_replacements_other_machines_and_resumes_start_equal(run, tmp_path, monk
     path = first.run_dir / "control.json"
     address = f"127.0.0.1:{json.loads(path.read_text())['port']}"
     other = {"run_dir": tmp_path / "other", "environment": {"PYTHONHASHSEED": "5"}}
-    run(DRAWS, "--join", address, "--token-file", str(path), **other)
+    repeated = ("--max-steps", "9", "--lr-factor", "3")
+    joined = run(DRAWS, "--join", address, "--token-file", str(path), *repeated, **other)
     first.until_events("draws", 4)
+    assert "--lr-factor is ignored" in joined.out
+    assert "--max-steps" not in joined.out
     first.process.terminate()
     assert first.wait() == 75
     first.finish()

@@ -621,11 +621,6 @@ def run(
     )
     if schedule is not None:
         overrides = _add_schedule(overrides, schedule)
-    if join is not None and overrides.to_dict():
-        raise UsageError(
-            "Workers added with --join take --global-batch, --lr-factor, --seed and --max-steps "
-            "from the running fleet. Omit them."
-        )
 
     torchrun = TorchrunOptions(
         nproc_per_node=nproc_per_node,
@@ -714,10 +709,6 @@ def run(
     _warn_of_misplaced_options(context, config)
     if advice is not None:
         config = _follow_advice(config, advice, is_joining=join is not None)
-    if join is not None and config.groups is not None:
-        raise UsageError(
-            "The running fleet assigns groups to workers added with --join. Omit --groups."
-        )
 
     launch = partial(
         _launch, ray=ray, ray_resources=ray_resource or [], report=report, as_json=as_json

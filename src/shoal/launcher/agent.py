@@ -60,6 +60,15 @@ POLL_TIMEOUT_SECONDS = 2.0
 # Without a shared directory a partition looks like a lost supervisor, so wait for this many leases.
 UNSHARED_LEASES = 6
 RETRY_SECONDS = 0.5
+_TRAINING_OPTIONS = (
+    "global_batch",
+    "batch_growth",
+    "lr_factor",
+    "seed",
+    "max_steps",
+    "schedule",
+    "groups",
+)
 
 
 class JoinRefused(UsageError):
@@ -483,11 +492,23 @@ class NodeAgent:
             takeover=True,
             events=(),
         )
+        self._warn_about_ignored_options()
         self.is_standby = is_shared
         self.needs_workers = self.link.awaits_result = False
         self._kill_at = math.inf
         self._machine.workers.set_endpoint(self.config, endpoint, may_change=True)
         self._start(reply)
+
+    def _warn_about_ignored_options(self) -> None:
+        """A scheduler gives all machines the same options, so only a difference is reported."""
+        own = self._own.overrides.to_dict() | {"groups": self._own.groups}
+        run = self.config.overrides.to_dict() | {"groups": self.config.groups}
+        for name in _TRAINING_OPTIONS:
+            if own.get(name) not in (None, run.get(name)):
+                self._machine.print(
+                    f"Warning: --{name.replace('_', '-')} is ignored, because it differs from the "
+                    "running fleet's. This machine's workers use the fleet's setting."
+                )
 
     def discard_workers(self, names: list[str] | None = None) -> None:
         """Kill workers that no supervisor counts on, by default all. The next :meth:`join` replaces them."""
