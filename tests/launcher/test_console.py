@@ -59,7 +59,8 @@ def test_successor_starts_with_its_recent_output(tmp_path, monkeypatch, is_endin
     screen.console.finish("w0", is_ending=is_ending)
     monkeypatch.setattr(console, "REPLAY_SECONDS", 1000)
     screen.emit({"w1": "rank 0"}, w1="new\n")
-    assert screen.getvalue() == f"both\nbar\n{replayed}new\n"
+    label = "shoal: Now showing the output of w1. Its first lines may cover earlier steps.\n"
+    assert screen.getvalue() == f"both\nbar\n{label}{replayed}new\n"
 
 
 def test_any_workers_traceback_is_shown_once(tmp_path):

@@ -128,3 +128,8 @@ def test_workers_are_the_members_of_the_last_committed_step():
     reports[2].row.update(samples=1000, commits=50, workers=3)
     del reports[1], reports[2:]  # one has just died: the next step has not been committed yet
     assert progress_line(RunStatusTracker().update(reports, 0.0)).endswith("· workers 3")
+
+
+def test_a_scripted_kill_is_printed_in_a_fleet_of_fixed_size():
+    row = {"kind": "worker_exited", "worker": "w0", "code": -9, "reason": "script"}
+    assert describe_event(row, minimum=2) == "Worker w0 was killed by the event script."

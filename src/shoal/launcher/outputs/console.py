@@ -267,6 +267,10 @@ class RunConsole:
                 log.is_replaying and "\n" in text and text[: text.index("\n") + 1] in self._recent
             ):
                 text = text.partition("\n")[2]
+            if log.is_replaying and strip_styles(text).strip() and not self._shows_all:
+                self._write_lines(
+                    f"shoal: Now showing the output of {name}. Its first lines may cover earlier steps."
+                )
             log.is_replaying = False
             self._padding = "" if text else self._padding
             self._write(text)

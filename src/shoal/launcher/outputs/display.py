@@ -205,6 +205,8 @@ def describe_event(row: Row, minimum: int = 1) -> str:
 def _describe_exit(row: Row) -> str:
     if row.get("reason") == "no-replica":
         return f"Worker {row['worker']} has exited, because it has lost the rest of its replica."
+    if row.get("reason") == "script":
+        return f"Worker {row['worker']} was killed by the event script."
     is_unexpected = row.get("reason") in ("crash", "killed", "lost", "elsewhere")
     if row.get("code") in (None, SUCCESS, RESUMABLE) or not is_unexpected:
         return ""
