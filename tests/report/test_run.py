@@ -87,6 +87,19 @@ def test_worker_activity_follows_events(make_run) -> None:
     assert sum(worker.samples for worker in run.workers) == made.steps[-1]["samples"]
 
 
+def test_workers_before_a_resume_are_not_present_at_the_end(make_run) -> None:
+    directory = make_run(total=3_000, script=((0.0, "", ("w0",), 0.0),)).directory
+    lines = (directory / "metrics/w0.jsonl").read_text().splitlines(keepends=True)
+    (directory / "metrics/w0.jsonl").write_text("".join(lines[:5]))
+    (directory / "metrics/w1.jsonl").write_text("".join(lines[5:]))
+    with (directory / "events.jsonl").open("a") as events:
+        events.write(json.dumps({"kind": "resume", "step": 5}) + "\n")
+    assert [(worker.came, worker.went) for worker in load_run(directory).workers] == [
+        ("from the start", "stopped at step 5"),
+        ("resumed at step 5", "present at the end"),
+    ]
+
+
 def test_truncated_line_is_skipped_with_a_note(make_run) -> None:
     made = make_run(total=3_000, script=((0.0, "", ("w0",), 0.0),))
     path = made.directory / "metrics" / "w0.jsonl"

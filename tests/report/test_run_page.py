@@ -310,3 +310,13 @@ def test_page_gives_the_reasons_of_the_advised_policy(tmp_path):
     (tmp_path / "events.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     text = Page(write_run_report(tmp_path).read_text()).texts["decisions"]
     assert "Every worker pays." in text and "Released w4, w5. The batch stops at 64." in text
+
+
+def test_configuration_omits_progress_and_an_unused_reference_batch(make_run) -> None:
+    made = make_run()
+    scaling = {"name": "unscaled", "reference_batch": 1}
+    config = made.config | {"step": 14, "samples_seen": 2800, "scaling": scaling}
+    (made.directory / "run.json").write_text(json.dumps(config))
+    text = read_page(made.directory)[1].texts["configuration"]
+    assert "unscaled" in text
+    assert not re.search("step|seen|reference", text)

@@ -355,6 +355,7 @@ def _summarize_workers(
 ) -> tuple[WorkerActivity, ...]:
     """Summarize workers in order of appearance. Earlier releases' sample counts require ``micro_batch``."""
     came, went = _describe_membership(events)
+    resumed_steps = list_finite([row for row in events if row.get("kind") == "resume"], "step")
     ids = {row["row"] for row in chain}
     found: list[tuple[int, WorkerActivity]] = []
     for name, rows in metrics:
@@ -362,6 +363,13 @@ def _summarize_workers(
         own = sorted(filter(None, parts), key=lambda row: to_float(row.get("commits")))
         if own:
             first_step = get_first(own[0], "step")
+            last_step = to_float(own[-1].get("step"))
+            # A stop and its resume have no join or leave events.
+            if first_step - 1 in resumed_steps:
+                came.setdefault(name, f"resumed at step {first_step - 1}")
+            precedes_resume = any(last_step <= step for step in resumed_steps)
+            if precedes_resume and last_step < to_float(chain[-1].get("step")):
+                went.setdefault(name, f"stopped at step {last_step:.0f}")
             worker = WorkerActivity(
                 name=name,
                 steps=sum(map(count_merged, own)),

@@ -13,6 +13,7 @@ import numpy as np
 from shoal._support.format import format_duration
 from shoal._support.names import format_csv
 from shoal._support.thinning import count_merged
+from shoal.check.doctor.run_config import get_section
 from shoal.launcher.outputs.noise_scale import format_noise
 from shoal.report.figures import overview, sample_range
 from shoal.report.html import NARROW_INCHES, WIDE_INCHES, PageFigure, render_svg, write_page
@@ -27,6 +28,8 @@ from shoal.report.text import (
 )
 
 CSV_ROWS = 20_000
+# These are no settings. They hold for the step at which a worker described the run.
+_PROGRESS_KEYS = ("step", "samples_seen", "lr", "lr_target", "multiplier")
 
 
 def write_run_page(
@@ -134,6 +137,9 @@ _EVENT_COLUMNS: list[Column[Row]] = [
 
 def _config(config: Row) -> list[tuple[str, list[tuple[str, str]]]]:
     """Group the configuration: top-level values first, then each nested object."""
+    config = {key: value for key, value in config.items() if key not in _PROGRESS_KEYS}
+    if get_section(config, "scaling").get("name") == "unscaled":
+        config["scaling"] = {"name": "unscaled"}  # Its reference batch does not affect the rate.
     plain = {key: value for key, value in config.items() if not isinstance(value, Mapping)}
     groups = [(k, v) for k, v in [("run", plain), *config.items()] if isinstance(v, Mapping) and v]
     return [(name.replace("_", " "), flatten_settings(v, _format_value)) for name, v in groups]
