@@ -222,10 +222,8 @@ def test_a_joiner_waits_for_the_next_training_step() -> None:
     assert joined >= 4
 
 
-def test_a_joiner_that_evaluates_first_does_not_mix_it_up_with_training(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    """Its baseline is not known: the others are training. It says so, and trains with them."""
+def test_a_joiner_that_evaluates_first_does_not_mix_it_up_with_training() -> None:
+    """The others are training. It gets their baseline, and trains with them."""
 
     def worker(world: Any) -> tuple[dict[str, float], int]:
         model = classifier(seed=world.number)
@@ -240,8 +238,7 @@ def test_a_joiner_that_evaluates_first_does_not_mix_it_up_with_training(
 
     (a, n), (b, m), (late, k) = run_workers(3, worker, ThreadScript(joins={2: 3}))  # type: ignore[misc]
     assert a == b and n == m == k == 48
-    assert list(late) == ["accuracy", "loss"] and all(v != v for v in late.values())
-    assert "scores are NaN" in caplog.text
+    assert late == a
 
 
 def test_a_worker_that_misses_the_last_round_still_has_the_answer() -> None:

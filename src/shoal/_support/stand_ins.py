@@ -1,6 +1,7 @@
 """Tell the worker's entry point while the script computes with stand-ins for a sharded model's weights.
 
 That lasts from the first such gather to the next step boundary. The fleet cannot import the launcher.
+The later weights with which a worker repeats an evaluation before an epoch's batches are stand-ins too.
 """
 
 from __future__ import annotations

@@ -63,7 +63,9 @@ class GroupReplica(Replica):
         progress = self.progress.state_dict()
         theirs = tree["progress"]
         shared = tree["extra"][GROUP_STATE]
+        evaluation = self.evaluation.state_dict()
         if is_new:
+            evaluation["top"] = tree["evaluation"]["top"]
             copied = ("seed", "step", "epoch_start_step", "bodies", "row", "fingerprint", "samples")
             progress |= {key: theirs[key] for key in copied}
             position = theirs["cursor"] + theirs["skipped"]
@@ -78,7 +80,7 @@ class GroupReplica(Replica):
             progress["cursor"] = position - progress["skipped"]
         own = {
             "progress": progress,
-            "evaluation": self.evaluation.state_dict(),
+            "evaluation": evaluation,
             "coming": "",
             # Each group has ranks of its own.
             "extra": {name: state for name, state in tree["extra"].items() if name != RANKS},

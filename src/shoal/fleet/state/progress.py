@@ -72,6 +72,35 @@ class GatherMessage(NamedTuple):
 
 
 @dataclass
+class TopRecord:
+    """What the code before an epoch's batches has read. See :mod:`shoal.fleet.epoch_top`.
+
+    Attributes:
+        is_open: whether that code has yet to reach the batches.
+        values: the encoded states of parts from before it, by name.
+        scores: the encoded results of its evaluations.
+    """
+
+    epoch: int = -1
+    is_open: bool = False
+    values: dict[str, bytes] = field(default_factory=dict)
+    scores: dict[str, bytes] = field(default_factory=dict)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "epoch": self.epoch,
+            "is_open": self.is_open,
+            "values": _as_tensors(self.values),
+            "scores": _as_tensors(self.scores),
+        }
+
+    @classmethod
+    def from_state(cls, state: dict[str, Any]) -> TopRecord:
+        values = _as_payloads(state["values"])
+        return cls(state["epoch"], state["is_open"], values, _as_payloads(state["scores"]))
+
+
+@dataclass
 class EvaluationState:
     """The progress of ``evaluate``, ``predict`` and ``gather``.
 
@@ -81,12 +110,16 @@ class EvaluationState:
         parts: its results so far, in sample order.
         finished: the last call's results. They are kept until the next training step, for a worker
             that missed the last round.
+        top: the record of the current epoch's top.
+        setup_scores: the encoded results of the evaluations before the loop, for joiners.
     """
 
     calls: int = 0
     cursor: int = 0
     parts: list[bytes] = field(default_factory=list)
     finished: list[bytes] = field(default_factory=list)
+    top: TopRecord = field(default_factory=TopRecord)
+    setup_scores: dict[str, bytes] = field(default_factory=dict)
 
     def add_round(self, messages: Sequence[GatherMessage]) -> None:
         """Apply one all-gather. Chunks after a gap are dropped and computed again."""
@@ -107,6 +140,8 @@ class EvaluationState:
             "cursor": self.cursor,
             "parts": [_as_tensor(part) for part in self.parts],
             "finished": [_as_tensor(part) for part in self.finished],
+            "top": self.top.state_dict(),
+            "setup_scores": _as_tensors(self.setup_scores),
         }
 
     def load_state_dict(self, values: dict[str, Any]) -> None:
@@ -114,6 +149,16 @@ class EvaluationState:
         self.cursor = int(values["cursor"])
         self.parts = [bytes(part.numpy()) for part in values["parts"]]
         self.finished = [bytes(part.numpy()) for part in values["finished"]]
+        self.top = TopRecord.from_state(values["top"]) if "top" in values else TopRecord()
+        self.setup_scores = _as_payloads(values.get("setup_scores", {}))
+
+
+def _as_tensors(payloads: dict[str, bytes]) -> dict[str, torch.Tensor]:
+    return {key: _as_tensor(payload) for key, payload in payloads.items()}
+
+
+def _as_payloads(tensors: dict[str, torch.Tensor]) -> dict[str, bytes]:
+    return {key: bytes(tensor.numpy()) for key, tensor in tensors.items()}
 
 
 def _as_tensor(payload: bytes) -> torch.Tensor:

@@ -2,6 +2,7 @@
 
 The script cannot know that a step has failed, or that it repeats the top of an epoch without its replica. It
 may save what it has gathered there, and delete older saves. It sees those changes until the step boundary.
+The same holds for any model after a repeated evaluation, whose scores are those of earlier weights.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class StandInGuard(SetupGuard):
         super()._put_back()
 
     def _describe(self) -> str:
-        return self._kept.take_message("The script ran without the rest of its replica")
+        return self._kept.take_message("The script ran without the right weights")
 
 
 def _is_written(path: Path) -> bool:
