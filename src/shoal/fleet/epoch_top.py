@@ -63,8 +63,8 @@ class EpochTop:
     @property
     def is_decided(self) -> bool:
         """Whether the run has gone on from this top to the batches."""
-        are_peers_past = self.is_repeated and self._replica.expected_kind == "train"
-        return are_peers_past or self.has_later_weights
+        goes_on = self._evaluation.top.goes_on or self._replica.expected_kind == "train"
+        return self.has_later_weights or (self.is_repeated and goes_on)
 
     @property
     def are_peers_inside(self) -> bool:
@@ -94,13 +94,14 @@ class EpochTop:
             )
         self._evaluation.top = TopRecord(epoch, is_open=True, values=self._save())
 
-    def begin_batches(self) -> None:
+    def begin_batches(self, *, is_stopping: bool) -> None:
         """End the top, and keep only what a repeat of it needs."""
         record = self._evaluation.top
         if self.epoch is None or not record.scores:
             self._evaluation.top = TopRecord()
         elif record.is_open:
             record.is_open = False
+            record.goes_on = not is_stopping
             record.values = self._select_changed(record.values)
         self.leave()
 

@@ -79,12 +79,14 @@ class TopRecord:
         is_open: whether that code has yet to reach the batches.
         values: the encoded states of parts from before it, by name.
         scores: the encoded results of its evaluations.
+        goes_on: whether it reached the batches without asking for a stop.
     """
 
     epoch: int = -1
     is_open: bool = False
     values: dict[str, bytes] = field(default_factory=dict)
     scores: dict[str, bytes] = field(default_factory=dict)
+    goes_on: bool = False
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -92,12 +94,14 @@ class TopRecord:
             "is_open": self.is_open,
             "values": _as_tensors(self.values),
             "scores": _as_tensors(self.scores),
+            "goes_on": self.goes_on,
         }
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> TopRecord:
         values = _as_payloads(state["values"])
-        return cls(state["epoch"], state["is_open"], values, _as_payloads(state["scores"]))
+        scores = _as_payloads(state["scores"])
+        return cls(state["epoch"], state["is_open"], values, scores, state["goes_on"])
 
 
 @dataclass
