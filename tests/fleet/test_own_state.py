@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
 from shoal.sync import AllReduce, LocalSGD
+from shoal.fleet.state.plain_values import InPlaceState
 from shoal.testing.threads import ThreadScript, run_workers
 
 
@@ -157,3 +158,30 @@ def test_drop_last_drops_a_step_that_accumulates_too_few_batches(workers):
         return fleet.step_count, fleet.samples_seen
 
     assert run_workers(workers, worker) == [(4, 16 * workers)] * workers
+
+
+@pytest.mark.parametrize("arange", [np.arange, torch.arange])
+def test_a_replaced_view_is_not_loaded_into_the_data_that_it_showed(arange):
+    def make_part():
+        data = arange(100)
+        table = {"window": data[:2]}
+        part = InPlaceState(table)
+        part.begin_training()
+        return data, table, part
+
+    data, table, part = make_part()
+    joiners = [make_part() for _ in range(20)]
+    for step, (own_data, own_table, own_part) in enumerate(joiners, 1):
+        del table["window"]
+        table["window"] = data[step : step + 2]  # Python gives it the id of an earlier view.
+        own_part.load_state_dict(part.state_dict())
+        assert own_table["window"].tolist() == [step, step + 1]
+        assert own_data.tolist() == list(range(100))
+
+
+def test_equal_sets_of_numpy_and_python_numbers_have_equal_states():
+    """A joiner gets its peer's NumPy scalars as Python's, and then adds NumPy's own."""
+    one, two = np.arange(1, 3)
+    peer = InPlaceState([{one, two}, {(0, one), (0, two)}])
+    joiner = InPlaceState([{one, 2}, {(0, one), (0, 2)}])
+    assert joiner.state_dict() == peer.state_dict()

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from shoal._support.generators import read_generator, write_generator
+from shoal._support.trees import walk
 from shoal.distributed.transfer.serialization import DTYPES
 
 
@@ -35,9 +36,9 @@ def encode_nested(value: Any) -> Any:
         case deque():
             return {"shoal deque": encode_nested(list(value)), "maxlen": value.maxlen}
         case set():
-            return {"shoal set": sorted(map(encode_nested, value), key=repr)}
+            return {"shoal set": sorted(map(encode_nested, value), key=_describe)}
         case frozenset():
-            return {"shoal frozenset": sorted(map(encode_nested, value), key=repr)}
+            return {"shoal frozenset": sorted(map(encode_nested, value), key=_describe)}
         case np.ndarray() if type(value) is np.ndarray and not value.dtype.hasobject:
             return {"shoal array": encode_array(value)}
         case torch.Generator():
@@ -49,6 +50,14 @@ def encode_nested(value: Any) -> Any:
             return {"shoal numpy generator": read_generator(value), "is_legacy": is_legacy}
         case _:
             return value
+
+
+def _describe(item: Any) -> list[tuple[str, str]]:
+    """Return a sort key that survives serialization, which turns NumPy's scalars into Python's."""
+    return [
+        (path, repr(leaf.item() if isinstance(leaf, np.generic) else leaf))
+        for path, leaf in walk(item)
+    ]
 
 
 def decode_nested(state: Any) -> Any:

@@ -6,6 +6,7 @@ import copy
 import dataclasses
 import logging
 import sys
+import weakref
 from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -69,8 +70,9 @@ class ValueState:
     """
 
     def __init__(self, value: Any = None, *, is_training: bool = True) -> None:
-        # Ids keep no replaced tensor alive. If one is reused, the old item had no alias left.
-        self._originals = _list_mutable(value) if is_training else None
+        self._originals: dict[str, Callable[[Any], bool]] | None = None
+        if is_training:
+            self._originals = {path: _remember(item) for path, item in _list_mutable(value).items()}
 
     @staticmethod
     def encode(value: Any) -> Any:
@@ -90,8 +92,9 @@ class ValueState:
 
     def _list_kept(self, value: Any) -> list[str]:
         found = _list_mutable(value)
-        originals = found if self._originals is None else self._originals
-        return [path for path, key in found.items() if originals.get(path) == key]
+        if (originals := self._originals) is None:
+            return list(found)
+        return [path for path, item in found.items() if path in originals and originals[path](item)]
 
     def save(self, value: Any) -> dict[str, Any]:
         """Return the state, without a copy of its tensors."""
@@ -131,11 +134,24 @@ class ValueState:
         return own
 
 
-def _list_mutable(value: Any, path: str = "", parents: tuple[int, ...] = ()) -> dict[str, int]:
-    """Return the ids of a value and of the containers and tensors in it, by path."""
+def _remember(item: Any) -> Callable[[Any], bool]:
+    """Return a test for being ``item``, which does not keep it alive.
+
+    If an id is reused, the old item had no alias left. But the memory that a view showed may still be in use.
+    A parameter gets no weak reference, because ``torch.utils.swap_tensors`` would refuse it.
+    """
+    if type(item) is Tensor or (isinstance(item, np.ndarray) and item.base is not None):
+        reference = weakref.ref(item)
+        return lambda other: other is reference()
+    key = id(item)
+    return lambda other: id(other) == key
+
+
+def _list_mutable(value: Any, path: str = "", parents: tuple[int, ...] = ()) -> dict[str, Any]:
+    """Return a value and the containers and tensors in it, by path."""
     if isinstance(value, int | float | str | np.generic | None):
         return {}
-    found = {path: id(value)}
+    found = {path: value}
     if isinstance(value, dict | list | tuple | deque) and id(value) not in parents:
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
             found |= _list_mutable(item, f"{path}/{key}", (*parents, id(value)))
