@@ -133,3 +133,33 @@ def test_all_reduce_needs_stop_instead_of_break():
 
     on_workers(refused)
     assert on_workers(lambda fleet: count(fleet, True)) == [3, 3, 3]
+
+
+@pytest.mark.slow
+def test_a_repeated_evaluation_keeps_a_metrics_array_and_its_unreduced_state(tmp_path):
+    import torchmetrics as tm
+
+    class Totals(tm.Metric):
+        def __init__(self):
+            super().__init__()
+            self.add_state("totals", torch.zeros(3), dist_reduce_fx=None)
+
+        def update(self, output, target):
+            self.totals += output.sum(0)
+
+        def compute(self):
+            return self.totals.sum(0).numpy()
+
+    def train_one_step(**options):
+        model, metric = classifier(), Totals()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            for _ in fleet.epochs(1):
+                (score,) = fleet.evaluate((X, Y), metric, local_batch=25).values()
+                for x, _ in fleet.batches((X, Y), local_batch=10):
+                    fleet.backward(model(x).mean())
+                    fleet.step()
+                    fleet.stop()
+        return score.tolist(), metric.compute().tolist()
+
+    assert train_one_step() == train_one_step(resume=True)

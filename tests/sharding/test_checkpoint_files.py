@@ -24,6 +24,7 @@ from shoal.distributed.control.checkpoint_service import CheckpointService, Supe
 from shoal.distributed.control.checkpoint_store import BLOCK_BYTES, CheckpointDirectory
 from shoal.distributed.control.http import HttpServer, listen
 from shoal.errors import UsageError
+from shoal.fleet.epoch_top import _is_small
 from shoal.fleet.state import sharded_checkpoint
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.frozen import copy_snapshot
@@ -389,3 +390,9 @@ def test_a_machine_that_lost_the_supervisor_keeps_its_own(tmp_path, supervise, m
     monkeypatch.setattr(failover, "_is_supervisor_lost", True)
     write(tmp_path / "joined/checkpoints", 1, 2)
     check(tmp_path / "joined/checkpoints", 1)
+
+
+def test_the_record_of_an_epochs_top_holds_no_shard():
+    """A resume gives shard 0's record to every shard."""
+    assert _is_small(make_state()["extra"])
+    assert not _is_small(make_state(shards=2)["extra"])

@@ -17,8 +17,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from torch import Tensor
+
 from shoal._support import dtensors
-from shoal._support.trees import list_tensors
+from shoal._support.trees import walk
 from shoal.distributed.transfer.serialization import decode, encode
 from shoal.errors import UsageError
 from shoal.fleet.replica import Replica
@@ -167,7 +169,7 @@ class EpochTop:
 
 
 def _is_small(state: Any) -> bool:
-    tensors = list_tensors(state)
-    if any(map(dtensors.is_sharded, tensors)):
+    tensors = [leaf for _, leaf in walk(state) if isinstance(leaf, Tensor)]
+    if any(map(dtensors.is_sharded, tensors)):  # A resume gives shard 0's record to every shard.
         return False
     return sum(tensor.numel() for tensor in tensors) <= _MAX_PART_ELEMENTS

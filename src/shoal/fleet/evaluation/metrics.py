@@ -73,14 +73,16 @@ class MetricMerger:
         is_updated = any(metric.update_called for metric in modules)
         return [metric.metric_state if is_updated else None for metric in modules]
 
-    def load(self, states: Sequence[Sequence[Any]]) -> None:
-        """Load the combination of ``states`` into the metrics."""
+    def load(self, states: Sequence[Sequence[Any]], *, is_merged: bool = False) -> None:
+        """Load the combination of ``states`` into the metrics, or one state that ``is_merged`` already."""
         self.reset()
         for index, metric in enumerate(self._modules()):
             parts = [state[index] for state in states if state[index] is not None]
             for name, reduce in metric._reductions.items() if parts else ():
                 values = [part[name] for part in parts]
-                if isinstance(values[0], Tensor):
+                if isinstance(values[0], Tensor) and is_merged:
+                    setattr(metric, name, values[0].to(metric.device))
+                elif isinstance(values[0], Tensor):
                     merged = torch.stack(values).to(metric.device)
                     setattr(metric, name, merged if reduce is None else reduce(merged))
                 else:
