@@ -7,6 +7,8 @@ import torch
 import torch.nn.functional as F
 
 import shoal
+from shoal.errors import ExchangeFailed
+from shoal.fleet.evaluation import evaluator
 from shoal.fleet.state.progress import EvaluationState
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import accuracy, classes, classifier
@@ -120,3 +122,39 @@ def test_a_checkpoint_from_inside_the_top(tmp_path):
 
     count(break_in=1)
     assert count(resume=True) == (3, 0.125)
+
+
+@pytest.mark.parametrize("missed", ["last step", "first gather", "second gather"])
+def test_a_healed_worker_changes_its_ranks_parts_once(missed, monkeypatch):
+    gather_messages = evaluator.gather_messages
+    missed_call = {"first gather": 2, "second gather": 3}.get(missed)
+
+    def lose_result(session, messages):
+        """A scripted failure would end the gather for both workers."""
+        result = gather_messages(session, messages)
+        if session.world.number == 1 and session.replica.evaluation.calls == missed_call:
+            raise ExchangeFailed("Only the peer got the result.")
+        return result
+
+    def count(world):
+        model = classifier()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with shoal.init(model, optimizer, world=world) as fleet:
+            shared = fleet.register("shared", [])
+            own = fleet.register("own", [], per_rank=True)
+            for epoch in fleet.epochs(2):
+                for _ in range(2):
+                    fleet.gather(epoch)
+                    shared.append(epoch)
+                    own.append(epoch)
+                for x, y in fleet.batches(DATA, local_batch=6):
+                    fleet.backward(F.cross_entropy(model(x), y))
+                    fleet.step()
+                shared.append("end")
+                own.append("end")
+        return shared, own
+
+    monkeypatch.setattr(evaluator, "gather_messages", lose_result)
+    script = ThreadScript(failures={3: {1}} if missed == "last step" else {})
+    expected = [0, 0, "end", 1, 1, "end"]
+    assert run_workers(2, count, script) == [(expected, expected)] * 2

@@ -378,6 +378,13 @@ class Rollback:
         undone = (part for part in self._replica.parts if part.is_undone)
         return [part for part in undone if part.ownership is not Ownership.RANK_IF_DIFFERENT]
 
+    def keep_rank_changes(self) -> None:
+        """Take the per-rank parts out of that copy, because only the other ranks have run the code."""
+        if self._whole is not None:
+            for part in self._replica.parts:
+                if not part.is_shared:
+                    self._whole[1]["parts"].pop(part.name, None)
+
     def undo_repeat(self) -> None:
         """Restore the copy of :meth:`copy_all`, unless a step has been committed since."""
         whole = self._whole if self.is_pending else None
