@@ -124,7 +124,7 @@ def test_a_checkpoint_from_inside_the_top(tmp_path):
     assert count(resume=True) == (3, 0.125)
 
 
-@pytest.mark.parametrize("missed", ["last step", "first gather", "second gather"])
+@pytest.mark.parametrize("missed", ["last step", "first gather", "second gather", "no gathers"])
 def test_a_healed_worker_changes_its_ranks_parts_once(missed, monkeypatch):
     gather_messages = evaluator.gather_messages
     missed_call = {"first gather": 2, "second gather": 3}.get(missed)
@@ -144,7 +144,8 @@ def test_a_healed_worker_changes_its_ranks_parts_once(missed, monkeypatch):
             own = fleet.register("own", [], per_rank=True)
             for epoch in fleet.epochs(2):
                 for _ in range(2):
-                    fleet.gather(epoch)
+                    if missed != "no gathers":
+                        fleet.gather(epoch)
                     shared.append(epoch)
                     own.append(epoch)
                 for x, y in fleet.batches(DATA, local_batch=6):
@@ -155,6 +156,6 @@ def test_a_healed_worker_changes_its_ranks_parts_once(missed, monkeypatch):
         return shared, own
 
     monkeypatch.setattr(evaluator, "gather_messages", lose_result)
-    script = ThreadScript(failures={3: {1}} if missed == "last step" else {})
+    script = ThreadScript(failures={"last step": {3: {1}}, "no gathers": {1: {1}}}.get(missed, {}))
     expected = [0, 0, "end", 1, 1, "end"]
     assert run_workers(2, count, script) == [(expected, expected)] * 2

@@ -12,8 +12,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import shoal
-from shoal.sync import AllReduce, LocalSGD
 from shoal.fleet.state.plain_values import InPlaceState
+from shoal.sync import AllReduce, LocalSGD
 from shoal.testing.threads import ThreadScript, run_workers
 
 

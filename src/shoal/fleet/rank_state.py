@@ -342,6 +342,11 @@ class RankState:
         if not self._rollback.is_pending:  # Otherwise that would bring back the old rank's state.
             self._take_rank()
 
+    @property
+    def is_newly_taken(self) -> bool:
+        """Whether this worker has got its rank's state since the last step."""
+        return self._taken_at_step == self._progress.step
+
     def follow_catch_up(self) -> None:
         """Keep this rank's own values after an idle worker has loaded a peer's shared parts."""
         if self._follow_undone_step():
