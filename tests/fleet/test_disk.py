@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from torch.distributed.checkpoint.metadata import _MEM_FORMAT_ENCODING
 
 import shoal
 from shoal._support import journal
@@ -121,14 +123,41 @@ def test_a_write_that_fails_inside_dcp_is_reported_and_removed(
     assert "No space left" in events[0]["error"]
 
 
-def test_checkpoint_metadata_with_a_foreign_type_is_not_loaded(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+class Attribute:
+    """Pickles as a call of ``getattr``, like an enum's member in Python 3.11.2."""
+
+    def __init__(self, *arguments):
+        self.arguments = arguments
+
+    def __reduce__(self):
+        return getattr, self.arguments
+
+
+@pytest.mark.parametrize(
+    ("value", "name"),
+    [
+        (Fraction(1, 2), "fractions.Fraction"),
+        (Attribute(Path(), "name"), "attribute name"),
+        (Attribute(_MEM_FORMAT_ENCODING, "__name__"), "attribute __name__"),
+    ],
+)
+def test_checkpoint_metadata_with_a_foreign_type_is_not_loaded(value, name, tmp_path, caplog):
     store = Checkpointer(tmp_path, every_seconds=60)
     store.write(lambda: {"step": 1}, 1, wait=True)
     store.write(lambda: {"step": 2}, 2, wait=True)
     newest = max(tmp_path.iterdir())
-    (newest / ".metadata").write_bytes(pickle.dumps(Fraction(1, 2)))
+    (newest / ".metadata").write_bytes(pickle.dumps(value))
     (newest / "manifest.json").write_text('{"files": {}}')
     assert store.load_newest() == {"step": 1}
-    assert "unexpected fractions.Fraction" in caplog.text
+    assert f"unexpected {name}" in caplog.text
+
+
+def test_checkpoint_metadata_may_name_an_enum_member(tmp_path, monkeypatch):
+    def reduce(member, protocol):
+        return getattr, (type(member), member.name)
+
+    monkeypatch.setattr(_MEM_FORMAT_ENCODING, "__reduce_ex__", reduce)
+    store = Checkpointer(tmp_path, every_seconds=60)
+    store.write(lambda: {"weight": torch.arange(3)}, 1, wait=True)
+    assert b"getattr" in (max(tmp_path.iterdir()) / ".metadata").read_bytes()
+    assert store.load_newest()["weight"].tolist() == [0, 1, 2]

@@ -49,7 +49,7 @@ PUBLIC_NAMES = """
 def scratch_directory(archive=None):
     with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
         if archive:
-            shutil.unpack_archive(FIXTURES / f"{archive}.tar.gz", filter="data")
+            scenarios.extract(FIXTURES / f"{archive}.tar.gz")
         yield
 
 

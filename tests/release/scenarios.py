@@ -8,6 +8,7 @@ import io
 import json
 import subprocess
 import sys
+import tarfile
 from pathlib import Path
 
 import torch
@@ -80,6 +81,12 @@ STATE_RESUMES = [
 # These modes do not depend on timing, so a run without failures has one right result.
 WHOLE_RUNS = ["allreduce", "leader", "diloco", "groups", "groups_mean", "fixed_shards", "gated"]
 WORKLOADS = ["digits_mlp", "digits_tiny", "fashion_cnn", "fashion_fc", "fashion_fc_64x3"]
+
+
+def extract(path):
+    with tarfile.open(path) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # New in Python 3.11.4.
+        archive.extractall()
 
 
 def run_cli(*arguments):

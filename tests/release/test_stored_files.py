@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -33,7 +32,7 @@ each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 
 
 def unpack(name, release="0.1.0"):
-    shutil.unpack_archive(FIXTURES / release / f"{name}.tar.gz", filter="data")
+    scenarios.extract(FIXTURES / release / f"{name}.tar.gz")
 
 
 def load_result(name, release="0.1.0"):

@@ -7,6 +7,7 @@ each shard describes its own chunks in a JSON *index*, and ``.metadata`` is deri
 
 from __future__ import annotations
 
+import enum
 import hashlib
 import io
 import json
@@ -369,10 +370,20 @@ def _read_json(store: CheckpointStore, path: str) -> Any:
     return json.loads(_read_file(store, path))
 
 
+def _get_enum_member(owner: object, name: str) -> enum.Enum:
+    if not isinstance(owner, enum.EnumType) or name not in owner.__members__:
+        raise pickle.UnpicklingError(f".metadata refers to the unexpected attribute {name}")
+    return owner[name]
+
+
 class _MetadataUnpickler(pickle.Unpickler):
     """Rejects a metadata file that refers to anything but the types that DCP stores there."""
 
     def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "getattr"):
+            return (
+                _get_enum_member  # Early releases of Python 3.11 pickle an enum's member this way.
+            )
         if module in ("torch", "torch.distributed.checkpoint.metadata") and "." not in name:
             found = super().find_class(module, name)
             is_dcp_type = isinstance(found, type) and found.__module__ == module != "torch"
