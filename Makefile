@@ -3,6 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+INSTALL := $(BIN)/uv pip install --quiet --constraint constraints.txt
 # Distribute whole files, so that module fixtures such as worker processes start only once.
 PYTEST := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
 REGULAR := not (nightly or gpu or install)
@@ -15,10 +16,11 @@ unexport PYTHONDONTWRITEBYTECODE
 
 install: $(STAMP)
 
+# pip installs torch, because its configuration may offer a CPU build. uv is much faster for the rest.
 $(STAMP): pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt torch==2.13.0
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[report,examples,study,dev]'
+	$(BIN)/python -m pip install --quiet --no-compile --no-deps --constraint constraints.txt torch uv
+	$(INSTALL) --python $(VENV) --editable '.[report,examples,study,dev]'
 	touch $@
 
 demo: install
@@ -31,11 +33,14 @@ study: install
 	$(BIN)/shoal study run examples/study_quick.toml --open
 
 test: install
-	$(PYTEST) -m "$(REGULAR) and not $(SLOW)"
+	$(PYTEST) --fast
+
+# Each commit also runs another slice of the nightly tests.
+SLICE ?= $(shell git rev-list --count HEAD)
 
 # These tests often wait for processes, so three at a time fill two cores.
 test-slow: install
-	$(PYTEST) -n 3 -m "$(REGULAR) and $(SLOW)" --durations 20
+	$(PYTEST) -n 3 -m "nightly or ($(REGULAR) and $(SLOW))" --nightly-slice $(SLICE) --durations 20
 
 test-all: install
 	$(PYTEST) -m "$(REGULAR)"
@@ -48,11 +53,11 @@ test-versions: install
 	$(BIN)/python -m pytest tests/install -m versions
 	set -e; for version in $$(sed -n 's/^torch==//p' tests/install/requirements-*.txt); do \
 		PYTHONPATH=$(CURDIR)/$(VENV)/torch-$$version/torch-packages \
-		$(PYTEST) -m "$(REGULAR) and not $(SLOW)"; done
+		$(PYTEST) --fast; done
 
 # Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
 test-oldest: install
-	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $(VENV)/oldest transformers==5.20.0
+	$(BIN)/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/oldest transformers==5.20.0
 	PYTHONPATH=$(VENV)/oldest $(BIN)/python -m pytest tests/integrations/test_transformers.py \
 		-m "not processes" -k "not stream and not all_workers and not survives"
 
@@ -66,9 +71,9 @@ INTERPRETER_TESTS := tests/data/test_isolation.py tests/fleet/test_balance.py \
 NEWEST_PYTHON ?= python3.14
 NEWEST_VENV := $(VENV)/newest-python
 
-test-newest-python:
+test-newest-python: install
 	test -x $(NEWEST_VENV)/bin/python || $(NEWEST_PYTHON) -m venv $(NEWEST_VENV)
-	$(NEWEST_VENV)/bin/python -m pip install --quiet --no-compile --constraint constraints.txt \
+	$(INSTALL) --python $(NEWEST_VENV) \
 		--editable '.[report,examples,study]' pytest pytest-timeout pytest-xdist hypothesis lightning
 	$(NEWEST_VENV)/bin/python -m pytest -m "$(REGULAR)" $(INTERPRETER_TESTS)
 
@@ -80,15 +85,15 @@ test-slurm test-kubernetes: test-%: install
 	$(BIN)/python -m tests.schedulers $* $(SCENARIOS)
 
 nightly: install
-	$(PYTEST) -m nightly --timeout 3600
+	$(PYTEST) -m nightly
 
 # AREAS names those of tests/mutation/areas.toml to run, by default all.
 mutation: install
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[mutation]'
+	$(INSTALL) --python $(VENV) --editable '.[mutation]'
 	$(BIN)/python -m tests.mutation $(AREAS)
 
 bench: install
-	$(BIN)/python -m pip install --quiet --constraint constraints.txt --editable '.[bench,lightning,transformers]'
+	$(INSTALL) --python $(VENV) --editable '.[bench,lightning,transformers]'
 	$(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync

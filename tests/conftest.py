@@ -1,6 +1,7 @@
 """Settings shared by all tests and inherited by their subprocesses."""
 
 import gc
+import itertools
 import os
 import sys
 from pathlib import Path
@@ -17,6 +18,7 @@ import torch
 from shoal.fleet.default_group import registration
 from shoal.fleet.script.stack import ScriptStack
 from shoal.testing import processes
+from tests import selection
 from tests.startup import sitecustomize
 
 os.environ["PYTHONPATH"] = os.pathsep.join(
@@ -33,6 +35,10 @@ hypothesis.settings.load_profile("shoal")
 
 # Data loaders share the fork server, so set its preloaded modules before any test can start it.
 processes.context()
+
+
+def pytest_addoption(pluginmanager):
+    pluginmanager.register(selection)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -84,9 +90,15 @@ def forget_open_fleets():
 def hide_other_test_modules():
     """Each fleet searches the script's own modules. Here that would be the whole collected suite.
 
-    A module that has a running function is still searched.
+    A module that has a running function is still searched. xdist's worker runs from a string, so it
+    would count as such a module, and lead to all of pytest's objects.
     """
-    list_modules = ScriptStack.list_modules
+    list_modules, list_frames = ScriptStack.list_modules, ScriptStack._list_frames
+
+    def list_frames_of_test(stack):
+        return itertools.takewhile(
+            lambda frame: frame.f_globals.get("__name__") != "_pytest.runner", list_frames(stack)
+        )
 
     def list_others(stack):
         modules = list_modules(stack).items()
@@ -95,4 +107,5 @@ def hide_other_test_modules():
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ScriptStack, "list_modules", list_others)
+        patch.setattr(ScriptStack, "_list_frames", list_frames_of_test)
         yield

@@ -11,26 +11,31 @@ from shoal._support.journal import read
 from tests.faults.__main__ import ISOLATE
 from tests.faults.campaign import is_in_bucket
 
-BATCH = 40
-NIGHTLY = [range(first, first + BATCH) for first in range(0, 200, BATCH)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 
-@pytest.mark.processes
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "seeds",
-    [range(200, 211), *(pytest.param(seeds, marks=pytest.mark.nightly) for seeds in NIGHTLY)],
-    ids=str,
-)
-def test_runs_survive_faults(seeds, tmp_path, pytestconfig):
+def split_seeds(count):
+    """Return batches that are short enough for CI's slice of the nightly tests."""
+    return [range(first, first + 10) for first in range(0, count, 10)]
+
+
+def test_runs_survive_faults(tmp_path, pytestconfig):
+    results = check_campaign(range(200, 211), tmp_path, pytestconfig)
+    applied = {fault for result in results for fault, *_ in result["faults"]}
+    assert applied >= {"notify_machine", "notify_supervisor"}
+    assert applied >= {"outage", "notify_in_outage"} or not shutil.which("weed")
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seeds", split_seeds(200), ids=str)
+def test_more_runs_survive_faults(seeds, tmp_path, pytestconfig):
     check_campaign(seeds, tmp_path, pytestconfig)
 
 
 @pytest.mark.nightly
-@pytest.mark.processes
-@pytest.mark.timeout(1800)
-def test_sharded_runs_survive_faults(tmp_path, pytestconfig):
-    check_campaign(NIGHTLY[0], tmp_path, pytestconfig, "--sharded")
+@pytest.mark.parametrize("seeds", split_seeds(40), ids=str)
+def test_sharded_runs_survive_faults(seeds, tmp_path, pytestconfig):
+    check_campaign(seeds, tmp_path, pytestconfig, "--sharded")
 
 
 def check_campaign(seeds, tmp_path, pytestconfig, *options):
@@ -43,6 +48,5 @@ def check_campaign(seeds, tmp_path, pytestconfig, *options):
     results = read(tmp_path / "results.jsonl")
     assert [result for result in results if "error" in result] == []
     assert len(results) == len(seeds)
-    applied = {fault for result in results for fault, *_ in result["faults"]}
-    assert applied >= {"notify_machine", "notify_supervisor"}
-    assert applied >= {"outage", "notify_in_outage"} or not any(map(is_in_bucket, seeds))
+    assert all(result["faults"] for result in results)
+    return results

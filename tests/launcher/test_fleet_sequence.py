@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from shoal._support.journal import read
-from tests.fleet.default_group.test_against_ddp import launch
+from tests.fleet.default_group.launching import launch
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

@@ -24,7 +24,7 @@ from tests.launcher.bucket import trainer_script
 from tests.launcher.bucket.test_mirror import create_uploader
 from tests.launcher.bucket.trainer_script import BEST_STEP, build
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*pin_memory")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:.*pin_memory")]
 
 
 @pytest.fixture
@@ -54,7 +54,6 @@ def list_checkpoints(bucket, prefix):
     return sorted({Path(key).parent.name for key in bucket.list(prefix) if "/checkpoint-" in key})
 
 
-@pytest.mark.slow
 def test_the_best_model_outlasts_its_machine_and_reaches_a_joiner(
     new_machine, best_weight, monkeypatch
 ):
@@ -74,7 +73,6 @@ def test_the_best_model_outlasts_its_machine_and_reaches_a_joiner(
         assert_close(weight, best_weight)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_inside", [False, True], ids=["outside", "inside"])
 def test_a_new_machine_finishes_with_the_best_model(
     new_machine, memory_url, best_weight, is_inside
@@ -109,7 +107,6 @@ def test_a_new_machine_finishes_with_the_best_model(
         elastic(build(run_dir / "out" if is_inside else "out", 12), resume=True).train()
 
 
-@pytest.mark.slow
 def test_a_saved_model_is_uploaded_and_its_neighbors_are_not(new_machine, memory_url):
     run_dir = new_machine("first")
     Path("data").touch()
