@@ -18,7 +18,7 @@ import shoal
 from shoal.scaling import Linear
 from shoal.sync import LocalSGD
 from shoal.testing.threads import Ended, ThreadScript, run_workers
-from tests.fleet.default_group.test_against_ddp import launch, run_ranks
+from tests.fleet.default_group.launching import launch, run_ranks
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
 

@@ -15,7 +15,7 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.sync import LocalSGD
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.examples.test_guides import find_blocks, run_example, select_side
-from tests.fleet.default_group.test_against_ddp import launch
+from tests.fleet.default_group.launching import launch
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
 

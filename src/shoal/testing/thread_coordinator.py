@@ -95,13 +95,15 @@ class ThreadCoordinator:
 
     def wait(self, ready: Callable[[], bool], what: str) -> None:
         """Yield to other workers until ``ready`` returns true."""
-        state = GlobalRandomState()
+        state = None
         while not ready():
             self._check()
+            state = state or GlobalRandomState()  # The other workers draw from the same generators.
             if not self.turn.wait(timeout=max(0.0, self.deadline - time.monotonic())):
                 self.abort(TimeoutError(f"Timed out: {what}."))
         self._check()
-        state.restore()
+        if state is not None:
+            state.restore()
 
     def abort(self, error: BaseException) -> None:
         """Stop all workers, keeping the first error."""

@@ -1,16 +1,14 @@
 """One script under real DDP, and ported under ``shoal run`` and torchrun's variables."""
 
 import os
-import socket
 
 import pytest
 import torch
 import torch.distributed as dist
 
 import shoal
-from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
 from tests.fleet.default_group import ddp_script
+from tests.fleet.default_group.launching import launch, run_ranks
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -24,25 +22,9 @@ def run_rank(rank, *arguments):
     ddp_script.main(*arguments)
 
 
-def run_ranks(directory, function, *arguments):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
-    with WorkerProcesses(directory, {**address, "WORLD_SIZE": "2"}) as herd:
-        children = [herd.start(function, rank, *arguments) for rank in range(2)]
-        return [child.result(200) for child in children]
-
-
 def run_script(directory, mode):
     run_ranks(directory, run_rank, mode, directory / mode)
     return load(directory, mode)
-
-
-def launch(directory, *arguments):
-    """Run ``shoal run``, and return its exit code and output."""
-    options = ["run", "--no-report", "--run-dir", str(directory / "run"), *map(str, arguments)]
-    with WorkerProcesses(directory) as herd:
-        code = herd.start(forked.main, options, name="launcher").wait(200)
-    return code, (directory / "launcher.log").read_text()
 
 
 @pytest.fixture(scope="module")

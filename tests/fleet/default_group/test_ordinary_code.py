@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import shoal
 from shoal.testing.threads import ThreadScript, run_workers
-from tests.fleet.default_group.test_against_ddp import launch
+from tests.fleet.default_group.launching import launch
 
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(0))
 

@@ -12,8 +12,8 @@ import shoal
 from shoal.sync import LocalSGD
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.default_group import second_model
+from tests.fleet.default_group.launching import launch, run_ranks
 from tests.fleet.default_group.second_model import FORMS, X, train
-from tests.fleet.default_group.test_against_ddp import launch, run_ranks
 
 pytestmark = [
     pytest.mark.slow,

@@ -7,7 +7,7 @@ import sys
 import pytest
 import torch
 
-from tests.fleet.default_group.test_against_ddp import launch, run_ranks
+from tests.fleet.default_group.launching import launch, run_ranks
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 

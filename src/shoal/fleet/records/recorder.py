@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import platform
 import time
@@ -279,6 +280,7 @@ def _format_change(row: Mapping[str, object]) -> str:
     )
 
 
+@functools.cache
 def installed(package: str) -> str | None:
     """Return a package's version, or None if it is not installed."""
     try:

@@ -1,0 +1,22 @@
+"""Start two ranks with torchrun's variables, or a script under ``shoal run``."""
+
+import socket
+
+from shoal.testing import forked
+from shoal.testing.processes import WorkerProcesses
+
+
+def run_ranks(directory, function, *arguments):
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    with WorkerProcesses(directory, {**address, "WORLD_SIZE": "2"}) as herd:
+        children = [herd.start(function, rank, *arguments) for rank in range(2)]
+        return [child.result(200) for child in children]
+
+
+def launch(directory, *arguments):
+    """Run ``shoal run``, and return its exit code and output."""
+    options = ["run", "--no-report", "--run-dir", str(directory / "run"), *map(str, arguments)]
+    with WorkerProcesses(directory) as herd:
+        code = herd.start(forked.main, options, name="launcher").wait(200)
+    return code, (directory / "launcher.log").read_text()
