@@ -79,13 +79,14 @@ def test_a_worker_that_misses_an_exchange(exchange):
 
 
 @pytest.mark.parametrize("options", [{}, {"sync": LEADER}, {"how": "stop", "per_rank": True}])
-def test_a_resume_in_mid_epoch_records_and_saves_nothing_twice(tmp_path, options):
+def test_a_resume_in_mid_epoch_records_and_saves_nothing_twice(tmp_path, options, caplog):
     file = tmp_path / "best.safetensors"
     run(stop_at=5, run_dir=tmp_path, best_file=file, **options)
     saved = file.read_bytes()
     assert_same(run(run_dir=tmp_path, resume=True, best_file=file, **options), run(**options))
     assert list_evaluated_steps(tmp_path) == [0, 2, 4]
     assert file.read_bytes() == saved
+    assert f"fleet.save did not write {file}" in caplog.text
 
 
 def test_a_break_that_only_the_repeat_takes_warns_and_loses_nothing(tmp_path, caplog):
