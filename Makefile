@@ -1,5 +1,8 @@
 # Every target installs what it needs into .venv.
-PYTHON ?= python3
+# The system's Python 3.11 comes first. It is the oldest that shoal supports, and unlike pyenv's
+# default build it has profile-guided optimization, which shortens the tests.
+SYSTEM_PYTHON := /usr/bin/python3.11
+PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM_PYTHON) || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
@@ -36,7 +39,7 @@ test: install
 	$(PYTEST) --fast
 
 # Each commit also runs another slice of the nightly tests.
-SLICE ?= $(shell git rev-list --count HEAD)
+SLICE ?= $(shell git rev-list --count HEAD 2>/dev/null || echo 0)
 
 # These tests often wait for processes, so three at a time fill two cores.
 test-slow: install

@@ -6,9 +6,9 @@ Each scenario works in the current directory, uses public interfaces only and re
 import contextlib
 import io
 import json
-import subprocess
-import sys
+import os
 import tarfile
+import tempfile
 from pathlib import Path
 
 import torch
@@ -18,6 +18,8 @@ from shoal._support.bucket import Bucket
 from shoal.cli import main
 from shoal.report.run import load_run
 from shoal.study import load_workload
+from shoal.testing import forked
+from shoal.testing.processes import WorkerProcesses
 from tests.release.programs import frameworks, script_state, train
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -97,9 +99,11 @@ def run_cli(*arguments):
 
 
 def run_launcher(*arguments, exit_code=0):
-    command = [sys.executable, "-m", "shoal.testing.forked", "run", "--run-dir=run", "--no-report"]
-    done = subprocess.run([*command, *arguments], capture_output=True, text=True)
-    assert done.returncode == exit_code, done.stdout + done.stderr
+    with tempfile.TemporaryDirectory() as logs, WorkerProcesses(logs, os.environ) as processes:
+        launcher = processes.start(
+            forked.main, ["run", "--run-dir=run", "--no-report", *map(str, arguments)]
+        )
+        assert launcher.wait(300) == exit_code, launcher.log
 
 
 def launch(mode, workers, *, interrupt=False, resume=False, program=train.__file__):

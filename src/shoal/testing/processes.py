@@ -21,6 +21,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
+import gc
 import multiprocessing
 import multiprocessing.forkserver
 import os
@@ -125,6 +126,7 @@ def _run(
     global _pipe
     _release_server()
     die_with_parent()
+    gc.freeze()  # A collection would copy the pages that this process shares with the server.
     os.environ.update(environment)
     sys.path[:] = path
     descriptor = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)

@@ -1,13 +1,13 @@
 """One script under real DDP, and ported under ``shoal run`` and torchrun's variables."""
 
 import os
+from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
 
 import shoal
-from tests.fleet.default_group import ddp_script
 from tests.fleet.default_group.launching import launch, run_ranks
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -18,6 +18,10 @@ def load(directory, mode, workers=2):
 
 
 def run_rank(rank, *arguments):
+    from tests.fleet.default_group import (
+        ddp_script,  # Other tests' ranks need not import torchmetrics.
+    )
+
     os.environ["RANK"] = str(rank)
     ddp_script.main(*arguments)
 
@@ -39,7 +43,8 @@ def assert_equals_ddp(results, ddp):
 
 
 def test_shoal_run_equals_ddp(tmp_path, ddp):
-    code, log = launch(tmp_path, "--workers", 2, ddp_script.__file__, "shoal", tmp_path / "shoal")
+    script = Path(__file__).with_name("ddp_script.py")
+    code, log = launch(tmp_path, "--workers", 2, script, "shoal", tmp_path / "shoal")
     assert code == 0, log
     assert_equals_ddp(load(tmp_path, "shoal"), ddp)
 
