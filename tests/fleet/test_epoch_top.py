@@ -86,7 +86,8 @@ def test_a_resume_in_mid_epoch_records_and_saves_nothing_twice(tmp_path, options
     assert_same(run(run_dir=tmp_path, resume=True, best_file=file, **options), run(**options))
     assert list_evaluated_steps(tmp_path) == [0, 2, 4]
     assert file.read_bytes() == saved
-    assert f"fleet.save did not write {file}" in caplog.text
+    # A best score per rank is not set back, so that repeat does not try to save.
+    assert (f"fleet.save did not write {file}" in caplog.text) == ("per_rank" not in options)
 
 
 def test_a_break_that_only_the_repeat_takes_warns_and_loses_nothing(tmp_path, caplog):
