@@ -1,5 +1,6 @@
 """Settings shared by all tests and inherited by their subprocesses."""
 
+import contextlib
 import gc
 import itertools
 import os
@@ -39,6 +40,13 @@ processes.context()
 
 def pytest_addoption(pluginmanager):
     pluginmanager.register(selection)
+
+
+def pytest_configure(config):
+    """Most fast tests run workers as threads. One that wakes must not preempt the holder of the GIL."""
+    if config.getoption("fast") and sys.platform == "linux":
+        with contextlib.suppress(OSError):  # Some sandboxes have only one scheduling policy.
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 @pytest.hookimpl(wrapper=True)
