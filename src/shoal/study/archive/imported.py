@@ -38,7 +38,11 @@ from shoal.trials.space import SCALES
 def archived_studies(directory: Path) -> list[str]:
     """List the ``[group/]dataset/model`` names in an imported archive."""
     with archive.open_archive(directory) as connection:
-        found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
+        return _list_studies(connection)
+
+
+def _list_studies(connection: Connection) -> list[str]:
+    found = connection.execute("SELECT DISTINCT study FROM searches ORDER BY study").fetchall()
     return [name for (name,) in found]
 
 
@@ -57,7 +61,15 @@ def read_archive(
     Raises:
         UsageError: The archive or the study does not exist.
     """
-    names = archived_studies(directory)
+    with archive.open_archive(directory) as connection:
+        metrics = archive.list_metrics(connection, directory / "tables")
+        return _read_study(connection, study, metrics, goal)
+
+
+def _read_study(
+    connection: Connection, study: str | None, metrics: Sequence[str], goal: Goal | None
+) -> StudyTables:
+    names = _list_studies(connection)
     if study is None and len(names) == 1:
         study = names[0]
     if study is None or study not in names:
@@ -66,12 +78,9 @@ def read_archive(
             f"The archive has the studies {some}. Select one with --study (currently "
             f"{study or 'not given'})."
         )
-    with archive.open_archive(directory) as connection:
-        facts, endings = _searches(connection, study)
-        rows, diverged_at = _trials(connection, study, facts)
-        columns = _read_evaluations(
-            connection, archive.list_metrics(Path(directory, "tables")), diverged_at
-        )
+    facts, endings = _searches(connection, study)
+    rows, diverged_at = _trials(connection, study, facts)
+    columns = _read_evaluations(connection, metrics, diverged_at)
     return collect_searches({"name": study, "curves": facts}, rows, columns, endings, goal)
 
 
@@ -192,20 +201,14 @@ def analyse_archive(
     Raises:
         UsageError: The study or ``split_by`` is unknown, or no search has enough complete trials.
     """
-    metrics = archive.list_metrics(directory / "tables")
-    if metrics == [TABLE_GOAL.metric]:
-        if set(goals) - {TABLE_GOAL}:
-            raise UsageError("A table of steps already has its goal. Omit --goal.")
-        goals, trials = [TABLE_GOAL], 1
-    known = f"The metrics are {', '.join(metrics)}."
-    if not goals:
-        raise UsageError(
-            f"An archive does not define goals. Pass one, such as --goal 'val/loss<0.1'. {known}"
-        )
-    for goal in goals:
-        if metrics and goal.metric not in metrics:
-            raise UsageError(f"Unknown metric {goal.metric!r}. {known}")
-    tables = read_archive(directory, study, goal=goals[0])
+    with archive.open_archive(directory) as connection:
+        metrics = archive.list_metrics(connection, directory / "tables")
+        if metrics == [TABLE_GOAL.metric]:
+            if set(goals) - {TABLE_GOAL}:
+                raise UsageError("A table of steps already has its goal. Omit --goal.")
+            goals, trials = [TABLE_GOAL], 1
+        _check_goals(goals, metrics)
+        tables = _read_study(connection, study, metrics, goals[0])
     parameters = _parameters(tables)
     name = str(tables.spec.get("name", ""))
     if split_by is not None:
@@ -232,6 +235,17 @@ def analyse_archive(
         counts_all_trials=trials is None and not any(t.unit for d in tables for t in d.trials),
     )
     return analyse(tables, settings, name=name, parameters=parameters)
+
+
+def _check_goals(goals: Sequence[Goal], metrics: Sequence[str]) -> None:
+    known = f"The metrics are {', '.join(metrics)}."
+    if not goals:
+        raise UsageError(
+            f"An archive does not define goals. Pass one, such as --goal 'val/loss<0.1'. {known}"
+        )
+    for goal in goals:
+        if metrics and goal.metric not in metrics:
+            raise UsageError(f"Unknown metric {goal.metric!r}. {known}")
 
 
 def _parameters(tables: StudyTables) -> dict[str, list[str]]:

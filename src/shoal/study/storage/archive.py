@@ -305,13 +305,13 @@ def import_archive(directory: Path, out: Path, *, processes: int = 2) -> ImportR
         rows = (folder.row | {"search": number} for number, folder in enumerate(folders))
         write_table(connection, "searches", rows, tables / "searches.parquet")
         report = ImportReport(searches=len(folders), **counts, problems=problems)
-        finish_import(tables, report)
+        finish_import(connection, tables, report)
     return report
 
 
-def finish_import(tables: Path, report: ImportReport) -> None:
+def finish_import(connection: Connection, tables: Path, report: ImportReport) -> None:
     """Write ``views.sql`` and ``import.json``."""
-    (tables / "views.sql").write_text(_build_views_sql(tables), encoding="utf-8")
+    (tables / "views.sql").write_text(_build_views_sql(connection, tables), encoding="utf-8")
     write_json(tables / "import.json", report.to_dict(), indent=1)
 
 
@@ -407,13 +407,12 @@ def _list_parts(tables: Path) -> list[str]:
     return sorted(path.name for path in tables.glob("evaluations-*.parquet"))
 
 
-def list_metrics(tables: Path) -> list[str]:
+def list_metrics(connection: Connection, tables: Path) -> list[str]:
     """List the archive's metrics in sorted order."""
     files = [str(tables / name) for name in _list_parts(tables)]
     if not files:
         return []
-    with store.open_database() as (connection, _):
-        names = store.list_columns(connection, store.read_parts(files))
+    names = store.list_columns(connection, store.read_parts(files))
     return sorted(n for n in names if "/" in n and not n.endswith(KIND))
 
 
@@ -426,18 +425,18 @@ def open_archive(directory: Path) -> Iterator[Connection]:
             f"{directory} has no tables/searches.parquet. Create it with `shoal study import`."
         )
     with store.open_database() as (connection, _):
-        connection.execute(_build_views_sql(tables, prefix=f"{tables}/"))
+        connection.execute(_build_views_sql(connection, tables, prefix=f"{tables}/"))
         yield connection
 
 
-def _build_views_sql(tables: Path, prefix: str = "") -> str:
+def _build_views_sql(connection: Connection, tables: Path, prefix: str = "") -> str:
     """Return SQL that creates the views. Without a path ``prefix`` it must run in ``tables/``."""
     view = store.COLUMNS["archive"]["evaluations"]
     metrics = [
         view["one_metric"].format(
             name=sql_string(name), value=sql_identifier(name), kind=sql_identifier(name + KIND)
         )
-        for name in list_metrics(tables)
+        for name in list_metrics(connection, tables)
     ]
     return store.read_resource("archive_views.sql").format(
         searches=sql_string(f"{prefix}searches.parquet"),

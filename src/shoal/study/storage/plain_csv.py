@@ -111,7 +111,7 @@ def import_csv(
             values=values,
             problems=[*known_problems, *problems],
         )
-        archive.finish_import(tables, report)
+        archive.finish_import(connection, tables, report)
     return report
 
 
