@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -348,6 +349,7 @@ def _estimate(
     threshold = profile_threshold(len(likelihood.batches))
     centre: float = getattr(best, f"log_{name}")
 
+    @cache  # The root finder starts at the two points that bracketed the root.
     def excess_drop(log_value: float) -> float:
         return 2 * (best.value - likelihood.refine(best, name, log_value).value) - threshold
 
