@@ -4,10 +4,9 @@ import shlex
 from pathlib import Path
 
 import pytest
-import typer
 
 from shoal._support.limits import available_cpus
-from shoal.cli import application, main, run
+from shoal.cli import build_command, main, run
 from shoal.cli.help import EXAMPLES
 from shoal.cli.torchrun import UNSUPPORTED
 from shoal.launcher.rundir import new_token
@@ -110,7 +109,7 @@ def test_several_machines_need_a_token(launch, capsys, monkeypatch):
 def test_every_option_of_torchrun_is_accepted_or_explained(launch, capsys):
     from torch.distributed.run import get_args_parser
 
-    command = typer.main.get_command(application()).commands["run"]
+    command = build_command().commands["run"]
     known = {name for option in command.params for name in option.opts} | {"-h", "--help"}
     theirs = {name.replace("_", "-") for name in get_args_parser()._option_string_actions}
     assert not theirs - known - UNSUPPORTED.keys()
@@ -138,7 +137,7 @@ def test_help_has_an_example_that_parses(path, capsys):
     text = " ".join(capsys.readouterr().out.split())
     assert f"Example: {EXAMPLES[path]}" in text
     assert "<bool>" not in text and "...]..." not in text
-    command, words = typer.main.get_command(application()), shlex.split(EXAMPLES[path])[1:]
+    command, words = build_command(), shlex.split(EXAMPLES[path])[1:]
     while hasattr(command, "commands"):
         command = command.commands[words.pop(0)]
     command.make_context("shoal", words)

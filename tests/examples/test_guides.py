@@ -11,12 +11,11 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import typer
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
-from shoal.cli import application
+from shoal.cli import build_command
 from shoal.study import load_spec, load_workload
 from shoal.study.analysis.steps_to_result import FEW_STEPS
 
@@ -167,7 +166,7 @@ def test_study_example_needs_enough_steps_to_resolve():
 
 
 def test_commands_and_options_exist():
-    root = typer.main.get_command(application())
+    root = build_command()
     text = "".join(block for page in PAGES for block in find_blocks(page, "sh"))
     for line in re.findall(r"^shoal (.*)", text.replace("\\\n", " "), flags=re.MULTILINE):
         command, words = root, shlex.split(line.removesuffix("&"), comments=True)

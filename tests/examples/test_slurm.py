@@ -4,10 +4,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import typer
 
 from shoal._support.journal import encode
-from shoal.cli import application
+from shoal.cli import build_command
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "slurm.sh"
 STUBS = {
@@ -55,7 +54,7 @@ def submit(tmp_path):
 
 
 def parse_run_options(words):
-    command = typer.main.get_command(application()).get_command(None, "run")
+    command = build_command().get_command(None, "run")
     return command.make_context("run", list(words)).params
 
 

@@ -10,7 +10,8 @@ import contextlib
 import importlib
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from functools import cache
+from typing import TYPE_CHECKING, Any
 
 from shoal._support.console import echo
 from shoal._support.processes import release_descriptors
@@ -71,17 +72,26 @@ def application(names: Sequence[str] = SUBCOMMANDS) -> typer.Typer:
     return app
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the command line and return the exit code. ``arguments`` defaults to ``sys.argv[1:]``."""
+@cache
+def build_command(names: tuple[str, ...] = SUBCOMMANDS) -> Any:
+    """Build the parser and the help of the subcommands ``names``."""
     import typer
 
     from shoal.cli.help import prepare_help
 
+    command = typer.main.get_command(application(names))
+    prepare_help(command)
+    return command
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line and return the exit code. ``arguments`` defaults to ``sys.argv[1:]``."""
+    import typer
+
     argv = list(sys.argv[1:] if arguments is None else arguments)
     # Only the general help and the suggestions for a mistyped command need all of them.
-    chosen = [name for name in argv[:1] if name in SUBCOMMANDS]
-    command = typer.main.get_command(application(chosen or SUBCOMMANDS))
-    prepare_help(command)
+    chosen = tuple(name for name in argv[:1] if name in SUBCOMMANDS)
+    command = build_command(chosen or SUBCOMMANDS)
     called = " ".join(["shoal", *chosen])
     try:
         result = command.main(args=argv, prog_name="shoal", standalone_mode=False)
