@@ -28,6 +28,7 @@ from shoal.errors import UsageError
 _log = logging.getLogger(__name__)
 TOKEN_HEADER = "X-Shoal-Token"
 REQUEST_SECONDS = 10.0
+CLOSE_POLL_SECONDS = 0.1
 MAX_CONNECTIONS = 4096
 MAX_UNAUTHENTICATED = 1024
 MAX_BODY_BYTES = 1 << 20
@@ -293,7 +294,7 @@ class HttpServer(ThreadingHTTPServer):
         self._connections_lock = threading.Lock()
         self._tls = security.find_tls_context(is_server=True)
         self._thread = threading.Thread(
-            target=self.serve_forever, args=(0.1,), name=name, daemon=True
+            target=self.serve_forever, args=(CLOSE_POLL_SECONDS,), name=name, daemon=True
         )
 
     def start(self) -> None:
