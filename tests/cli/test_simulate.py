@@ -261,7 +261,8 @@ def test_the_same_command_resumes_and_then_removes_its_checkpoints(recipe, tmp_p
     assert not list(tmp_path.glob("out/*.pt"))
 
 
-def test_a_checkpoint_of_other_settings_is_named_and_kept(recipe, tmp_path):
+def test_a_checkpoint_of_other_settings_is_named_and_kept(recipe, tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal.report.html.render_svg", lambda *_: "<svg/>")
     other = tmp_path / "simulation-0123.pt"
     other.touch()
     status, _, log = invoke([str(recipe), "--out", str(tmp_path)])

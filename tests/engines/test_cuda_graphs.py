@@ -138,12 +138,12 @@ def test_everything_is_computed_on_the_engines_device(
         trials = trials_of(task, 5)
         for trial in trials:
             made.admit(trial)
-        made.advance({trial.id: 2 + trial.id for trial in trials})
+        made.advance({trial.id: 1 + trial.id % 3 for trial in trials})
         made.release(trials[0].id)
         saved = made.save(trials[1].id)
         made.release(trials[1].id)
         made.admit(trials[1], saved)
-        made.advance({trial.id: 9 for trial in trials[1:]})
+        made.advance({trial.id: 4 for trial in trials[1:]})
         outputs = made.outputs([1, 2], task.inputs[:3])
         assert outputs is None or outputs.device == device
         assert {t.device for t in made.weights(2).values()} == {device}

@@ -34,7 +34,8 @@ def test_a_file_from_an_earlier_preemption_counts_only_when_it_is_touched_again(
     assert notices.poll() == []
 
 
-def test_a_command_gives_notice_by_succeeding(tmp_path):
+def test_a_command_gives_notice_by_succeeding(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal.launcher.notices.COMMAND_INTERVAL_SECONDS", 0.01)
     asked = tmp_path / "asked"
     command = f"test -e {asked} || ! touch {asked}"  # fails the first time
     printed = []

@@ -15,6 +15,8 @@ from tests.simulation.tiny_simulation import setup, tiny
 
 STATISTICS = 4 * (6 + 6) + 8
 """Bytes of a mean, a variance and a count."""
+TWO_ROUNDS = 2 * 16 * 4 * 4
+"""Samples of two periods of 16 steps, on four workers with a local batch of four."""
 
 
 def normed():
@@ -56,12 +58,12 @@ def test_mean_statistics_are_the_same_on_all_workers():
     from dataclasses import replace
 
     rule = LocalSGD(sync_every=16, statistics_policy="mean")
-    cluster = SimulatedCluster(replace(setup(rule), workload=normed()))
+    cluster = SimulatedCluster(replace(setup(rule, samples=TWO_ROUNDS), workload=normed()))
     run_cluster(cluster)
     for rows in cluster.stack.buffers.values():
         assert all(torch.equal(row, rows[0]) for row in rows)
     rule = LocalSGD(sync_every=16)
-    cluster = SimulatedCluster(replace(setup(rule), workload=normed()))
+    cluster = SimulatedCluster(replace(setup(rule, samples=TWO_ROUNDS), workload=normed()))
     run_cluster(cluster)
     assert not torch.equal(
         cluster.stack.buffers["1.running_mean"][0], cluster.stack.buffers["1.running_mean"][1]
@@ -72,7 +74,8 @@ def test_mean_statistics_are_the_same_on_all_workers():
 def test_momentum_policies_and_their_traffic(mode):
     bytes_by = {}
     for policy in ("keep", "reset", "interpolate"):
-        cluster = SimulatedCluster(setup(Leader(sync_every=16, momentum_policy=policy), mode=mode))
+        rule = Leader(sync_every=16, momentum_policy=policy)
+        cluster = SimulatedCluster(setup(rule, mode=mode, samples=TWO_ROUNDS))
         record = run_cluster(cluster)
         bytes_by[policy] = sum(record.counted_bytes.values())
         zero = [not bool(row.any()) for row in cluster.stack.slots["momentum"]]

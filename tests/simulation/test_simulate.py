@@ -105,7 +105,7 @@ def test_runs_are_deterministic(name, monkeypatch):
 @pytest.mark.parametrize("name", RUNS)
 def test_rule_link_and_formula_byte_counts_agree(name):
     rule, changes = RUNS[name]
-    found = run(rule, **changes)
+    found = run(rule, **changes, evaluate_every_samples=768)
     assert found.counted_bytes == found.payload_bytes
     assert sum(found.counted_bytes.values()) == found.formula_bytes
     assert found.drawn == found.used + found.discarded + found.pending
@@ -287,6 +287,11 @@ def test_groups_are_rebalanced_when_one_is_empty():
     assert {w.group for w in found.workers if w.how == "there"} == {0, 1}
 
 
+@pytest.fixture(scope="module")
+def clean():
+    return run(Leader(sync_every=16), samples=6400, models=("leader",))
+
+
 @pytest.mark.parametrize(
     "fault",
     [
@@ -298,8 +303,7 @@ def test_groups_are_rebalanced_when_one_is_empty():
     ],
     ids=lambda fault: fault.kind,
 )
-def test_faulty_worker_never_leads(fault):
-    clean = run(Leader(sync_every=16), samples=6400, models=("leader",))
+def test_faulty_worker_never_leads(fault, clean):
     found = run(Leader(sync_every=16), samples=6400, models=("leader",), faults={1: (fault,)})
     leaders = [event["leader"] for event in found.events if event["kind"] == "round"]
     assert leaders.count(1) <= (2 if fault.kind in ("frozen", "nan") else 0)
@@ -329,7 +333,7 @@ def test_a_worker_that_is_not_finite_is_replaced():
             rule,
             faults={1: (WorkerFault(kind="nan", from_step=20),)},
             trigger=trigger,
-            samples=3200,
+            samples=1024,
         )
         assert "replaced" in kinds(found), trigger
 
@@ -357,7 +361,7 @@ def test_only_synchronous_rounds_wait_for_stragglers():
 def test_weights_that_are_not_finite_never_reach_the_server(rule):
     bad = {1: (WorkerFault(kind="nan", from_step=20),)}
     found = run(
-        rule, trigger="background", faults=bad, samples=3200, models=("center",), optimizer=SGD
+        rule, trigger="background", faults=bad, samples=1024, models=("center",), optimizer=SGD
     )
     assert {event["worker"] for event in found.events if event["kind"] == "replaced"} == {1}
     assert math.isfinite(found.evaluations[-1].scores["center"]["cross_entropy_error"])

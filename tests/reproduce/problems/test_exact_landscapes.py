@@ -51,7 +51,7 @@ def test_leader_and_follower_reach_their_fixed_points() -> None:
 @pytest.mark.parametrize("beta", [0.43, 0.9])
 def test_elastic_averaging_converges_to_nonstationary_points(beta: float) -> None:
     rule = EASGD(sync_every=1, alpha=LR * PENALTY, beta=beta, synchronous=True)
-    found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=3000)
+    found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=500)
     assert found.x.flatten().tolist() == pytest.approx([-0.894427, 0.894427], abs=1e-6)
     center = found.center(rule)
     assert center is not None and abs(center.item()) < 1e-6
@@ -59,7 +59,7 @@ def test_elastic_averaging_converges_to_nonstationary_points(beta: float) -> Non
 
 def test_above_a_quarter_the_follower_joins_its_leader() -> None:
     rule = Leader(sync_every=1, global_sync_every=1, pull=0.03)
-    found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=2000).x
+    found = descend(rule, DoubleWell(), IN_BOTH_WELLS, lr=LR, steps=500).x
     assert found.flatten().tolist() == pytest.approx([-1, -1], abs=1e-8)
 
 

@@ -2,6 +2,7 @@
 
 import itertools
 import math
+from collections.abc import Iterator
 
 import numpy as np
 import pytest
@@ -25,13 +26,12 @@ MOMENTUM_STEPS = [1504149, 377520, 88912, 20395, 5332, 1380, 362, 202, 192, 188]
 MOMENTUM_EFFECTIVE_LR = [0.0135, 0.0522, 0.227, 0.89, 3.5, 13.9, 55, 82, 82, 68]
 
 
-def recursion(setting: RiskModel, task: QuadraticTask, batch: int, steps: int) -> list[float]:
+def recursion(setting: RiskModel, task: QuadraticTask, batch: int, steps: int) -> Iterator[float]:
     moments = NoisyQuadratic(curvatures=tuple(task.curvatures)).moments(start=1.0)
-    risks = [moments.loss]
+    yield moments.loss
     for _ in range(steps):
         moments = moments.step(lr=setting.lr, momentum=setting.momentum, global_batch=batch)
-        risks.append(moments.loss)
-    return risks
+        yield moments.loss
 
 
 SMALL = QuadraticTask(coordinates=40, goal=0.05)
@@ -53,7 +53,7 @@ SMALL = QuadraticTask(coordinates=40, goal=0.05)
 )
 def test_closed_form_is_the_moment_recursion(setting: RiskModel) -> None:
     for batch in (1, 64):
-        exact = recursion(setting, SMALL, batch, 300)
+        exact = list(recursion(setting, SMALL, batch, 300))
         for step in (0, 1, 2, 3, 10, 77, 300):
             start, noise = setting.risk(step)
             assert start + noise / batch == pytest.approx(exact[step], rel=1e-6)
@@ -63,7 +63,7 @@ def test_closed_form_is_the_moment_recursion(setting: RiskModel) -> None:
 @pytest.mark.parametrize("lr, momentum", [(4 * 0.1**2, 0.81), (1.5**2, 0.25)])
 def test_repeated_roots_are_accurate(lr: float, momentum: float) -> None:
     """At h = 1/4, and at h = 1 from the negative side."""
-    exact = recursion(setting := HeavyBallRisk(SMALL, lr, momentum), SMALL, 1, 300)
+    exact = list(recursion(setting := HeavyBallRisk(SMALL, lr, momentum), SMALL, 1, 300))
     for step in (1, 2, 10, 300):
         assert sum(setting.risk(step)) == pytest.approx(exact[step], rel=2e-5)
 

@@ -29,7 +29,7 @@ def found(rows):
 def test_borders_follow_the_fit():
     rows = curve(POWERS, repeats=3, sd=0.02)
     fit = fit_curve(rows)
-    borders, _ = found(rows)
+    borders = find_regimes(fit, repeated_steps(rows))
     assert fit is not None and borders.perfect_to is not None
     assert borders.perfect_to.value == pytest.approx(1.2 * 1 + 0.2 * fit.b_crit.value)
     assert borders.perfect_to.interval.low == pytest.approx(1.2 + 0.2 * fit.b_crit.profile.low)
