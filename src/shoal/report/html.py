@@ -10,6 +10,7 @@ import time
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from html import escape
 from importlib.resources.abc import Traversable
 from pathlib import Path
@@ -22,6 +23,7 @@ from shoal.report.tables import to_csv
 from shoal.report.text import FILTERS
 
 if TYPE_CHECKING:
+    from jinja2 import Environment
     from matplotlib.figure import Figure
 
 
@@ -63,12 +65,9 @@ def require_packages() -> None:
         ) from error
 
 
-def render_page(template: str | Traversable, /, **context: object) -> str:
-    """Render a template that extends ``base.html.j2``, escaping all values.
-
-    ``template`` is a name in ``templates/`` or a file elsewhere.
-    """
-    require_packages()
+@cache
+def _create_environment() -> Environment:
+    """One environment serves all pages, because it keeps the compiled templates."""
     import jinja2
 
     environment = jinja2.Environment(
@@ -79,6 +78,16 @@ def render_page(template: str | Traversable, /, **context: object) -> str:
         undefined=jinja2.StrictUndefined,
     )
     environment.filters.update(FILTERS, id=safe_id, filename=safe_filename, data_uri=_to_data_uri)
+    return environment
+
+
+def render_page(template: str | Traversable, /, **context: object) -> str:
+    """Render a template that extends ``base.html.j2``, escaping all values.
+
+    ``template`` is a name in ``templates/`` or a file elsewhere.
+    """
+    require_packages()
+    environment = _create_environment()
     try:
         version = importlib.metadata.version("shoal")
     except importlib.metadata.PackageNotFoundError:
