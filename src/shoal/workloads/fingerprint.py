@@ -191,9 +191,17 @@ def _read_source(code: Any) -> str | None:
         # getsource looks through functools.wraps, and would find shoal's current source.
         if (component := _component_of(inspect.unwrap(code))) and component.name in _load_v1():
             return _load_v1()[component.name]["text"]
+        if inspect.isclass(code) and _package_of(code) in ("torch", "shoal"):
+            return _read_library_class(code)
         return inspect.cleandoc(inspect.getsource(code))
     except (OSError, TypeError):
         return None
+
+
+@cache
+def _read_library_class(code: type) -> str:
+    """To find a class, ``getsource`` parses its whole module."""
+    return inspect.cleandoc(inspect.getsource(code))
 
 
 def _package_of(code: object) -> str:
