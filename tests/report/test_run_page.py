@@ -313,7 +313,7 @@ def test_page_gives_the_reasons_of_the_advised_policy(tmp_path):
 
 
 def test_configuration_omits_progress_and_an_unused_reference_batch(make_run) -> None:
-    made = make_run()
+    made = make_run(total=640, script=ALONE, evaluate=False)
     scaling = {"name": "unscaled", "reference_batch": 1}
     config = made.config | {"step": 14, "samples_seen": 2800, "scaling": scaling}
     (made.directory / "run.json").write_text(json.dumps(config))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache, reduce
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -68,27 +70,37 @@ def test_noise_matched_is_the_variance_recursion(start: int, parts: list[tuple[i
     assert factors == pytest.approx(expected, rel=1e-9)
 
 
+CURVATURES = np.logspace(-2, 0, 30)
+
+
+def advance_covariance(covariance: np.ndarray, settings: tuple[float, int]) -> np.ndarray:
+    lr, global_batch = settings
+    step = np.empty((30, 2, 2))
+    step[:, 0, 0], step[:, 0, 1] = 1 - lr * CURVATURES, -lr * 0.9
+    step[:, 1, 0], step[:, 1, 1] = CURVATURES, 0.9
+    push = np.array([[lr * lr, -lr], [-lr, 1.0]])
+    noise = (CURVATURES / global_batch)[:, None, None] * push
+    return step @ covariance @ step.transpose(0, 2, 1) + noise
+
+
+@cache
+def settle(steps: tuple[tuple[float, int], ...]) -> np.ndarray:
+    """Return the covariance after the steps before a change, which most cases share."""
+    return reduce(advance_covariance, steps, np.zeros((30, 2, 2)))
+
+
 def loss_peak(rule: Rule[Any], before: int, after: int, base_lr: float = 0.01) -> float:
     """Peak of the expected loss over 300 steps after a change, over the loss before it.
 
     Noisy quadratic with exact second moments: 30 curvatures h log-spaced from 0.01 to 1, gradient
     noise h / batch, momentum 0.9, reference batch 8.
     """
-    h = np.logspace(-2, 0, 30)
-    covariance = np.zeros((30, 2, 2))
     script = [Tick(global_batch=8 * before)] * 4000 + [Tick(global_batch=8 * after)] * 300
     rows, _ = walk(rule, begin(rule, 8 * before), script)
-    losses: list[float] = []
-    for row in rows:
-        lr = base_lr * row.multiplier
-        step = np.empty((30, 2, 2))
-        step[:, 0, 0], step[:, 0, 1] = 1 - lr * h, -lr * 0.9
-        step[:, 1, 0], step[:, 1, 1] = h, 0.9
-        push = np.array([[lr * lr, -lr], [-lr, 1.0]])
-        covariance = step @ covariance @ step.transpose(0, 2, 1)
-        covariance += (h / row.at.global_batch)[:, None, None] * push
-        losses.append(float((h * covariance[:, 0, 0]).sum() / 2))
-    return max(losses[4000:]) / losses[3999]
+    steps = tuple((base_lr * row.multiplier, row.at.global_batch) for row in rows)
+    covariances = accumulate(steps[4000:], advance_covariance, initial=settle(steps[:4000]))
+    settled, *losses = (float((CURVATURES * c[:, 0, 0]).sum() / 2) for c in covariances)
+    return max(losses) / settled
 
 
 @pytest.mark.parametrize(

@@ -138,13 +138,15 @@ def test_truncation_loses_at_most_the_last_line(tmp_path):
     target = tmp_path / "cut.jsonl"
     rows = journal.read(source)
     ends = [i + 1 for i, byte in enumerate(content) if byte == ord("\n")]
+    target.write_bytes(content)
     for cut in range(len(content) + 1):
-        target.write_bytes(content[:cut])
+        os.truncate(target, cut)
         kept = sum(end <= cut for end in ends)
         assert repr(journal.read(target)) == repr(rows[:kept])
         tail = journal.JournalTail(target)
         assert repr(tail.rows()) == repr(rows[:kept])
-        target.write_bytes(content)
+        with target.open("ab") as file:
+            file.write(content[cut:])
         assert repr(tail.rows()) == repr(rows[kept:])
 
 
