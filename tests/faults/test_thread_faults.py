@@ -73,7 +73,6 @@ class SyncPointThreadWorld:
         self._shared["mail"][coordinator.exchange, self.number, coordinator.members[rank]].append(
             tensor.clone()
         )
-        coordinator.turn.notify_all()
         return DONE
 
     def receive(self, tensor, rank):

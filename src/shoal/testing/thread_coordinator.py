@@ -66,11 +66,16 @@ class _Exchange:
 
 
 class ThreadCoordinator:
-    """Schedules worker threads and implements their rendezvous, healing and reductions."""
+    """Schedules worker threads and implements their rendezvous, healing and reductions.
+
+    The running worker holds ``turn``. Before it waits or ends, it wakes one worker that can go on.
+    """
 
     def __init__(self, workers: int, script: ThreadScript, timeout_seconds: float) -> None:
         self.script = script
-        self.turn = threading.Condition(threading.RLock())
+        self._lock = threading.RLock()
+        self.turn = threading.Condition(self._lock)
+        self._sleepers: dict[threading.Condition, Callable[[], bool]] = {}
         self.deadline = time.monotonic() + timeout_seconds
         self.error: BaseException | None = None
         self.exchange = -1
@@ -90,26 +95,41 @@ class ThreadCoordinator:
     def take_turn(self, number: int) -> None:
         """Wait for all threads to start, so that startup speed cannot affect their order."""
         self._started += 1
-        self.turn.notify_all()
         self.wait(lambda: self._started == self._workers, f"worker {number} waits for all to start")
 
     def wait(self, ready: Callable[[], bool], what: str) -> None:
-        """Yield to other workers until ``ready`` returns true."""
+        """Yield to other workers until ``ready`` returns true. Their threads call it too."""
         state = None
         while not ready():
             self._check()
             state = state or GlobalRandomState()  # The other workers draw from the same generators.
-            if not self.turn.wait(timeout=max(0.0, self.deadline - time.monotonic())):
+            if not self._sleep(ready):
                 self.abort(TimeoutError(f"Timed out: {what}."))
         self._check()
         if state is not None:
             state.restore()
 
+    def _sleep(self, ready: Callable[[], bool]) -> bool:
+        """Give up the turn, and return whether it came back before the deadline."""
+        self.pass_turn()
+        wakeup = threading.Condition(self._lock)
+        self._sleepers[wakeup] = ready
+        try:
+            return wakeup.wait(timeout=max(0.0, self.deadline - time.monotonic()))
+        finally:
+            del self._sleepers[wakeup]
+
+    def pass_turn(self) -> None:
+        """Of the workers that can go on, wake the one that has waited longest."""
+        for wakeup, ready in self._sleepers.items():
+            if self.error is not None or ready():
+                wakeup.notify()
+                return
+
     def abort(self, error: BaseException) -> None:
         """Stop all workers, keeping the first error."""
         if self.error is None and not isinstance(error, Aborted):
             self.error = error
-        self.turn.notify_all()
 
     def _check(self) -> None:
         if self.error is not None:
@@ -121,7 +141,6 @@ class ThreadCoordinator:
         self._waiting[number] = shrink_only
         self._rule.ask(f"t{number}", 0.0)
         self._positions[number] = holder.position()
-        self.turn.notify_all()
         self.wait(
             lambda: self._is_admitted_or_over(number, before),
             f"worker {number} waits for the others to start exchange {before + 1}",
@@ -158,7 +177,6 @@ class ThreadCoordinator:
         self.exchange = following
         self._waiting = {n: mode for n, mode in self._waiting.items() if n not in chosen}
         self._current = _Exchange(self._elect(), changes)
-        self.turn.notify_all()
 
     def _differ(self, numbers: Collection[int]) -> bool:
         """Return whether these workers hold different states."""
@@ -179,7 +197,6 @@ class ThreadCoordinator:
     def tear(self, number: int) -> None:
         """Mark the current exchange as failed for a worker."""
         self._current.torn.add(number)
-        self.turn.notify_all()
 
     def torn(self, number: int) -> bool:
         """Return whether the current exchange has failed for a worker."""
@@ -194,7 +211,6 @@ class ThreadCoordinator:
             if self._differ(self.members):
                 self._current.snapshot = holder.snapshot()
             self._current.ready.add(number)
-            self.turn.notify_all()
             return
         donor = self._current.donor
         self.wait(
@@ -207,7 +223,6 @@ class ThreadCoordinator:
     def leave(self, number: int, how: str) -> None:
         """Remove a worker."""
         self.gone.setdefault(number, how)
-        self.turn.notify_all()
 
     def contribute(self, number: int, place: int, tensor: Tensor) -> None:
         """Submit a worker's tensor to reduction number ``place``."""
@@ -223,7 +238,6 @@ class ThreadCoordinator:
                 )
                 raise Aborted
         parts[number] = tensor.detach().clone()
-        self.turn.notify_all()
 
     def total(self, number: int, place: int) -> Tensor | None:
         """Return the sum in rank order, or None if a member will not contribute."""

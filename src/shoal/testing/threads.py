@@ -82,6 +82,7 @@ def run_workers(
                 coordinator.abort(error)
             finally:
                 world.close()
+                coordinator.pass_turn()
 
     threads = [
         threading.Thread(target=run_worker, args=(n,), name=f"shoal-worker-{n}", daemon=True)
@@ -203,12 +204,6 @@ class _ThreadRankStore(RankStore):
         self._coordinator = coordinator
         self._number = number
         coordinator.rank_stores[number] = self
-
-    def set_reached(self, stamp: Stamp | None) -> None:
-        super().set_reached(stamp)
-        if self.is_in_use:
-            with self._coordinator.turn:
-                self._coordinator.turn.notify_all()
 
     def discard_after(self, commits: int) -> None:
         for store in self._coordinator.rank_stores.values():
