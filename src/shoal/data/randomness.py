@@ -11,6 +11,7 @@ import hashlib
 import random
 import struct
 from contextvars import ContextVar, Token
+from typing import Any
 
 import numpy as np
 import torch
@@ -137,7 +138,10 @@ class GlobalRandomState:
 
     def __init__(self) -> None:
         self._torch = torch.default_generator.get_state()
-        self._numpy = np.random.get_state()
+        self._numpy: dict[str, Any] = dict(np.random.get_state(legacy=False))
+        if self._numpy["bit_generator"] == "MT19937":
+            # NumPy loads the key item by item, which is many times faster from a list.
+            self._numpy["state"]["key"] = self._numpy["state"]["key"].tolist()
         self._python = random.getstate()
 
     def restore(self) -> None:

@@ -22,7 +22,7 @@ import torch
 from torch import optim
 
 from shoal._support import torch_internals
-from shoal._support.patches import Patch
+from shoal._support.patches import Patch, Undo
 from shoal._support.trees import list_tensors
 
 _log = logging.getLogger(__name__)
@@ -54,13 +54,15 @@ class _ThreadPatch:
         self._name = name
         self._replacement = replacement
         self._threads: list[int] = []
+        self._undo: Undo = lambda: None
         self._lock = threading.Lock()
 
     @contextmanager
     def apply(self, owner: object) -> Iterator[None]:
         with self._lock:
             if not self._threads:
-                self._patch.set(owner, self._name, self._wrap(getattr(owner, self._name)))
+                wrapper = self._wrap(getattr(owner, self._name))
+                self._undo = self._patch.set(owner, self._name, wrapper)
             self._threads.append(threading.get_ident())
         try:
             yield
@@ -68,7 +70,7 @@ class _ThreadPatch:
             with self._lock:
                 self._threads.remove(threading.get_ident())
                 if not self._threads:
-                    self._patch.undo()
+                    self._undo()
 
     def _wrap(self, original: Callable[..., Any]) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:

@@ -54,6 +54,8 @@ class CpuThrottle:
 
     def pause(self) -> None:
         """Sleep in proportion to the thread's CPU time since the last pause."""
+        if self.lifted.is_set():
+            return
         seconds = time.thread_time() - self._counted_seconds
         if seconds >= _MIN_WORK_SECONDS and not torch.cuda.is_initialized():
             self._counted_seconds += seconds

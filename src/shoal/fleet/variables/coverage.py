@@ -110,6 +110,8 @@ class Coverage:
         """Whether the run's state holds an object, or the memory of a tensor."""
         if id(value) in self._ids:
             return True
+        if layout_of(value).kind is not Kind.TENSOR:
+            return False
         address = objects.find_address(local_part(value))
         return address != 0 and address in self._addresses
 

@@ -313,6 +313,8 @@ def list_unsaved_buffers(module: Any) -> Container[str]:
 
 
 def _read_function(function: FunctionType) -> dict[Field, Any]:
+    if not function.__closure__ and not vars(function):
+        return {}
     # Lightning keeps the rank in an attribute of `rank_zero_only`.
     own = {} if is_stateless_module(str(function.__module__)) else vars(function)
     fields = {("attribute", k): v for k, v in own.items() if k[:2] != "__"}

@@ -390,6 +390,8 @@ class Baseline:
             record.has_changed = objects.digest_content(value) != record.digest
         changes = [Change(record, None, value)] if record.has_changed else []
         fields = objects.read_fields(value)
+        if not fields and not record.fields:
+            return changes
         for field, now in fields.items():
             first = record.fields.get(field, MISSING)
             if first is MISSING and field[0] in _FIXED_TABLES:
