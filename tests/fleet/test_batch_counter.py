@@ -123,10 +123,7 @@ def test_a_retried_batch_keeps_its_number(caplog, style, freezes):
             world=world,
         )
 
-    try:
-        results = run_workers(2, worker, ThreadScript(kills={0: 3}))
-    finally:
-        gc.unfreeze()
+    results = run_workers(2, worker, ThreadScript(kills={0: 3}))
     assert results[1] == [10, 11, 12, 13, 14, 15]
     assert not is_warned(caplog)
 

@@ -36,7 +36,9 @@ def listening(world: Any, sent: Sent) -> Any:
     return world
 
 
-def life(world: Any, sent: Sent, breaks: tuple[int, int] | None = None) -> tuple[str, int]:
+def life(
+    world: Any, sent: Sent, breaks: tuple[int, int] | None = None, epochs: int = 2
+) -> tuple[str, int]:
     """Train with clipping on a batch of two micro-batches; ``breaks``: (worker, step) of a break."""
     model = classifier(norm=True, seed=world.number)
     fleet = shoal.init(
@@ -45,7 +47,7 @@ def life(world: Any, sent: Sent, breaks: tuple[int, int] | None = None) -> tuple
         world=listening(world, sent),
         batch_policy="constant:4",
     )
-    for _ in fleet.epochs(2):
+    for _ in fleet.epochs(epochs):
         for x, y in fleet.batches(classes(22), local_batch=4, micro_batch=2):
             if breaks == (world.number, fleet.step_count):
                 break
@@ -117,6 +119,6 @@ def test_gradient_edit_broadcast_fails_on_some_workers(failing: set[int]) -> Non
     """In exchange 2, just after worker 2 has come in: those that commit heal the others."""
     sent: Sent = {}
     script = ThreadScript(joins={2: 2}, failures={2: failing})
-    results = run_workers(3, lambda world: life(world, sent), script)
+    results = run_workers(3, lambda world: life(world, sent, epochs=1), script)
     check_alike(sent, {2})
-    assert len(set(results)) == 1 and results[0][1] == 44  # type: ignore[index]
+    assert len(set(results)) == 1 and results[0][1] == 22  # type: ignore[index]

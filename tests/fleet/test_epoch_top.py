@@ -1,5 +1,6 @@
 """A script that evaluates before each epoch's batches gets the results of an undisturbed run."""
 
+import functools
 import json
 
 import pytest
@@ -48,6 +49,11 @@ def run(world=None, *, how="break", per_rank=False, stop_at=None, best_file=None
         return fleet.step_count, history, optimizer.param_groups[0]["lr"], model.state_dict()
 
 
+@functools.cache
+def run_undisturbed():
+    return run()
+
+
 def assert_same(found, expected):
     torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-6)
 
@@ -65,17 +71,19 @@ def test_all_workers_leave_and_resume(tmp_path, exchange, per_rank):
     left = run_workers(2, lambda w: run(w, **options), script)
     assert left == [Ended("left", 75)] * 2
     resumed = run_workers(2, lambda w: run(w, resume=True, **options))
-    assert_same(resumed, [run()] * 2)
+    assert_same(resumed, [run_undisturbed()] * 2)
 
 
 @pytest.mark.parametrize("exchange", [4, 5, 10])
 def test_a_joiner(exchange):
-    assert_same(run_workers(2, run, ThreadScript(joins={1: exchange})), [run()] * 2)
+    assert_same(run_workers(2, run, ThreadScript(joins={1: exchange})), [run_undisturbed()] * 2)
 
 
 @pytest.mark.parametrize("exchange", range(3, 8))
 def test_a_worker_that_misses_an_exchange(exchange):
-    assert_same(run_workers(2, run, ThreadScript(failures={exchange: {1}})), [run()] * 2)
+    assert_same(
+        run_workers(2, run, ThreadScript(failures={exchange: {1}})), [run_undisturbed()] * 2
+    )
 
 
 @pytest.mark.parametrize("options", [{}, {"sync": LEADER}, {"how": "stop", "per_rank": True}])
@@ -94,7 +102,7 @@ def test_a_break_that_only_the_repeat_takes_warns_and_loses_nothing(tmp_path, ca
     run(stop_at=3, per_rank=True, run_dir=tmp_path)
     run(per_rank=True, run_dir=tmp_path, resume=True)
     assert "this is too early" in caplog.text
-    assert_same(run(how="stop", per_rank=True, run_dir=tmp_path, resume=True), run())
+    assert_same(run(how="stop", per_rank=True, run_dir=tmp_path, resume=True), run_undisturbed())
 
 
 def test_a_checkpoint_without_scores_warns(tmp_path, monkeypatch, caplog):
@@ -102,7 +110,7 @@ def test_a_checkpoint_without_scores_warns(tmp_path, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         patch.setattr(EvaluationState, "state_dict", lambda _: released)
         run(stop_at=3, run_dir=tmp_path)
-    assert_same(run(run_dir=tmp_path, resume=True)[-1], run()[-1])
+    assert_same(run(run_dir=tmp_path, resume=True)[-1], run_undisturbed()[-1])
     assert "uses the weights of step 3" in caplog.text
 
 

@@ -74,13 +74,17 @@ def life(
     return seen, state
 
 
+@pytest.fixture(scope="module")
+def whole() -> Seen:
+    return life(VirtualWorld(2))[0]
+
+
 @pytest.mark.parametrize("die_in", [0, 1, 2])
 @pytest.mark.parametrize("workers", [1, 3])
 def test_interrupted_evaluation_is_repeated_after_resume(
-    tmp_path: Path, die_in: int, workers: int
+    tmp_path: Path, whole: Seen, die_in: int, workers: int
 ) -> None:
     """The last checkpoint is of the epoch's last step; nothing is trained twice."""
-    whole, _ = life(VirtualWorld(2))
     world = VirtualWorld(2)
     first, _ = life(world, die_in=die_in, checkpoint=True, run_dir=tmp_path)
     assert [row[0] for row in first] == list(range(die_in))

@@ -53,7 +53,7 @@ def test_ten_samples_are_seen_ten_times(workers: int, chunk: int) -> None:
 
 
 def test_equal_bits_for_any_number_of_workers() -> None:
-    x, y = classes(1000)
+    x, y = classes(272)
 
     def worker(world: Any) -> dict[str, float]:
         with fresh(world) as fleet:

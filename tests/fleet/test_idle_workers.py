@@ -42,9 +42,10 @@ def test_idle_workers_are_logged_once(policy: str, caplog: pytest.LogCaptureFixt
 
     def worker(world: Any) -> int:
         model = classifier(seed=world.number)
-        return train(world, model=model, batch_policy=policy, local_batch=8).fleet.samples_seen
+        run = train(world, model=model, data=classes(36), batch_policy=policy, local_batch=8)
+        return run.fleet.samples_seen
 
-    assert run_workers(3, worker) == [200] * 3
+    assert run_workers(3, worker) == [72] * 3
     (line,) = idle_lines(caplog.text)
     assert "1 of 3 workers" in line and "micro_batch=6" in line
     caplog.clear()

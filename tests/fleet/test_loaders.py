@@ -20,6 +20,7 @@ from shoal.testing.threads import run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, train, train_plain
 
 IDS = torch.arange(54)
+FEW = IDS[:30]  # two full steps and a short one
 
 
 def seeded(seed=1):
@@ -63,18 +64,18 @@ class MultiEpochsLoader(DataLoader):
 
 
 def table():
-    return pytest.importorskip("datasets").Dataset.from_dict({"id": IDS.tolist()})
+    return pytest.importorskip("datasets").Dataset.from_dict({"id": FEW.tolist()})
 
 
 LOADERS = {
-    "sequential": lambda: DataLoader(IDS, 4),
-    "drop_last": lambda: DataLoader(IDS, 4, shuffle=True, generator=seeded(), drop_last=True),
-    "weighted": lambda: DataLoader(IDS, 4, sampler=WeightedRandomSampler(IDS, 70, True, seeded())),
-    "subset": lambda: DataLoader(IDS, 4, sampler=SubsetRandomSampler(range(9, 50), seeded())),
+    "sequential": lambda: DataLoader(FEW, 4),
+    "drop_last": lambda: DataLoader(FEW, 4, shuffle=True, generator=seeded(), drop_last=True),
+    "weighted": lambda: DataLoader(FEW, 4, sampler=WeightedRandomSampler(FEW, 34, True, seeded())),
+    "subset": lambda: DataLoader(IDS, 4, sampler=SubsetRandomSampler(range(9, 38), seeded())),
     "distributed": lambda: DataLoader(IDS, 4, sampler=DistributedSampler(IDS, 1, 0)),
     "batch_sampler": lambda: DataLoader(IDS, batch_sampler=UnevenBatches()),
-    "endless": lambda: MultiEpochsLoader(IDS, 4, sampler=SubsetRandomSampler(range(50), seeded())),
-    "collate": lambda: DataLoader(tuple(IDS[:, None]), 4, collate_fn=torch.cat),
+    "endless": lambda: MultiEpochsLoader(IDS, 4, sampler=SubsetRandomSampler(range(26), seeded())),
+    "collate": lambda: DataLoader(tuple(FEW[:, None]), 4, collate_fn=torch.cat),
     "datasets": lambda: DataLoader(table(), 4, shuffle=True, generator=seeded()),
 }
 

@@ -109,8 +109,10 @@ def test_a_retried_step_changes_counters_once(is_plain):
     assert results[1] == (6, [1, 2, 3, 4, 5, 6], 6)
 
 
-@pytest.mark.parametrize("value", [torch.zeros(2**17), [[0.0] for _ in range(2**13)]])
-def test_a_part_that_is_too_large_to_undo_is_named_at_the_retry(value, caplog):
+@pytest.mark.parametrize("value", [torch.zeros(2**17), [[0.0] for _ in range(2**8)]])
+def test_a_part_that_is_too_large_to_undo_is_named_at_the_retry(value, caplog, monkeypatch):
+    monkeypatch.setattr("shoal.fleet.rollback._MAX_ENTRIES", 2**7)
+
     def worker(world):
         with shoal.init(*(built := build()), world=world) as fleet:
             large = fleet.register("large", copy.deepcopy(value))

@@ -33,13 +33,13 @@ def run(world=None, *, how="stop", at_step=None, at_epoch=None, **options):
                         break
             if how == "break" and fleet.step_count == at_step:
                 break
-            fleet.evaluate(classes(), accuracy)
+            fleet.evaluate(classes(28), accuracy)
             if epoch == at_epoch:
                 if "stop" in how:
                     fleet.stop()
                 if "break" in how:
                     break
-        return model, fleet.step_count, fleet.evaluate(classes(), accuracy)
+        return model, fleet.step_count, fleet.evaluate(classes(28), accuracy)
 
 
 @pytest.mark.parametrize("sync", RULES)

@@ -49,7 +49,7 @@ class Counter(IterableDataset):
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize(
     ("length", "drop_last", "limit"),
-    [(48, False, None), (54, False, 9), (51, True, None), (99, False, 3)],
+    [(24, False, None), (30, False, 9), (27, True, None), (99, False, 3)],
 )
 def test_stream_matches_the_plain_loop(length, drop_last, limit, scenario, tmp_path):
     def make():
@@ -60,10 +60,9 @@ def test_stream_matches_the_plain_loop(length, drop_last, limit, scenario, tmp_p
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("limit", [None, 3])
-def test_stateful_stream_matches_the_plain_loop(limit, scenario, tmp_path, caplog):
-    check_parity(
-        lambda: DataLoader(Counter(900), 32), scenario, tmp_path, batch=32, limit_steps=limit
-    )
+def test_stateful_stream_matches_the_plain_loop(limit, scenario, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("shoal.data.streams.STATE_EVERY_SAMPLES", 32)
+    check_parity(lambda: DataLoader(Counter(77), 4), scenario, tmp_path, limit_steps=limit)
     assert "Replaying" not in caplog.text
 
 

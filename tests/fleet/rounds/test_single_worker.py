@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import subprocess
 import sys
@@ -78,20 +79,28 @@ def everything(model: nn.Module, optimizer: torch.optim.Optimizer) -> list[torch
     return [*model.state_dict().values(), *momentum]
 
 
+@functools.cache
+def train_undisturbed(
+    sync: SyncRule[Any] | None, epochs: int
+) -> tuple[shoal.Fleet, list[torch.Tensor]]:
+    fleet, model, optimizer = train(epochs, sync=sync)
+    state = [tensor.clone() for tensor in everything(model, optimizer)]
+    fleet.close()
+    return fleet, state
+
+
 def same(one: list[torch.Tensor], other: list[torch.Tensor]) -> bool:
     return len(one) == len(other) and all(map(torch.equal, one, other))
 
 
 @pytest.mark.parametrize("rule", PLAIN, ids=lambda rule: rule.name)
 def test_single_worker_equals_plain_sgd(rule: Any) -> None:
-    plain, model, optimizer = train(2, sync=None)
-    expected = everything(model, optimizer)
+    plain, expected = train_undisturbed(None, epochs=2)
     assert plain.samples_seen == 2 * SAMPLES
     fleet, model, optimizer = train(2, sync=short(rule))
     assert same(everything(model, optimizer), expected)
     assert (fleet.step_count, fleet.samples_seen) == (plain.step_count, plain.samples_seen)
     fleet.close()
-    plain.close()
 
 
 def test_outer_optimizer_rules_differ_from_plain_sgd() -> None:
@@ -166,9 +175,7 @@ def test_output_statistics_are_recomputed_on_the_probe_set(tmp_path: Path) -> No
 def test_resume_is_exact_at_epoch_end_and_mid_period(
     rule: SyncRule[Any], stop_at: int, tmp_path: Path
 ) -> None:
-    whole, model, optimizer = train(3, sync=rule)
-    expected = everything(model, optimizer)
-    whole.close()
+    whole, expected = train_undisturbed(rule, epochs=3)
     train(3, sync=rule, run_dir=tmp_path, stop_at=stop_at)[0].close()
     fleet, model, optimizer = train(3, sync=rule, run_dir=tmp_path, resume=True)
     assert (fleet.step_count, fleet.samples_seen) == (whole.step_count, whole.samples_seen)

@@ -54,6 +54,7 @@ def test_threads_equal_virtual_equal_one_batch(workers: int, micro: int) -> None
 def test_every_optimizer(kind: str) -> None:
     """Adam divides by roots of tiny numbers, so its weights are compared after a few steps."""
     settings: dict[str, Any] = {"optimizer": kind, "local_batch": 5, "epochs": 1, "clip": 0.5}
+    settings["data"] = classes(55)
     one = train(batch_policy="constant:15", micro_batch=5, **settings)
     for workers in (2, 3):
         settings["batch_policy"] = "constant:15"
@@ -181,7 +182,8 @@ class Branch(nn.Module):
 def test_parameters_that_only_some_workers_use(kind: str) -> None:
     """A parameter is updated on all workers if any worker used it."""
     settings: dict[str, Any] = {"batch_policy": "constant:8", "local_batch": 2, "optimizer": kind}
-    one = Run(plain(model=Branch(), batch=8, optimizer=kind), None, None)  # type: ignore[arg-type]
+    settings["epochs"] = 1
+    one = Run(plain(model=Branch(), batch=8, optimizer=kind, epochs=1), None, None)  # type: ignore[arg-type]
     for workers in (2, 3):
         runs = on_threads(workers, make=Branch, **settings)
         close(one, runs[0], 1e-5)

@@ -52,7 +52,8 @@ def norms(model: nn.Module) -> list[Tensor]:
 @pytest.mark.parametrize("mode", ["worker", "ghost:2", "sync"])
 @pytest.mark.parametrize("workers", [2, 3, 5])
 def test_statistics_are_equal_on_all_workers(mode: str, workers: int) -> None:
-    runs = on_threads(workers, batch_norm=mode, data=classes(53), local_batch=4)
+    data = classes({2: 21, 3: 29, 5: 33}[workers])  # An epoch's last step is uneven.
+    runs = on_threads(workers, batch_norm=mode, data=data, local_batch=4)
     for run in runs:
         assert same_bits(run.model, runs[0].model)
         assert run.weights().isfinite().all()
@@ -62,9 +63,9 @@ def test_statistics_are_equal_on_all_workers(mode: str, workers: int) -> None:
 @pytest.mark.parametrize("workers", [1, 2, 3, 4])
 def test_sync_equals_one_big_batch(make: Any, workers: int) -> None:
     """Compares weights and running statistics, with uneven shares."""
-    shifted, y = classes(70)
+    shifted, y = classes(30)
     shifted = shifted * 3 + 40
-    settings: dict[str, Any] = {"data": (shifted, y), "epochs": 3}
+    settings: dict[str, Any] = {"data": (shifted, y), "epochs": 2}
     runs = on_threads(
         workers, make=make, batch_norm="sync", batch_policy="constant:10", local_batch=-(-10 // workers),
         **settings,
@@ -88,6 +89,7 @@ def test_sync_with_uneven_micro_batch_counts(make: Any) -> None:
         "micro_batch": 3,
         "clip": 1.0,
         "evaluate": True,
+        "data": classes(30),
     }
     runs = on_threads(3, make=make, **settings)
     assert all(same_bits(run.model, runs[0].model) for run in runs)
@@ -113,13 +115,13 @@ def test_sync_with_a_joiner_that_starts_idle() -> None:
             batch_norm="sync",
             batch_policy="constant:4",
             local_batch=2,
-            data=classes(40),
+            data=classes(16),
         )
         steps.append(run.fleet.step_count)
         return model
 
     models: list[Any] = run_workers(3, worker, ThreadScript(joins={2: 3}))
-    assert steps == [20, 20, 20]
+    assert steps == [8, 8, 8]
     assert same_bits(models[0], models[1]) and same_bits(models[0], models[2])
 
 
@@ -128,6 +130,7 @@ def test_sync_survives_a_failure_inside_the_forward_pass() -> None:
         3,
         batch_norm="sync",
         local_batch=4,
+        epochs=1,
         script=ThreadScript(failures={2: {1}, 4: {0, 2}, 5: {0}}),
     )
     assert len(runs) == 3 and all(same_bits(run.model, runs[0].model) for run in runs)
