@@ -156,7 +156,7 @@ def test_a_plain_loop_that_clears_its_gradients_before_backward_passes(project):
 @pytest.mark.nightly
 def test_a_joiner_that_fails_is_reported_although_the_run_recovers(project):
     code, report = check(project, SCRIPT, "joiner_lacks_file")
-    assert (code, report["scenario"]) == (1, "kill and join"), report
+    assert (code, report["scenario"]) == (1, "kill and replace rank 0"), report
     assert "no such file" in report["difference"]["detail"]
 
 

@@ -213,7 +213,7 @@ class FleetTracer:
                 name for name, now in buffers.items() if attempt["state"].get(name) != now
             ]
         if (collectives := session.executor.collectives) is not None:
-            attempt["has_collectives"] = collectives.was_called
+            attempt["has_collectives"] = collectives.calls > 0
         rates = [step.lr, *session.executor.rates.unscaled()[1:]]
         attempt |= {
             "workers": self._fleet.workers // self._replica_size,

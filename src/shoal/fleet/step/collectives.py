@@ -86,7 +86,7 @@ class StepCollectives:
     """One worker's end of the protocol.
 
     Attributes:
-        was_called: Whether the script has made a call in this step, or in ``optimizer.step()`` once that runs.
+        calls: How many calls the script and its optimizer have made in this step.
         is_in_optimizer: Whether it runs, in a step with peers.
     """
 
@@ -109,7 +109,7 @@ class StepCollectives:
         self._is_first_step = True
         self._has_late_calls = False
         self._is_leaving = False
-        self.was_called = False
+        self.calls = 0
         self.is_in_optimizer = False
 
     @property
@@ -128,7 +128,7 @@ class StepCollectives:
         self._is_reduced = False
         self._is_leaving = False
         self._held = []
-        self.was_called = False
+        self.calls = 0
         if self._rows is not None and self._token != plan.membership.token:
             self._token = plan.membership.token
             with self._waiting():
@@ -173,7 +173,6 @@ class StepCollectives:
     @contextmanager
     def optimizer_step(self) -> Generator[None]:
         """Enclose ``optimizer.step()``."""
-        self.was_called = False
         self._is_open = self.is_in_optimizer = self._has_peers
         try:
             yield
@@ -218,7 +217,7 @@ class StepCollectives:
     def _start_call(self, own: _Row, workers: int) -> list[_Row] | None:
         if not self._has_peers:
             return None
-        self.was_called = True
+        self.calls += 1
         if not self._is_reduced and (self._held or not self._is_open):
             # Without held buckets, some have left already. The retry of this step holds them.
             self._has_late_calls |= not self._is_aborted

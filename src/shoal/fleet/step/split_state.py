@@ -50,9 +50,10 @@ class SplitStateSharing:
         """
         is_local = self.has_collectives is False
         before = [[]] * len(self._parameters) if is_local else self._summarize()
+        calls = collectives.calls
         with collectives.optimizer_step():
             yield
-            self.has_collectives = self.has_collectives or collectives.was_called
+            self.has_collectives = self.has_collectives or collectives.calls > calls
             if self.has_collectives:
                 self._share(before, collectives.gather_from_all)
 
