@@ -16,6 +16,7 @@ import hypothesis
 import pytest
 import torch
 
+from shoal.distributed.control import http
 from shoal.fleet.default_group import registration
 from shoal.fleet.script.stack import ScriptStack
 from shoal.testing import processes
@@ -33,6 +34,9 @@ hypothesis.settings.register_profile(
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
 )
 hypothesis.settings.load_profile("shoal")
+
+# Hundreds of tests close a server, and wait for it to notice.
+http.CLOSE_POLL_SECONDS = 0.01
 
 # Data loaders share the fork server, so set its preloaded modules before any test can start it.
 processes.context()
@@ -108,10 +112,19 @@ def hide_other_test_modules():
             lambda frame: frame.f_globals.get("__name__") != "_pytest.runner", list_frames(stack)
         )
 
+    found = {}
+
     def list_others(stack):
-        modules = list_modules(stack).items()
-        suite = ("tests", "benchmarks", "conftest")
-        return {name: scope for name, scope in modules if name.partition(".")[0] not in suite}
+        """Search again only after an import."""
+        modules = list(sys.modules.values())
+        key = stack._package, len(modules), modules[-1]
+        if key not in found:
+            found[key] = {
+                name: scope
+                for name, scope in list_modules(stack).items()
+                if name.partition(".")[0] not in ("tests", "benchmarks", "conftest")
+            }
+        return found[key]
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ScriptStack, "list_modules", list_others)
