@@ -17,7 +17,8 @@ Trains a small CNN on Fashion-MNIST (or scikit-learn's digits if it is unavailab
     ``validation``          validation accuracy of that model after each finished epoch
     ``rounds``              number of Leader rounds; null for other rules, which do not log rounds
     ``payload_bytes``       computed size of all weights, scores and gradients sent, with validation
-    ``socket_bytes``        the kernel's count of that traffic, without joins and quorum requests
+    ``socket_bytes``        the kernel's count of that traffic, without joins, quorum requests and the
+                            gradients that all-reduce sums in shared memory
     ``waiting_seconds``     mean time per worker spent synchronizing: waiting, transfer and arithmetic
     ``waiting_share``       that time as a fraction of ``train_seconds``
     ``workers``             number of workers that finished and reported measurements
@@ -305,13 +306,14 @@ def _compare_with_allreduce(
     runs: Mapping[str, Mapping[str, Any]], noise: float | None
 ) -> list[str]:
     leader, reduced = runs.get("leader"), runs.get("allreduce")
-    if leader is None or reduced is None or noise is None or not leader["socket_bytes"]:
-        return []  # Some systems have no per-socket byte counters.
+    if leader is None or reduced is None or noise is None or not leader["payload_bytes"]:
+        return []
     change = leader["delivered_accuracy"] - reduced["delivered_accuracy"]
     return [
-        f"  Following the best worker sent {reduced['socket_bytes'] / leader['socket_bytes']:.0f} times fewer "
+        f"  Following the best worker sent {reduced['payload_bytes'] / leader['payload_bytes']:.0f} times fewer "
         f"bytes than all-reduce, and spent {leader['waiting_share']:.0%} of its time waiting and exchanging "
         f"instead of {reduced['waiting_share']:.0%}.",
+        "  That is the computed size. On one machine, all-reduce uses shared memory instead of sockets.",
         f"  Its accuracy is {abs(change):.4f} {'higher' if change > 0 else 'lower'}. The test set's "
         f"margin of error is {noise:.4f}.",
     ]

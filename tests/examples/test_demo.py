@@ -1,6 +1,7 @@
 """The demo's events, baselines and page. CI also runs the whole demo on Fashion-MNIST."""
 
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -52,4 +53,5 @@ def test_demo_measures_advises_and_survives_a_kill(tmp_path):
     assert summary["seconds"] != summary["demo_seconds"]
     page = (tmp_path / "report.html").read_text()
     assert all(f'id="{name}"' in page for name in ("figure-steps-nesterov", "decisions"))
-    assert next(line for line in output.splitlines() if "sooner" in line) in page
+    # The advice depends on the measured step time, and may be one worker.
+    assert re.search(r"\d+ (workers reach|worker reaches) the goal .*", output)[0] in page

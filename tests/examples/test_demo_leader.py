@@ -186,13 +186,14 @@ def test_demo_end_to_end(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
     runs, flipped = summary["runs"], summary["flipped"]
-    assert "times fewer bytes than all-reduce" in done.stdout
+    saving = runs["allreduce"]["payload_bytes"] / runs["leader"]["payload_bytes"]
+    assert f"sent {saving:.0f} times fewer bytes than all-reduce" in done.stdout
     assert set(runs) == {scenario.name for scenario in demo_leader.SCENARIOS}
     assert runs["leader"]["delivered_accuracy"] > 0.8
     assert flipped["rounds_present"] > 0 and flipped["rounds_led"] == 0
     for name in ("leader", "allreduce"):
         run = runs[name]
         assert run["workers"] == summary["workers"]
-        assert 1.0 <= run["socket_bytes"] / run["payload_bytes"] < 1.5
         assert Path(run["report"]).exists()
-    assert runs["leader"]["socket_bytes"] < runs["allreduce"]["socket_bytes"] / 5
+    assert 1.0 <= runs["leader"]["socket_bytes"] / runs["leader"]["payload_bytes"] < 1.5
+    assert runs["leader"]["socket_bytes"] < runs["allreduce"]["payload_bytes"] / 5

@@ -50,7 +50,8 @@ class SocketMeter:
 
     A membership change closes connections, and loses what they sent since the last :meth:`look`.
     Call it often; it takes about 0.1 ms. State sent to joiners and traffic to the coordinator and
-    the supervisor are not counted. Single-process and torchrun runs count nothing.
+    the supervisor are not counted, nor are sums in shared memory.
+    Single-process and torchrun runs count nothing.
     """
 
     def __init__(self, world: World, rounds: _CountingDriver | None) -> None:
