@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch._C import _distributed_c10d as dist
 
-from tests.gpu.simulation.device import host_view, is_on_device, state
+from tests.gpu.simulation.device import NAME, host_view, is_on_device, state
 
 
 class Work:
@@ -122,3 +122,5 @@ def install() -> None:
     """Make NCCL available to shoal. ``torch.distributed.init_process_group`` does not get it."""
     dist.ProcessGroupNCCL = dist.ProcessGroupNCCL2 = ProcessGroupNCCL
     torch.distributed.is_nccl_available = lambda: True
+    # A framework creates a default group if the script has not yet imported its adapter.
+    torch.distributed.Backend.default_device_backend_map[NAME] = "gloo"
