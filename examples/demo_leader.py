@@ -308,9 +308,10 @@ def _compare_with_allreduce(
     leader, reduced = runs.get("leader"), runs.get("allreduce")
     if leader is None or reduced is None or noise is None or not leader["payload_bytes"]:
         return []
+    saving = reduced["payload_bytes"] / leader["payload_bytes"]
     change = leader["delivered_accuracy"] - reduced["delivered_accuracy"]
     return [
-        f"  Following the best worker sent {reduced['payload_bytes'] / leader['payload_bytes']:.0f} times fewer "
+        f"  Following the best worker sent {saving:.0f} times fewer "
         f"bytes than all-reduce, and spent {leader['waiting_share']:.0%} of its time waiting and exchanging "
         f"instead of {reduced['waiting_share']:.0%}.",
         "  That is the computed size. On one machine, all-reduce uses shared memory instead of sockets.",
