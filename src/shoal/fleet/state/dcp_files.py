@@ -370,7 +370,7 @@ def _read_json(store: CheckpointStore, path: str) -> Any:
     return json.loads(_read_file(store, path))
 
 
-def _get_enum_member(owner: object, name: str) -> enum.Enum:
+def _get_enum_member(owner: object, name: str) -> object:
     if not isinstance(owner, enum.EnumType) or name not in owner.__members__:
         raise pickle.UnpicklingError(f".metadata refers to the unexpected attribute {name}")
     return owner[name]
