@@ -50,7 +50,7 @@ class FleetTracer:
 
     def install(self) -> None:
         begin_step = Fleet.begin_step
-        begin_collective = WorkerSession.begin
+        waiting_for_quorum = WorkerSession.waiting_for_quorum
         micro_batches: Any = TrainingStep.micro_batches
 
         def traced_step(fleet: Fleet, source: BatchSource) -> TrainingStep | None:
@@ -68,10 +68,10 @@ class FleetTracer:
                 self._open(fleet)
             return step
 
-        def traced_collective(session: WorkerSession, *arguments: Any, **options: Any) -> Any:
+        def traced_wait(session: WorkerSession, *arguments: Any, **options: Any) -> Any:
             if session.membership is None:
                 self._await_survivor(session)
-            return begin_collective(session, *arguments, **options)
+            return waiting_for_quorum(session, *arguments, **options)
 
         def traced_batches(step: TrainingStep) -> Iterator[Any]:
             for batch in micro_batches.fget(step):
@@ -82,7 +82,7 @@ class FleetTracer:
                 yield batch
 
         _TRACING.set(Fleet, "begin_step", traced_step)
-        _TRACING.set(WorkerSession, "begin", traced_collective)
+        _TRACING.set(WorkerSession, "waiting_for_quorum", traced_wait)
         _TRACING.set(TrainingStep, "micro_batches", property(traced_batches))
 
     @property
