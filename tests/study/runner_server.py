@@ -10,6 +10,7 @@ import resource
 import sys
 
 import scipy.stats.qmc  # noqa: F401  (imported on use, for a second each, by every runner)
+import sklearn.datasets  # noqa: F401
 import torch
 
 from shoal.study.execution import search_run

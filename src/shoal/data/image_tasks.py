@@ -4,12 +4,11 @@ The digits are 1,797 8x8 images in ten classes, which also serve fast offline te
 
 from __future__ import annotations
 
-import importlib.util
 import logging
 from dataclasses import dataclass
-from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 import torch
 from torch import Tensor
 
@@ -38,7 +37,7 @@ class Digits:
 
 
 def load_digits() -> Digits:
-    """Read the digits bundled in scikit-learn, without the seconds that importing it takes.
+    """Read the digits bundled in scikit-learn (which is imported here, on use).
 
     Raises:
         UsageError: scikit-learn is not installed.
@@ -46,16 +45,16 @@ def load_digits() -> Digits:
     Source:
         UCI "Optical Recognition of Handwritten Digits", test part, as distributed by scikit-learn.
     """
-    package = importlib.util.find_spec("sklearn")
-    if package is None or package.origin is None:
+    try:
+        from sklearn import datasets  # pyright: ignore
+    except ImportError as error:
         raise UsageError(
             "The digits dataset requires scikit-learn. Run pip install scikit-learn, or pip "
             "install 'shoal[examples]'."
-        )
-    path = Path(package.origin).parent / "datasets" / "data" / "digits.csv.gz"
-    rows = np.loadtxt(path, delimiter=",", dtype=np.uint8)
-    images = rows[:, :-1].reshape(-1, 8, 8).copy()
-    labels = rows[:, -1].astype(np.int64)
+        ) from error
+    bunch: dict[str, npt.NDArray[np.float64]] = datasets.load_digits()  # pyright: ignore
+    images = bunch["images"].astype(np.uint8)
+    labels = bunch["target"].astype(np.int64)
     return Digits(images=torch.as_tensor(images), labels=torch.as_tensor(labels))
 
 
