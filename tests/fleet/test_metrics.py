@@ -163,3 +163,5 @@ def test_a_repeated_evaluation_keeps_a_metrics_array_and_its_unreduced_state(tmp
         return score.tolist(), metric.compute().tolist()
 
     assert train_one_step() == train_one_step(resume=True)
+    stored = b"".join(path.read_bytes() for path in tmp_path.glob("checkpoints/*/*.distcp"))
+    assert b"totals" in stored and b"shoal.packed" not in stored  # Nothing is pickled.

@@ -381,9 +381,8 @@ class _MetadataUnpickler(pickle.Unpickler):
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("builtins", "getattr"):
-            return (
-                _get_enum_member  # Early releases of Python 3.11 pickle an enum's member this way.
-            )
+            # Early releases of Python 3.11 pickle an enum's member this way.
+            return _get_enum_member
         if module in ("torch", "torch.distributed.checkpoint.metadata") and "." not in name:
             found = super().find_class(module, name)
             is_dcp_type = isinstance(found, type) and found.__module__ == module != "torch"
