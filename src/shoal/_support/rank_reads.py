@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
-from types import FrameType
+from collections.abc import Callable, KeysView
+from contextlib import ExitStack
+from types import CodeType, FrameType
 from typing import Any
 
 from shoal._support.patches import Patch, Undo
@@ -17,7 +18,7 @@ _NOT_THE_SCRIPT = (
     *("accelerate", "transformers", "lightning", "lightning_fabric", "pytorch_lightning"),
 )
 _READS = Patch(
-    "`os.environ.__getitem__`",
+    "`os.environ.__getitem__` and `keys`",
     active="under `shoal run`, until the script first calls shoal or creates a process group, and from "
     "`shoal.init_process_group()` to `destroy_process_group()`",
     purpose="A warning names the line that read `RANK` or `WORLD_SIZE` when the value no longer holds.",
@@ -42,14 +43,26 @@ def add_read(places: Places, what: str, line: FrameType, reader: FrameType) -> N
 def watch_reads(places: Places) -> Undo:
     """Add the script's reads to ``places`` until the result is called."""
     read: Callable[[Any, str], str] = type(os.environ).__getitem__
+    list_names: Callable[[Any], KeysView[str]] = type(os.environ).keys
+    # `dict(os.environ)` and `{**os.environ}` list the names and read them all in one instruction.
+    copies: set[tuple[CodeType, int]] = set()
+
+    def list_and_record(environment: Any) -> KeysView[str]:
+        frame = sys._getframe(1)
+        copies.add((frame.f_code, frame.f_lasti))
+        return list_names(environment)
 
     def read_and_record(environment: Any, name: str) -> str:
         if name in VARIABLES:
             frame = sys._getframe(1)
             while frame.f_code.co_name in ("get", "getenv") and frame.f_back:
                 frame = frame.f_back
-            if frame.f_globals.get("__name__", "").partition(".")[0] not in _NOT_THE_SCRIPT:
+            package = frame.f_globals.get("__name__", "").partition(".")[0]
+            if package not in _NOT_THE_SCRIPT and (frame.f_code, frame.f_lasti) not in copies:
                 add_read(places, VARIABLES[name], frame, frame)
         return read(environment, name)
 
-    return _READS.set(type(os.environ), "__getitem__", read_and_record)
+    patches = ExitStack()
+    patches.callback(_READS.set(type(os.environ), "keys", list_and_record))
+    patches.callback(_READS.set(type(os.environ), "__getitem__", read_and_record))
+    return patches.close
