@@ -150,6 +150,26 @@ def test_all_workers_match_through_early_stopping(script):
         assert_close(outcome(trainer), expected)
 
 
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_all_workers_count_the_operations_of_every_batch(script):
+    class Counted(Regression):
+        main_input_name = "x"
+
+        def num_parameters(self, **_):
+            return 9
+
+    data = DATA[:30]  # An epoch's last step has batches of 4 and 2.
+
+    def worker(world):
+        return train({"world": world, "batch_policy": "constant:8"}, model=Counted(), data=data)
+
+    expected = train(model=Counted(), data=data)
+    assert expected.state.total_flos > 0
+    for trainer in survivors(3, worker, SCRIPTS[script]):
+        assert trainer.state.total_flos == expected.state.total_flos
+        assert_close(outcome(trainer), outcome(expected))
+
+
 def test_the_schedule_spans_the_run_as_the_fleet_grows():
     def worker(world):
         return train({"world": world}, gradient_accumulation_steps=1)

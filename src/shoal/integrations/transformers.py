@@ -115,7 +115,7 @@ def elastic(
         - ``args.world_size`` and ``args.process_index`` follow the workers. The size is 1 during an
           evaluation and under a constant batch.
         - The evaluation loss is what a single process reports, also where DDP would report a multiple
-          of it. ``total_flos`` is an estimate.
+          of it. Under a sync rule, ``total_flos`` is extrapolated from the worker's own batches.
         - If a stream ends during an accumulation, the batches so far make a step.
         - ``data_seed`` also seeds dropout.
         - Joiners and resumes get the ``TrainerState``, ``ExportableState`` callbacks, what
@@ -376,7 +376,8 @@ class ShoalTrainer(Trainer):
         run, args, state = self._run, self.args, self.state
         step_batches, loss_scale = run.step_batches, run.fleet.loss_scale
         tokens = state.num_input_tokens_seen, vars(self).get("_total_train_tokens")
-        batches = self._accumulate_gradients(step)
+        batches, items, flos = self._fetch_batches(step)
+        self._accumulate_gradients(step, batches, items)
         max_norm = args.max_grad_norm if args.max_grad_norm > 0 else math.inf
         if self._trained_module is self.model_wrapped:
             norm = step.clip_grad_norm_(max_norm)
@@ -394,8 +395,9 @@ class ShoalTrainer(Trainer):
             else self.optimizer.param_groups[0]["lr"]
         )
         self._last_update = (norm, float(rate))
-        flos = sum(map(self.floating_point_ops, batches)) / len(step)
-        self.current_flos += flos * min(step_batches, run.batches_left)
+        if not run.workers.step_together:
+            flos *= min(step_batches, run.batches_left) / len(step)
+        self.current_flos += flos
         self._tr_loss += 0.0 if math.isnan(step.loss) else step.loss
         reference_steps = run.advance(step_batches)
         has_overflowed = run.fleet.loss_scale < loss_scale
@@ -414,8 +416,8 @@ class ShoalTrainer(Trainer):
             self.control.should_training_stop = False  # The fleet knows the end exactly.
         self._apply_trainer_control()
 
-    def _accumulate_gradients(self, step: TrainingStep) -> list[Any]:
-        """Run Trainer's own loss formula with the numbers that it would have under DDP."""
+    def _fetch_batches(self, step: TrainingStep) -> tuple[list[Any], Any, float]:
+        """Return this worker's batches, ``num_items_in_batch`` as in DDP, and the step's FLOPs."""
         run, args = self._run, self.args
         counted = len(step) - step.plan.fillers
         with patching(args.distributed_state, num_processes=1):  # The items are summed below.
@@ -423,11 +425,28 @@ class ShoalTrainer(Trainer):
                 step.micro_batches, counted or len(step), args.device
             )
         batches = [*batches, *step.micro_batches]
+        flos = float(sum(map(self.floating_point_ops, batches[:counted])))
+        _, processes = run.count_shares(step)
+        sums_items = items is not None and (args.average_tokens_across_devices or processes == 1)
+        if sum(step.plan.all_shares) > len(step) and (sums_items or self._counts_flos):
+            own = torch.as_tensor(items if sums_items else 0)
+            counts = run.workers.gather((own.item() if counted else 0, flos))
+            total_items, flos = map(sum, zip(*counts, strict=True))
+            if sums_items:
+                items = own.new_tensor(total_items)
+        return batches, items, flos
+
+    @property
+    def _counts_flos(self) -> bool:
+        """Whether ``floating_point_ops`` can differ from 0. Otherwise its sum needs no gather."""
+        is_overridden = type(self).floating_point_ops is not Trainer.floating_point_ops
+        return is_overridden or hasattr(self.model, "num_parameters")
+
+    def _accumulate_gradients(self, step: TrainingStep, batches: list[Any], items: Any) -> None:
+        """Run Trainer's own loss formula with the numbers that it would have under DDP."""
+        run = self._run
+        counted = len(step) - step.plan.fillers
         count, processes = run.count_shares(step)
-        counts_globally = args.average_tokens_across_devices or processes == 1
-        if items is not None and sum(step.plan.all_shares) > len(step) and counts_globally:
-            own = torch.as_tensor(items)
-            items = own.new_tensor(sum(run.workers.gather(own.item() if counted else 0)))
         self.current_gradient_accumulation_steps = count / processes
 
         def backward(loss: Tensor, **_: Any) -> None:
@@ -442,7 +461,6 @@ class ShoalTrainer(Trainer):
                 self.training_step(self.model_wrapped, inputs, items)
                 if number < len(step):
                     self._call_event("on_substep_end")
-        return batches
 
     def _update_max_steps(self) -> None:
         """Predict the step count of a run whose length is in epochs, for the current workers."""
