@@ -1,6 +1,5 @@
 """The coordination store, directly and through its HTTP client."""
 
-import socket
 import threading
 
 import pytest
@@ -394,11 +393,8 @@ def test_close_delivers_or_fails_pending_requests(serve):
         lost.result(0)
 
 
-def test_client_does_not_block_without_a_supervisor():
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
-    store = CoordinationClient(address, TOKEN, "w0")
+def test_client_does_not_block_without_a_supervisor(closed_address):
+    store = CoordinationClient(closed_address, TOKEN, "w0")
     store.begin_round("r1", 10, MEMBERS)
     store.count(1)
     store.post({"score": 1})

@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-import socket
 
 import pytest
 
@@ -12,6 +11,7 @@ from shoal.cli import main
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.rundir import find_control
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
+from shoal.testing.processes import reserve_port
 from tests.launcher.supervised import TRAIN, WORKER, is_running, stop, until
 
 pytestmark = pytest.mark.processes
@@ -328,8 +328,7 @@ def test_agent_rejects_unrelated_checkpoints(tmp_path, capsys, monkeypatch):
 
 
 def test_agent_may_start_before_the_supervisor(run, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    port = reserve_port()
     secret = {"SHOAL_TOKEN": "0123456789abcdef"}
     there = {"run_dir": tmp_path / "far", "environment": secret}
     remote = run(TRAIN, "--join", f"127.0.0.1:{port}", **there)

@@ -18,7 +18,6 @@ also die with the test process.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import gc
@@ -27,7 +26,6 @@ import multiprocessing.forkserver
 import os
 import pickle
 import signal
-import socket
 import sys
 import threading
 import traceback
@@ -39,6 +37,7 @@ from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from time import monotonic
 
+from shoal._support.ports import reserve_port as reserve_port
 from shoal._support.processes import die_with_parent
 
 # The first optimizer in a process imports torch._dynamo, which dominates start-up.
@@ -335,21 +334,6 @@ class WorkerProcesses:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def reserve_port() -> int:
-    """Return a loopback port for a server that starts later and sets ``SO_REUSEADDR``.
-
-    On Linux the port stays bound, without listening, so that the kernel gives it to no other socket.
-    """
-    reserved = socket.socket()
-    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    reserved.bind(("127.0.0.1", 0))
-    port = reserved.getsockname()[1]
-    atexit.register(reserved.close)
-    if sys.platform != "linux":
-        reserved.close()
-    return port
 
 
 Herd = WorkerProcesses  # the released name

@@ -1,14 +1,11 @@
 """Start two ranks with torchrun's variables, or a script under ``shoal run``."""
 
-import socket
-
 from shoal.testing import forked
-from shoal.testing.processes import WorkerProcesses
+from shoal.testing.processes import WorkerProcesses, reserve_port
 
 
 def run_ranks(directory, function, *arguments):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free.getsockname()[1])}
+    address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(reserve_port())}
     with WorkerProcesses(directory, {**address, "WORLD_SIZE": "2"}) as herd:
         children = [herd.start(function, rank, *arguments) for rank in range(2)]
         return [child.result(200) for child in children]

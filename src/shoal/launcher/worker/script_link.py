@@ -11,13 +11,13 @@ import functools
 import importlib
 import logging
 import os
-import socket
 import sys
 import time
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.first_use import on_first_use
 from shoal._support.patches import Patch, Undo
+from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
 from shoal.errors import ResumableStop, ShoalError
@@ -108,12 +108,9 @@ class ScriptLink:
         self._pid = os.getpid()
         self._seed = seed
         address = os.environ.get("SHOAL_ADVERTISE", "127.0.0.1")
-        # Holding the port keeps it from the other workers until torch can take it.
-        with socket.socket() as holder:
-            holder.bind(("", 0))
-            port = holder.getsockname()[1]
-            while not (reply := self._call("variables", address=address, port=port)):
-                pass
+        port = reserve_port("")
+        while not (reply := self._call("variables", address=address, port=port)):
+            pass
         os.environ.update(reply["variables"])
         self._port = reply["variables"].get("MASTER_PORT")
         on_first_use.append(self._note_use)
