@@ -122,6 +122,16 @@ def run_shoal_loop(case, world, trained, *, interrupt=None, **options):
     return script.collect_result()
 
 
+def drop_undone_step(shares, victim):
+    """If only the killed worker had samples in its last step, the others undo and repeat that step.
+
+    A step that was repeated without being undone still shows in the weights.
+    """
+    others = [index for worker, share in shares.items() if worker != victim for index in share]
+    if shares.get(victim) == others:
+        del shares[victim]
+
+
 def train_shoal(case, directory):
     workers = case.workers
     at = case.fault_step
@@ -158,5 +168,7 @@ def train_shoal(case, directory):
         lambda world: run_shoal_loop(case, world, trained, **options),
         script := ThreadScript(**events),
     )
+    if case.fault in ("kill", "replace"):
+        drop_undone_step(trained.get(at, {}), case.victim)
     steps = [sorted(itertools.chain(*trained[step].values())) for step in sorted(trained)]
     return survivors(results, script), steps
