@@ -314,7 +314,8 @@ class DatasetReader(EpochReader):
             if settings.persistent_workers and progress.sets_differ and not self.next_epoch:
                 _log.warning(
                     "The data set has changed between epochs. Persistent loader processes do not see "
-                    "that, but this worker's new ones do. Remove persistent_workers=True."
+                    "that, but this worker's new ones do. Remove persistent_workers=True, unless the "
+                    "script creates a new loader for each change."
                 )
             if settings.persistent_workers and self._epoch >= 0:
                 self.draws.rewind()
