@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors import SafetensorError
 from safetensors.torch import load_file
+from torch.utils.data import Subset, TensorDataset
 
 import shoal
 from shoal import VirtualEvent, VirtualWorld
@@ -463,6 +464,32 @@ def test_resume_with_a_dataset_per_epoch(tmp_path: Path, caplog: pytest.LogCaptu
     caplog.clear()
     train(run_dir=tmp_path, resume=True, optimizer="sgd", epochs=3, data=(x * 3, y))
     assert "changed at the resume" in caplog.text
+
+
+def train_on_subsets(select, epochs, **options):
+    torch.manual_seed(0)
+    model = classifier()
+    with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), **options) as fleet:
+        for epoch in fleet.epochs(epochs):
+            for inputs, labels in fleet.batches(select(epoch), local_batch=8):
+                fleet.backward(torch.nn.functional.cross_entropy(model(inputs), labels))
+                fleet.step()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize("first_change", [1, 2])
+def test_resume_just_before_the_script_first_changes_its_data(tmp_path, first_change):
+    data = TensorDataset(*classes())
+
+    def select(epoch):
+        return Subset(data, range(16) if epoch < first_change else range(8, 24))
+
+    train_on_subsets(select, first_change, run_dir=tmp_path)
+    other_split = select(first_change)
+    with pytest.raises(shoal.UsageError, match="a Subset has other indices"):
+        train_on_subsets(lambda _: other_split, 3, run_dir=tmp_path, resume=True)
+    resumed = train_on_subsets(select, 3, run_dir=tmp_path, resume=True)
+    torch.testing.assert_close(resumed, train_on_subsets(select, 3), rtol=0, atol=0)
 
 
 class Harder:

@@ -125,7 +125,12 @@ class BatchSource:
                 "same training set, or use a new run directory. The length may differ between epochs "
                 "only under all-reduce."
             )
-        self.check.verify(self._fingerprint, self.reader.match_legacy_fingerprint, resumed=resumed)
+        self.check.verify(
+            self._fingerprint,
+            self.reader.match_legacy_fingerprint,
+            dataset=self.reader.settings.dataset,
+            resumed=resumed,
+        )
         progress.resize_epochs(size)
 
     def count_batches(self, workers: int) -> int | None:

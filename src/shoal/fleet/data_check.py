@@ -13,9 +13,12 @@ import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from weakref import WeakSet
 
 import torch
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
+from shoal._support.heap import list_instances
 from shoal.data.fingerprint import Fingerprint
 from shoal.distributed.base import Membership, World
 from shoal.distributed.gather import all_gather_bytes
@@ -27,6 +30,7 @@ _log = logging.getLogger(__name__)
 # After this many fingerprints that run the user's code, further ones may take this share of the time.
 _FREE_FINGERPRINTS = 8
 _TIME_SHARE = 0.005
+_TORCH_DATASETS = (ConcatDataset, Subset, TensorDataset)
 
 _ADVICE = (
     'If each worker loads its own shard, pass worker_data="shard" to fleet.batches(). If the values '
@@ -70,6 +74,18 @@ class DataCheck:
         self._epoch = -1
         self._count = 0
         self._next_time = 0.0
+        self._older_datasets: WeakSet[object] | None = None
+
+    def begin_resumed_epoch(self) -> None:
+        """Note which data sets exist before the script's code for a resumed run's first epoch."""
+        if not self._is_verified and not self._progress.offset:
+            self._older_datasets = WeakSet(list_instances(_TORCH_DATASETS))
+
+    def _was_created_in_epoch(self, dataset: object) -> bool:
+        if self._older_datasets is None:
+            return False
+        created = set(list_instances(_TORCH_DATASETS)).difference(self._older_datasets)
+        return any(dataset is each for each in created)
 
     def start_epoch(self, take: Callable[[], Fingerprint | None]) -> None:
         """Take the epoch's fingerprint before a joiner can load this worker's state."""
@@ -82,12 +98,13 @@ class DataCheck:
         take: Callable[[], Fingerprint | None],
         match_legacy: Callable[[], bool | None],
         *,
+        dataset: object,
         resumed: bool,
     ) -> None:
         """Raise UsageError if this worker has joined or resumed a run that has other data."""
         self._update(take)
         if self._latest is not None and not self._is_verified and self._progress.step:
-            self._compare(self._latest, match_legacy, resumed=resumed)
+            self._compare(self._latest, match_legacy, dataset=dataset, resumed=resumed)
         self._is_verified = True
         self._record()
 
@@ -131,7 +148,12 @@ class DataCheck:
         progress.fingerprint = self.own
 
     def _compare(
-        self, own: Fingerprint, match_legacy: Callable[[], bool | None], *, resumed: bool
+        self,
+        own: Fingerprint,
+        match_legacy: Callable[[], bool | None],
+        *,
+        dataset: object,
+        resumed: bool,
     ) -> None:
         progress = self._progress
         event = f"the {'resume' if resumed else 'join'} at step {progress.step}"
@@ -153,7 +175,8 @@ class DataCheck:
                 )
             return
         # An earlier epoch's fingerprint proves nothing about data that may follow the epoch.
-        if is_earlier and (own.is_computed or progress.sets_differ or not resumed):
+        may_follow_epoch = own.is_computed or progress.sets_differ or not resumed
+        if is_earlier and (may_follow_epoch or self._was_created_in_epoch(dataset)):
             _log.warning(
                 "The data set changed at %s: %s. That is expected only if the script changes it "
                 "between epochs.",
