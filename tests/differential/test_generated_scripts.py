@@ -18,6 +18,21 @@ def test_script_gives_the_plain_result(seed):
     compare(Case.draw(seed))
 
 
+RARE_CASES = {
+    "only the killed worker has samples": Case(
+        samples=36, sampler="global_subset", fault="replace", fault_step=4, workers=2
+    ),
+    "a worker prunes without having evaluated": Case(
+        optimizer="adagrad", scheduler="plateau", epoch_start="prune", workers=3
+    ),
+}
+
+
+@pytest.mark.parametrize("name", RARE_CASES)
+def test_rare_script_gives_the_plain_result(name):
+    compare(RARE_CASES[name])
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("first", range(QUICK_SEEDS, LONG_SEEDS, 20))
 def test_more_scripts_give_the_plain_result(first, subtests):
