@@ -159,11 +159,13 @@ class Case:
 
     @property
     def is_valid(self):
-        """Whether plain PyTorch runs the script, and a worker survives its fault."""
+        """Whether plain PyTorch runs the script, and the run can continue after its fault."""
         is_stream = self.data in datasets.STREAMS
+        has_six_steps = self.epoch_start == "random_subset" and self.sampler.endswith("subset")
         return not (
             (self.workers == 1 and self.fault in ("kill", "leave", "replace", "failed_step"))
             or (self.persistent and not self.processes)
+            or (has_six_steps and self.fault == "crash" and self.fault_step > 6)
             or self.victim >= self.workers
             or (is_stream and self.sampler != "sequential")
             or (self.epoch_start == "random_subset" and (is_stream or self.data == "worker_init"))
