@@ -65,7 +65,8 @@ test-oldest: install
 		-m "not processes" -k "not stream and not all_workers and not survives"
 
 # These tests cover the code that reads frames, bytecode or reference counts, forks, or adds audit hooks.
-INTERPRETER_TESTS := tests/data/test_isolation.py tests/fleet/test_balance.py \
+INTERPRETER_TESTS := tests/_support/test_heap.py tests/_support/test_rank_reads.py \
+	tests/data/test_isolation.py tests/fleet/test_balance.py \
 	tests/fleet/test_batch_counter.py tests/fleet/test_omitted_state.py tests/fleet/test_plain_loop.py \
 	tests/fleet/test_variables.py tests/launcher/forking \
 	tests/fleet/step/test_optimizer_state.py::test_a_kept_gradient_is_not_overwritten \
