@@ -4,13 +4,15 @@ import pytest
 import torch
 
 import shoal
+from shoal.errors import ExchangeFailed
+from shoal.fleet.evaluation import evaluator
 from shoal.testing.threads import ThreadScript, run_workers
 
 EPOCHS = 2
 STEPS_PER_EPOCH = 2
 
 
-def train(world, epoch_end):
+def train(world, epoch_end, stop_step=None):
     torch.manual_seed(0)
     model = torch.nn.Linear(2, 1).double()
     data = torch.randn(4 * STEPS_PER_EPOCH, 2).double()
@@ -26,6 +28,8 @@ def train(world, epoch_end):
                 assert model.training
                 fleet.backward(model(x).square().mean())
                 fleet.step()
+                if fleet.step_count == stop_step:
+                    fleet.stop()
             for action in epoch_end.split():
                 if action == "change":
                     model.weight.data.mul_(0.9)
@@ -36,8 +40,14 @@ def train(world, epoch_end):
                     scores.append(fleet.evaluate(data, measure, local_batch=4)["mean"])
                 elif action == "gather":
                     fleet.gather(0)
-                else:
+                elif (
+                    action == "stop"
+                    or (action == "stop_on_rank_0" and fleet.rank == 0)
+                    or (action == "stop_at_count_2" and shared["count"] == 2)
+                ):
                     fleet.stop()
+            if epoch_end.endswith("break"):
+                break
     return model.state_dict(), optimizer.param_groups[0]["lr"], shared, own, scores
 
 
@@ -64,3 +74,53 @@ def test_the_code_after_the_batches_takes_effect_once(epoch_end, failure):
     script = ThreadScript(failures={failure: [0]})
     results = run_workers(2, lambda world: train(world, epoch_end), script)
     torch.testing.assert_close(results, [train(None, epoch_end)] * 2)
+
+
+@pytest.mark.parametrize(
+    ("epoch_end", "stop_step", "failure"),
+    [
+        ("evaluate change", None, 2),
+        ("evaluate change", None, 5),
+        ("change gather change evaluate change", None, 2),
+        ("evaluate change break", None, 2),
+        ("evaluate change", 1, 2),
+    ],
+)
+def test_one_worker_misses_the_result_of_an_evaluation(monkeypatch, epoch_end, stop_step, failure):
+    # A ThreadScript fails the first of a gather's two reductions, so the peers would fail as well.
+    gather_messages = evaluator.gather_messages
+    lost = []
+
+    def gather_and_lose(session, messages):
+        exchange = session.world.exchange
+        result = gather_messages(session, messages)
+        if (session.world.number, exchange) == (0, failure):
+            lost.append(exchange)
+            raise ExchangeFailed("The result was lost.")
+        return result
+
+    expected = train(None, epoch_end, stop_step)
+    monkeypatch.setattr(evaluator, "gather_messages", gather_and_lose)
+    results = run_workers(2, lambda world: train(world, epoch_end, stop_step))
+    assert lost == [failure]
+    torch.testing.assert_close(results, [expected] * 2)
+
+
+def test_a_healed_worker_that_stops_alone_undoes_the_repeat():
+    code = "change stop_on_rank_0"
+    results = run_workers(2, lambda world: train(world, code), ThreadScript(failures={1: [0]}))
+    torch.testing.assert_close(results[0], train(None, code))
+    torch.testing.assert_close(results[1][:3], results[0][:3])
+
+
+@pytest.mark.parametrize(
+    ("code", "warns"),
+    [
+        ("change stop_at_count_2", True),
+        ("change stop_at_count_2 evaluate", True),
+        ("change stop", False),
+    ],
+)
+def test_a_stop_that_a_repeat_may_have_caused_is_reported(caplog, code, warns):
+    run_workers(2, lambda world: train(world, code), ThreadScript(failures={1: [0]}))
+    assert ("may stop too early" in caplog.text) == warns

@@ -8,15 +8,20 @@ the next epoch's body, :mod:`shoal.fleet.loop` undoes this code together with th
 from __future__ import annotations
 
 import enum
+import logging
 
 from shoal.fleet.replica import Replica
 from shoal.fleet.rollback import Rollback
+
+_log = logging.getLogger(__name__)
 
 
 class _PeersPlace(enum.Enum):
     NEXT_COLLECTIVE = enum.auto()
     AFTER_BODY = enum.auto()
     """They stop, leave or have ended the loop."""
+    AFTER_BREAK = enum.auto()
+    """They may have skipped some of the body, so their state counts only if this worker ends its loop too."""
 
 
 class EpochEnd:
@@ -45,12 +50,16 @@ class EpochEnd:
         epoch = self._progress.completed_epochs
         if self._epoch < epoch:
             self._peers = _PeersPlace.AFTER_BODY
-            rates_of = epoch
         elif kind == "evaluate":
             self._peers = _PeersPlace.NEXT_COLLECTIVE
-            rates_of = None if are_rates_rewound else epoch
+        elif kind == "end" and self._progress.stopped:  # A stopped epoch stays incomplete.
+            self._peers = _PeersPlace.AFTER_BODY
+        elif kind == "end" or (kind == "train" and not are_rates_rewound):
+            # When the batches have only just ended, "train" may still stand for their last step.
+            self._peers = _PeersPlace.AFTER_BREAK
         else:
             return
+        rates_of = None if are_rates_rewound and self._epoch == epoch else epoch
         self._rollback.copy_all(with_rates_of=rates_of, is_loaded=True)
         self._rollback.keep_rank_changes()
 
@@ -65,11 +74,32 @@ class EpochEnd:
         if self._peers is _PeersPlace.NEXT_COLLECTIVE and self._replica.expected_kind:
             self._undo()
 
-    def leave(self) -> None:
+    @property
+    def _is_repeated(self) -> bool:
+        return self._epoch is not None and self._rollback.is_pending
+
+    def warn_if_stop_may_be_early(self) -> None:
+        """A request to stop is not undone, because the script may decide on one rank only."""
+        are_peers_ending = self._peers in (_PeersPlace.AFTER_BODY, _PeersPlace.AFTER_BREAK)
+        if self._is_repeated and self._replica.expected_kind and not are_peers_ending:
+            _log.warning(
+                "This worker called fleet.stop() after epoch %d's batches, with the state of a peer "
+                "that had already run that code. If the decision uses a counter, such as a patience, "
+                "this epoch was counted twice and the run may stop too early.",
+                self._epoch,
+            )
+
+    def leave(self, *, ends_loop: bool) -> None:
+        """End the body. If it ``ends_loop``, no later epoch can undo the loop's copy, so this does."""
+        is_repeated = self._is_repeated
         self._epoch = None
-        if self._peers is None:  # This can run at interpreter exit, without the module's globals.
+        if not is_repeated:  # This can run at interpreter exit, without the module's globals.
+            self.discard()
             return
-        if self._peers is _PeersPlace.AFTER_BODY:
+        is_last_chance = ends_loop and self._peers is not _PeersPlace.NEXT_COLLECTIVE
+        if self._peers is _PeersPlace.AFTER_BODY or (
+            is_last_chance and self._replica.expected_kind
+        ):
             self._undo()
         else:
             self.discard()
