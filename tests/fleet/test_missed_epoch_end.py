@@ -46,7 +46,7 @@ def train(world, epoch_end, stop_step=None):
                     or (action == "stop_at_count_2" and shared["count"] == 2)
                 ):
                     fleet.stop()
-            if epoch_end.endswith("break"):
+            if epoch_end.endswith("break") or (epoch_end.endswith("leave_rank_1") and fleet.rank):
                 break
     return model.state_dict(), optimizer.param_groups[0]["lr"], shared, own, scores
 
@@ -60,6 +60,7 @@ def measure(model, x):
 EPOCH_ENDS = {
     "change": 4,
     "change stop": 2,
+    "change break": 2,
     "evaluate change": 6,
     "change evaluate": 6,
     "change gather change evaluate change": 8,
@@ -124,3 +125,9 @@ def test_a_healed_worker_that_stops_alone_undoes_the_repeat():
 def test_a_stop_that_a_repeat_may_have_caused_is_reported(caplog, code, warns):
     run_workers(2, lambda world: train(world, code), ThreadScript(failures={1: [0]}))
     assert ("may stop too early" in caplog.text) == warns
+
+
+def test_a_repeat_before_the_break_of_a_peer_alone_is_reported(caplog):
+    script = ThreadScript(failures={1: [0]})
+    run_workers(2, lambda world: train(world, "change leave_rank_1"), script)
+    assert "may have taken effect twice" in caplog.text

@@ -54,8 +54,7 @@ class EpochEnd:
             self._peers = _PeersPlace.NEXT_COLLECTIVE
         elif kind == "end" and self._progress.stopped:  # A stopped epoch stays incomplete.
             self._peers = _PeersPlace.AFTER_BODY
-        elif kind == "end" or (kind == "train" and not are_rates_rewound):
-            # When the batches have only just ended, "train" may still stand for their last step.
+        elif kind == "end" or (kind == "train" and self._progress.epoch > epoch):
             self._peers = _PeersPlace.AFTER_BREAK
         else:
             return
@@ -101,8 +100,14 @@ class EpochEnd:
             is_last_chance and self._replica.expected_kind
         ):
             self._undo()
-        else:
-            self.discard()
+            return
+        if self._peers is _PeersPlace.AFTER_BREAK:
+            _log.warning(
+                "After a failed exchange, this worker got the state of a peer that had left the loop "
+                "with `break`. The code after epoch %d's batches may have taken effect twice.",
+                self._progress.completed_epochs,
+            )
+        self.discard()
 
     def _undo(self) -> None:
         self._peers = None
