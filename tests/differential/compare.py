@@ -14,14 +14,14 @@ from pathlib import Path
 
 import torch
 
+from shoal import UsageError
 from tests.differential import loops
 from tests.differential.script import Case
 
-# Two differences cannot be avoided. A script may differ if it has one of them and shoal says so.
-UNAVOIDABLE = (
-    "was lost before the idle ones had its state",
-    "Persistent loader processes do not see",
-)
+# The known differences. A script may differ only if it has one of them and shoal says so.
+LOST_STATE = "was lost before the idle ones had its state"
+LATE_PROCESSES = "Persistent loader processes do not see"
+RESTARTED_PROCESSES = "gets new loader processes in each epoch"
 
 
 def assert_same(name, found, expected):
@@ -37,20 +37,28 @@ def assert_same(name, found, expected):
 def compare(case):
     """Raise if shoal differs from the plain loop or DDP, or if the workers or the fault matter."""
     plain = loops.train_plain(case)
+    changes_persistent_data = case.persistent and case.epoch_start == "change_data"
     log = logging.handlers.BufferingHandler(10_000)
     with tempfile.TemporaryDirectory() as directory:
         logging.getLogger("shoal").addHandler(log)
         try:
             found = loops.train_shoal(case, Path(directory))
+        except UsageError as error:
+            has_new_worker = case.fault in ("join", "replace", "stop", "crash")
+            if changes_persistent_data and has_new_worker and LATE_PROCESSES in str(error):
+                return
+            raise
         finally:
             logging.getLogger("shoal").removeHandler(log)
-    lost, persistent = (any(text in r.getMessage() for r in log.buffer) for text in UNAVOIDABLE)
-    if case.persistent and case.epoch_start == "random_subset":
-        # A new worker cannot tell that each epoch has its own loader. The result must still be equal.
-        persistent = False
-    if lost or persistent:
-        assert not lost or case.fault in ("kill", "replace"), "a false warning about a lost worker"
-        assert not persistent or (case.persistent and case.epoch_start == "change_data")
+    lost, late, restarted = (
+        any(text in record.getMessage() for record in log.buffer)
+        for text in (LOST_STATE, LATE_PROCESSES, RESTARTED_PROCESSES)
+    )
+    assert not lost or case.fault in ("kill", "replace"), "a false warning about a lost worker"
+    # A new worker cannot tell that each random subset has its own loader.
+    assert not late or (case.persistent and case.epoch_start in ("change_data", "random_subset"))
+    assert not restarted or (case.persistent and case.data == "resumable_stream")
+    if lost or (changes_persistent_data and (late or restarted)):
         assert list(map(len, found[1])) == list(map(len, plain[1])), "the steps have other sizes"
         return
     if case.draws_globally:

@@ -33,6 +33,20 @@ def test_rare_script_gives_the_plain_result(name):
     compare(RARE_CASES[name])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "features",
+    [
+        {"data": "resumable_stream"},
+        {"data": "stream", "fault": "stop"},
+        {"workers": 3, "fault": "leave"},
+    ],
+    ids=str,
+)
+def test_a_change_that_persistent_processes_miss_is_never_silent(features):
+    compare(Case(persistent=True, processes=1, epoch_start="change_data", **features))
+
+
 @pytest.mark.nightly
 @pytest.mark.parametrize("first", range(QUICK_SEEDS, LONG_SEEDS, 20))
 def test_more_scripts_give_the_plain_result(first, subtests):

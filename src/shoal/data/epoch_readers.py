@@ -167,6 +167,8 @@ class DatasetReader(EpochReader):
         # The generators' states before their first epoch, and after the latest epoch was drawn.
         self._generator_states: dict[str, list[str]] = {}
         self._is_comparable = True
+        self._has_read = False
+        self._new_in_epoch = -1
         self.draws = self._open()
         self.size = self._count_positions()
 
@@ -206,6 +208,7 @@ class DatasetReader(EpochReader):
     def follow(self, previous: EpochReader) -> None:
         super().follow(previous)
         settings, progress = self.settings, self.progress
+        self._new_in_epoch = progress.epoch
         if settings.sampler is None and settings.generator is None:
             return
         if not shares_random_state(settings, previous.settings):
@@ -278,6 +281,9 @@ class DatasetReader(EpochReader):
         except UsageError as error:
             raise UsageError(f"Stopped at step {self.progress.step}. {error}") from None
         sampled, first = self._enter_epoch(), self._epoch * self.size
+        if not self._has_read:
+            self._has_read = True
+            self._warn_if_processes_start_late()
 
         def request(start: int, stop: int) -> Request:
             if sampled is None:
@@ -289,6 +295,16 @@ class DatasetReader(EpochReader):
             return IndexRequest(sampled.epoch, start, stop, indices, step)
 
         return self.draws.read(request(start, stop), lambda: (request(*s) for s in upcoming()))
+
+    def _warn_if_processes_start_late(self) -> None:
+        """They start at the first read, which comes late on a new worker and on one that was idle."""
+        is_late = self.progress.sets_differ and self._new_in_epoch != self.progress.epoch
+        if self.settings.persistent_workers and is_late:
+            _log.warning(
+                "The data set has changed between epochs. Persistent loader processes do not see "
+                "that, but this worker's new ones do. Remove persistent_workers=True, unless the "
+                "script creates a new loader for each change."
+            )
 
     def _enter_epoch(self) -> SampledEpoch | None:
         settings, progress, epoch = self.settings, self.progress, self.progress.epoch
@@ -311,12 +327,6 @@ class DatasetReader(EpochReader):
                 for each in range(epoch - self._count_missed(epoch), epoch + 1):
                     generator = draw_base_seed(settings, each)
             self._record_generators(before)
-            if settings.persistent_workers and progress.sets_differ and not self.next_epoch:
-                _log.warning(
-                    "The data set has changed between epochs. Persistent loader processes do not see "
-                    "that, but this worker's new ones do. Remove persistent_workers=True, unless the "
-                    "script creates a new loader for each change."
-                )
             if settings.persistent_workers and self._epoch >= 0:
                 self.draws.rewind()
             else:

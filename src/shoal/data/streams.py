@@ -56,6 +56,7 @@ class Stream:
     def __init__(self, settings: LoaderSettings) -> None:
         self.settings = settings
         self._persistent_loader: Any = None
+        self._has_warned = False
 
     @property
     def is_iterator(self) -> bool:
@@ -82,10 +83,21 @@ class Stream:
         if not settings.num_workers:
             return data
         if not self.may_remember_passes:
+            if epoch and settings.persistent_workers and not hasattr(data, "set_epoch"):
+                self._warn_about_new_processes()
             return _make_loader(settings, seed, is_persistent=False)
         if self._persistent_loader is None:
             self._persistent_loader = _make_loader(settings, seed, is_persistent=True)
         return self._persistent_loader
+
+    def _warn_about_new_processes(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "A stream with state_dict() gets new loader processes in each epoch, despite "
+                "persistent_workers=True. They see the script's changes to the stream, but not what "
+                "an earlier pass has left in it. If its passes should differ, give it set_epoch()."
+            )
 
     def close(self) -> None:
         loader, self._persistent_loader = self._persistent_loader, None
@@ -382,11 +394,17 @@ def open_window(source: Stream, bookmark: StreamPosition, *, seed: int) -> Strea
         window.close()
         if initial is not None:
             stream.load_state_dict(initial)
+        note = ""
+        if epoch and source.settings.persistent_workers:
+            note = (
+                " Persistent loader processes do not see the script's changes to the stream, but "
+                "this worker's new ones do."
+            )
         raise UsageError(
             f"The stream's first {bookmark['offset']:,} samples in epoch {epoch} differ from those that "
             "the run has trained. Use the run's files, seed and num_workers. For a stream that cannot "
             "repeat its samples, pass replayable=False. If only their augmentation differs, pass "
-            'worker_data="unchecked".'
+            f'worker_data="unchecked".{note}'
         )
     return window
 
