@@ -40,10 +40,14 @@ test: install
 
 # Each commit also runs another slice of the nightly tests.
 SLICE ?= $(shell git rev-list --count HEAD 2>/dev/null || echo 0)
+SLOW_AND_SLICE = -m "nightly or ($(REGULAR) and $(SLOW))" --nightly-slice $(SLICE)
+# The fault campaign runs by itself, because its dozens of workers leave other tests almost no CPU time.
+CAMPAIGN := tests/faults/test_campaign.py
 
 # These tests often wait for processes, so three at a time fill two cores.
 test-slow: install
-	$(PYTEST) -n 3 -m "nightly or ($(REGULAR) and $(SLOW))" --nightly-slice $(SLICE) --durations 20
+	$(PYTEST) -n 3 $(SLOW_AND_SLICE) --ignore $(CAMPAIGN) --durations 20
+	$(PYTEST) -n 0 $(SLOW_AND_SLICE) $(CAMPAIGN)
 
 test-all: install
 	$(PYTEST) -m "$(REGULAR)"
@@ -89,7 +93,8 @@ test-slurm test-kubernetes: test-%: install
 	$(BIN)/python -m tests.schedulers $* $(SCENARIOS)
 
 nightly: install
-	$(PYTEST) -m nightly
+	$(PYTEST) -n 3 --dist worksteal -m nightly --ignore $(CAMPAIGN)
+	$(PYTEST) -n 0 -m nightly $(CAMPAIGN)
 
 # AREAS names those of tests/mutation/areas.toml to run, by default all.
 mutation: install
