@@ -232,3 +232,8 @@ def test_a_schedule_counts_samples() -> None:
     assert at[1][3200] == at[4][3200] == pytest.approx(0.505)
     assert at[1][6400 - 8] == pytest.approx(0.01, abs=1e-4)
     assert at[4][6400 - 32] == pytest.approx(0.01, abs=1e-4)
+
+
+def test_progress_can_be_read_after_a_stop_before_the_first_step() -> None:
+    world = VirtualWorld(1, [VirtualEvent(kind="leave", workers=1, at_samples=0)])
+    assert count(world, samples=1, epochs=1, local_batch=4).seen == 0
