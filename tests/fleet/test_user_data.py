@@ -387,6 +387,21 @@ def test_a_stream_follows_persistent_workers(persistent, scenario, tmp_path):
     check_parity(make, scenario, tmp_path)
 
 
+class WithEpoch(NextShard):
+    def set_epoch(self, epoch):
+        pass
+
+
+@pytest.mark.parametrize(
+    ("kind", "persistent", "warnings"),
+    [(WithEpoch, True, 1), (WithEpoch, False, 0), (NextShard, True, 0)],
+)
+def test_restarting_persistent_processes_warns_once(kind, persistent, warnings, caplog):
+    loader = DataLoader(kind(), 4, num_workers=1, persistent_workers=persistent)
+    trained(lambda epoch: loader, 3)
+    assert caplog.text.count("gets new loader processes in each epoch") == warnings
+
+
 def test_long_passes_are_repeated_only_in_part(tmp_path, monkeypatch):
     monkeypatch.setattr(streams, "REPEAT_SECONDS", 0)
     check_parity(lambda: DataLoader(NextShard(), 4), "resume", tmp_path)

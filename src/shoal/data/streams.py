@@ -83,7 +83,7 @@ class Stream:
         if not settings.num_workers:
             return data
         if not self.may_remember_passes:
-            if epoch and settings.persistent_workers and not hasattr(data, "set_epoch"):
+            if epoch and settings.persistent_workers:
                 self._warn_about_new_processes()
             return _make_loader(settings, seed, is_persistent=False)
         if self._persistent_loader is None:
@@ -94,9 +94,10 @@ class Stream:
         if not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "A stream with state_dict() gets new loader processes in each epoch, despite "
-                "persistent_workers=True. They see the script's changes to the stream, but not what "
-                "an earlier pass has left in it. If its passes should differ, give it set_epoch()."
+                "A stream with set_epoch() or state_dict() gets new loader processes in each epoch, "
+                "despite persistent_workers=True. They see the script's changes to the stream, but not "
+                "what an earlier pass has left in it. Let its passes differ only through set_epoch(), "
+                "and remove persistent_workers=True."
             )
 
     def close(self) -> None:
