@@ -3,7 +3,7 @@
 import pytest
 
 from shoal.launcher.membership.quorums import PeerRequest
-from shoal.launcher.membership.registry import WorkerRecord
+from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
 from shoal.launcher.membership.watchdog import HangWatchdog
 
 
@@ -42,6 +42,24 @@ def test_suspended_worker_is_found_by_silence():
         assert phases(watchdog, [stopped, victim], float(now)) == (
             [("w0", "silent")] if now > 10 else []
         )
+
+
+def test_silence_after_a_takeover_counts_from_the_agents_first_poll():
+    workers = [
+        vars(member(name=name, host=name)) | {"commits": 3, "is_active": True, "is_connected": True}
+        for name in ("local", "remote")
+    ]
+    now = 0
+    registry = WorkerRegistry(start=1, clock=lambda: now)
+    registry.adopt(registry.describe(-1) | {"workers": workers}, ["local"])
+    watchdog = HangWatchdog(4.0, 100.0)
+    found_at = {}
+    for now in range(15):
+        if now >= 7:
+            registry.remote_orders(["remote"])
+        for hang in phases(watchdog, registry.alive(), now):
+            found_at.setdefault(hang, now)
+    assert found_at == {("local", "silent"): 5, ("remote", "silent"): 12}
 
 
 def test_limit_adapts_to_slow_steps():

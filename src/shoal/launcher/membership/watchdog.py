@@ -95,7 +95,7 @@ class HangWatchdog:
         scale: int,
         requests: Mapping[PeerRequest, float],
     ) -> HungWorker | None:
-        if member.killed is not None or member.closed:
+        if member.killed is not None or member.closed or member.is_unclaimed:
             return None
         if member.reported_at is None:
             # The worker is importing, loading data or waiting at the start barrier.

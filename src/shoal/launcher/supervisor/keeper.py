@@ -299,7 +299,7 @@ class FleetKeeper:
             limit = 2 * self.config.hang_seconds
             if self.registry.state.finished and not member.closed:
                 limit = min(limit, FINISHED_SILENCE_SECONDS)
-            if member.is_adopted and not member.agent_polled_at:
+            if member.is_unclaimed:
                 silent, limit = now - member.started_at, UNCLAIMED_SECONDS
             if member.host and min(silent, now - self._lapsed_at) > limit:
                 self.registry.record_exit(member.name, -signal.SIGKILL)
