@@ -1,8 +1,9 @@
 """The drop-in Accelerator gives the results of Accelerate's own."""
 
 import copy
+import itertools
 import json
-from collections import deque
+from collections import Counter, deque
 from pathlib import Path
 
 import accelerate
@@ -17,6 +18,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import shoal
+from shoal.errors import ExchangeFailed
+from shoal.fleet.evaluation import evaluator
 from shoal.integrations.accelerate import Accelerator
 from shoal.testing.threads import ThreadScript
 from tests.integrations import support
@@ -452,6 +455,69 @@ def test_a_variable_that_the_hooks_mention_but_do_not_store_is_reported(caplog):
     accelerator.end_training()
     (message,) = support.list_warnings(caplog)
     assert message.startswith("Training changes average, which")
+
+
+def train_with_hooked_counts(fleet, *, gathers_in_steps=True):
+    """Count the passes through each place of a loop, in a dict that only the hooks carry."""
+    data = TensorDataset(*DATA[:16])
+    accelerator, model, optimizer, loader, _, _ = prepare(fleet, data=data)
+    counts = Counter()
+
+    def save(models, weights, directory):
+        Path(directory, "counts.json").write_text(json.dumps(counts))
+
+    def load(models, directory):
+        counts.clear()
+        counts.update(json.loads(Path(directory, "counts.json").read_text()))
+
+    def count_around_gather(place):
+        counts[f"before {place}"] += 1
+        accelerator.gather(torch.ones(1))
+        counts[f"after {place}"] += 1
+
+    accelerator.register_save_state_pre_hook(save)
+    accelerator.register_load_state_pre_hook(load)
+    for _ in accelerator.epochs(2):
+        count_around_gather("top")
+        for x, y in loader:
+            accelerator.backward(nn.functional.mse_loss(model(x), y))
+            optimizer.step()
+            optimizer.zero_grad()
+            if gathers_in_steps:
+                count_around_gather("step")
+        count_around_gather("first end")
+        count_around_gather("second end")
+    accelerator.end_training()
+    return dict(counts), model.weight
+
+
+@pytest.mark.parametrize("missed", range(10))  # the five gathers of each epoch
+def test_a_worker_that_misses_a_gather_changes_the_hooks_state_once(missed, monkeypatch):
+    def run():
+        return survivors(2, lambda w: train_with_hooked_counts({"world": w}), ThreadScript())
+
+    gather_messages = evaluator.gather_messages
+    calls = itertools.count()
+
+    def gather_and_lose(session, messages):
+        result = gather_messages(session, messages)
+        if session.world.number == 0 and next(calls) == missed:
+            raise ExchangeFailed("Only the peer got the result.")
+        return result
+
+    expected = run()
+    monkeypatch.setattr(evaluator, "gather_messages", gather_and_lose)
+    assert_close(run(), expected)
+    assert next(calls) > missed
+
+
+@pytest.mark.parametrize("exchange", [2, 7])  # the last step of each epoch
+def test_a_worker_that_misses_an_epochs_last_step_changes_the_hooks_state_once(exchange):
+    def run(world):
+        return train_with_hooked_counts({"world": world}, gathers_in_steps=False)
+
+    script = ThreadScript(failures={exchange: [0]})
+    assert_close(survivors(2, run, script), survivors(2, run, ThreadScript()))
 
 
 def test_a_teacher_is_not_updated_by_a_step_that_is_repeated():

@@ -206,6 +206,8 @@ class Rollback:
         self._may_be_retried = False
         self._is_undoable = False
         self._script_parts: dict[str, Any] = {}
+        # The parts that have kept their own value when a peer's state arrived, since the last step.
+        self._not_loaded: set[str] = set()
         replica.executor.on_roll_back = self.undo_step
         replica.executor.other_modules.on_first_call = self.copy_script_parts
 
@@ -218,6 +220,7 @@ class Rollback:
             may_be_retried: whether a peer can fail the step. If not, only buffers are ever restored.
         """
         self._steps += 1
+        self._not_loaded.clear()
         if self._is_review_due:
             self._empty.clear()
             self._large.clear()
@@ -344,6 +347,13 @@ class Rollback:
         """Whether the code that runs now will be undone."""
         return self._whole is not None and self._whole[0] == self._progress.step
 
+    def note_load(self, name: str, *, is_skipped: bool) -> None:
+        """Record whether a part has skipped a peer's state. The repeated code is then new to that part."""
+        if is_skipped:
+            self._not_loaded.add(name)
+        else:
+            self._not_loaded.discard(name)
+
     def copy_all(self, *, with_rates_of: int | None = None, is_loaded: bool = False) -> None:
         """Copy the state for :meth:`undo_repeat`, which precedes the next step at the latest.
 
@@ -353,6 +363,8 @@ class Rollback:
                 then keeps what the script assigns, because this worker's copy is only its initial value.
         """
         parts = self._list_whole_parts()
+        if is_loaded:
+            parts = [part for part in parts if part.name not in self._not_loaded]
         with self._long_operation():
             state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
             self._keep_whole(copy_to_host(state), with_numbers=not is_loaded)

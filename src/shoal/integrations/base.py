@@ -48,6 +48,8 @@ from shoal.sync import AllReduce
 
 _log = logging.getLogger(__name__)
 
+_PART_NAME = "trainer"
+
 _ATTRIBUTES = Patch(
     "Attributes of a framework's objects, such as the trainer, its callbacks and its metrics",
     active="During one call of an adapter, at most until training ends",
@@ -355,7 +357,7 @@ class TrainerRun:
             self.rank_entries = RankEntries(
                 self, trainer, self.fleet._session, self.workers.isolating
             )
-            self.fleet.register("trainer", self)
+            self.fleet.register(_PART_NAME, self)
             self.rank_entries.attach()
             for index, scheduler in enumerate(self._schedulers):
                 self.fleet.register(f"trainer.scheduler.{index}", scheduler)
@@ -729,7 +731,9 @@ class TrainerRun:
             return self._trainer.save_checkpoint()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        if self.workers.is_repeating_gather:
+        is_skipped = self.workers.is_repeating_gather
+        self.fleet._session.rollback.note_load(_PART_NAME, is_skipped=is_skipped)
+        if is_skipped:
             return
         self.position = EpochPosition(**state_dict["position"])
         self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.

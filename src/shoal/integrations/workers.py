@@ -145,6 +145,9 @@ class Workers:
         # If the gather fails on this worker alone, it gets the result with the state of a peer that has
         # gone on. It still runs the hooks that follow, so it must not take their effects as well.
         message = GatherMessage(MessageKind.VALUE, payload=payload)
+        session = self._strategy.session
+        if not session.owes_boundary:
+            session.reach_collective()  # The undo of an earlier failure must not be skipped as well.
         self._gather_step = self._fleet.step_count
         try:
             with self.keeping_rates():
