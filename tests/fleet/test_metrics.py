@@ -1,7 +1,11 @@
 """torchmetrics, ragged predictions and the user's own values, against one plain process."""
 
+from fractions import Fraction
+
 import pytest
 import torch
+from torch import nn
+from torch.nn.utils import prune
 
 import shoal
 from shoal.testing.threads import ThreadScript, run_workers
@@ -165,3 +169,66 @@ def test_a_repeated_evaluation_keeps_a_metrics_array_and_its_unreduced_state(tmp
     assert train_one_step() == train_one_step(resume=True)
     stored = b"".join(path.read_bytes() for path in tmp_path.glob("checkpoints/*/*.distcp"))
     assert b"totals" in stored and b"shoal.packed" not in stored  # Nothing is pickled.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["before the loop", "before the batches"])
+def test_a_score_that_cannot_be_stored_warns_after_a_resume(tmp_path, caplog, place):
+    import torchmetrics as tm
+
+    class Total(tm.SumMetric):
+        def update(self, output, target):
+            super().update(output.sum())
+
+    class ExactTotal(Total):
+        def compute(self):
+            return Fraction(float(super().compute()))
+
+    def train_one_step(**options):
+        model = classifier()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        metrics = {"stored": Total(), "exact": ExactTotal()}
+        with shoal.init(model, optimizer, run_dir=tmp_path, **options) as fleet:
+            if place == "before the loop":
+                scores = fleet.evaluate((X, Y), metrics=metrics, local_batch=25)
+            for _ in fleet.epochs(1):
+                if place == "before the batches":
+                    scores = fleet.evaluate((X, Y), metrics=metrics, local_batch=25)
+                for x, _ in fleet.batches((X, Y), local_batch=10):
+                    fleet.backward(model(x).mean())
+                    fleet.step()
+                    fleet.stop()
+        return scores
+
+    first = train_one_step()
+    assert "uses the weights of step" not in caplog.text
+    second = train_one_step(resume=True)
+    assert second["exact"] != first["exact"]
+    assert "uses the weights of step 1" in caplog.text
+    if place == "before the batches":
+        assert second["stored"] == first["stored"]
+
+
+def test_a_worker_without_an_evaluation_batch_prunes_a_training_only_head_as_its_peer_does():
+    def train(world):
+        generator = torch.Generator().manual_seed(0)
+        model = nn.ModuleDict({"main": nn.Linear(6, 1), "head": nn.Linear(6, 40)}).double()
+        for parameter in model.parameters():
+            nn.init.uniform_(parameter, -0.4, 0.4, generator=generator)
+        data = torch.randn(8, 6, generator=generator, dtype=torch.float64)
+        optimizer = torch.optim.SGD(model.parameters(), lr=3.0)
+
+        def score(model, x):
+            return {"output": (model.main(x).sum(), len(x))}
+
+        with shoal.init(model, optimizer, world=world, batch_policy="constant:4") as fleet:
+            for _ in fleet.epochs(3):
+                prune.l1_unstructured(model.head, "weight", 0.2)
+                for x in fleet.batches(data, local_batch=2, shuffle=False):
+                    head_loss = (model.head(x) - 1).square().mean()
+                    fleet.backward(0.01 * model.main(x).square().mean() + head_loss)
+                    fleet.step()
+                fleet.evaluate(data[:1], score, local_batch=8)
+        return model.head.weight_mask
+
+    torch.testing.assert_close(run_workers(2, train), [train(None)] * 2)
