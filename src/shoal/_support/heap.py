@@ -43,10 +43,11 @@ def _iterate(generation: int | None) -> Iterator[Any]:
 
 
 def _consume(iterator: Iterator[Any]) -> list[Any]:
-    was_enabled = gc.isenabled()
+    # Only a call that will enable the collector disables it, because two threads may be here at once.
+    if not gc.isenabled():
+        return list(iterator)
     gc.disable()
     try:
         return list(iterator)
     finally:
-        if was_enabled:
-            gc.enable()
+        gc.enable()
