@@ -286,7 +286,8 @@ def likely_cause(difference: Difference, *, after_restart: bool, is_split: bool)
     if after_restart and is_split and kind == "registered":
         return (
             "Each rank has its own value of this part, but a new process gets one rank's. Register it "
-            "with per_rank=True."
+            "with per_rank=True. If only a module's buffers differ, its weights must stay shared: keep "
+            "the module as it is, and also register dict(module.named_buffers()) with per_rank=True."
         )
     if after_restart and is_split and kind not in (RANK, FRAMEWORK, ""):
         return (

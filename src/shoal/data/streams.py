@@ -96,8 +96,8 @@ class Stream:
             _log.warning(
                 "A stream with set_epoch() or state_dict() gets new loader processes in each epoch, "
                 "despite persistent_workers=True. They see the script's changes to the stream, but not "
-                "what an earlier pass has left in it. Let its passes differ only through set_epoch(), "
-                "and remove persistent_workers=True."
+                "what an earlier pass has left in it. Let its passes differ only through a "
+                "set_epoch() method, and remove persistent_workers=True."
             )
 
     def close(self) -> None:

@@ -13,6 +13,7 @@ import shoal
 
 X = torch.randn(24, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 FORMS = ["own optimizer", "same optimizer", "accumulated", "critic first", "generator first"]
+FORMS += ["rare update", "rare update, one list"]
 
 
 def build(form):
@@ -37,6 +38,12 @@ def train_batch(form, model, critic, optimizers, x, index, fail):
         fail("critic")
         update(optimizers[1], (critic(model(x).detach() - x) - 1).square().mean())
 
+    if form.startswith("rare update"):  # As in WGAN, most batches do not train the second module.
+        fail("model")
+        update(optimizers[0], (model(x) - critic(x).detach()).square().mean())
+        if index % 4 == 0:
+            update(optimizers[1], (critic(x) - model(x).detach()).square().mean())
+        return
     if form == "critic first":
         train_critic()
     fail("model")
@@ -52,14 +59,21 @@ def train_batch(form, model, critic, optimizers, x, index, fail):
         train_critic()
 
 
+def start_fleet(form, model, critic, optimizers, options):
+    if form.endswith("one list"):
+        return shoal.init(nn.ModuleList([model, critic]), optimizers, **options)
+    fleet = shoal.init(model, optimizers[0], **options)
+    if form != "same optimizer":
+        fleet.register("critic", critic)
+        fleet.register("critic_optimizer", optimizers[1])
+    return fleet
+
+
 def train(form, rank, options=None, *, stop_at=None, fail=lambda fleet, place: None):
     """Return the final weights and buffers of both modules."""
     model, critic, optimizers = build(form)
     loader = DataLoader(X, 3, sampler=DistributedSampler(X, 2, rank, shuffle=False))
-    fleet = None if options is None else shoal.init(model, optimizers[0], **options)
-    if fleet and form != "same optimizer":
-        fleet.register("critic", critic)
-        fleet.register("critic_optimizer", optimizers[1])
+    fleet = None if options is None else start_fleet(form, model, critic, optimizers, options)
     for _ in fleet.epochs(2) if fleet else range(2):
         batches = fleet.batches(loader) if fleet else loader
         for i, x in enumerate(batches):

@@ -1,6 +1,8 @@
 """DDP wrappers outside the fleet's model. The oracle is real DDP on Gloo."""
 
+import json
 import os
+from functools import partial
 
 import pytest
 import torch
@@ -68,12 +70,20 @@ def test_a_resume_equals_ddp(ddp, default_group, tmp_path, form):
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("form", "place"),
-    [("accumulated", "model"), ("critic first", "model"), ("generator first", "critic")],
+    [
+        ("accumulated", "model"),
+        ("critic first", "model"),
+        ("generator first", "critic"),
+        ("rare update", "model"),
+    ],
 )
 def test_a_kill_of_rank_zero_equals_ddp(ddp, tmp_path, form, place):
     arguments = second_model.__file__, form, place, tmp_path / "result"
     code, log = launch(tmp_path, "--workers", "2:2", *arguments)
     assert code == 0 and "w2" in log, log
+    assert (
+        json.loads((tmp_path / "run/run.json").read_text())["config"]["model"]["name"] == "Linear"
+    )
     for rank in range(2):
         torch.testing.assert_close(torch.load(tmp_path / f"result-{rank}.pt"), ddp[form])
 
@@ -122,6 +132,45 @@ def test_fleet_backward_weights_the_second_module_as_it_does_the_model(
     results = [r for r in run_workers(3, worker, script) if not isinstance(r, Ended)]
     expected = [(model.state_dict(), head.state_dict())] * len(results)
     torch.testing.assert_close(results, expected, rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.parametrize("is_wrapper", [True, False], ids=["wrapper", "module"])
+def test_a_wrapped_module_cannot_belong_to_a_rank(default_group, is_wrapper):
+    model, critic, optimizers = second_model.build("own optimizer")
+    with shoal.init(model, optimizers[0]) as fleet:
+        with pytest.raises(shoal.UsageError, match="averages its gradients"):
+            fleet.register("critic", critic if is_wrapper else critic.module, per_rank=True)
+        fleet.register("critic", critic)
+        fleet.register("unwrapped", nn.Linear(2, 2), per_rank=True)
+
+
+def test_a_shared_modules_buffers_can_belong_to_the_ranks(tmp_path, caplog):
+    def train(world, *, has_own_buffers=True, stop_at=None, **options):
+        model = nn.Linear(4, 1).double()
+        nn.init.ones_(model.weight)
+        nn.init.zeros_(model.bias)
+        norm = nn.BatchNorm1d(4).double()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with shoal.init(model, optimizer, world=world, **options) as fleet:
+            fleet.register("norm", norm)
+            if has_own_buffers:
+                fleet.register("buffers", dict(norm.named_buffers()), per_rank=True)
+            for _ in fleet.epochs(2):
+                for x in fleet.batches(X, local_batch=3, shuffle=False):
+                    fleet.backward(model(norm(x).detach()).square().mean())
+                    fleet.step()
+                    if fleet.step_count == stop_at:
+                        fleet.stop()
+        return norm.state_dict()
+
+    expected = run_workers(2, partial(train, has_own_buffers=False))
+    assert "also register dict(module.named_buffers()) with per_rank=True" in caplog.text
+    assert not torch.equal(expected[0]["running_mean"], expected[1]["running_mean"])
+    run_workers(2, partial(train, stop_at=3, run_dir=tmp_path))
+    caplog.clear()
+    resumed = run_workers(2, partial(train, run_dir=tmp_path, resume=True))
+    torch.testing.assert_close(resumed, expected)
+    assert "differs between" not in caplog.text
 
 
 def test_a_sync_rule_refuses_or_reports_a_second_module(default_group, caplog):

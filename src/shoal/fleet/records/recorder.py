@@ -12,11 +12,15 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
 from shoal import __version__
 from shoal._support.history import BoundedJournal
 from shoal.distributed.base import Change, World
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.state.progress import TrainingProgress
+from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.batch_policy import idle_remedy, idle_workers
 from shoal.fleet.step.combined import split
 from shoal.fleet.step.executor import CommittedStep, StepExecutor
@@ -301,7 +305,7 @@ def describe(
     rule = executor.save()["rule"]
     described = {
         "model": {
-            "name": type(executor.model).__name__,
+            "name": _name_model(executor.model),
             "parameters": sum(p.numel() for p in executor.model.parameters()),
             "trained_bytes": sum(
                 p.numel() * p.itemsize for p in executor.model.parameters() if p.requires_grad
@@ -344,3 +348,11 @@ def describe(
         **settings,
     }
     return copy_to_host(described, "description")
+
+
+def _name_model(model: nn.Module) -> str:
+    """Return the name of the script's own class, inside DDP and ``torch.compile``."""
+    model = unwrap_compiled(model)
+    if isinstance(model, DistributedDataParallel):
+        return _name_model(model.module)
+    return type(model).__name__

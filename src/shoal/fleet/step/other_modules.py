@@ -134,6 +134,13 @@ class OtherModules:
         """Return a wrapper's parameters that the fleet's reducer does not average."""
         return [p for p in wrapper.parameters() if p not in self._own]
 
+    def averages(self, module: nn.Module) -> bool:
+        """Return whether a wrapper averages the gradient of any of a module's parameters."""
+        wrapped = {
+            p for wrapper in list_wrappers(self._thread) for p in self.list_parameters(wrapper)
+        }
+        return any(p.requires_grad and p in wrapped for p in module.parameters())
+
     def begin(self) -> None:
         """Start a step."""
         self.called = {}
