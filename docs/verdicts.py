@@ -42,7 +42,7 @@ def describe_measurement(claim: ClaimResult) -> str:
     elif "speedup_at_least" in value:
         text = f"At least {value['speedup_at_least']:.2f}{interval} times, to {value['level']:g}"
     else:
-        text = f"{value.get('slope', value.get('difference')):+.2f}{interval}"
+        text = f"{value.get('slope', value.get('difference')):+z.2f}{interval}"
     return text.replace("-", "\N{MINUS SIGN}").replace("inf", "∞")
 
 
