@@ -45,6 +45,12 @@ def test_latest_branch_wins_a_tie():
     assert ids(reversed(rows)) == ["a", "y"]
 
 
+def test_last_local_step_counts_although_a_worker_without_it_wrote_later():
+    first = row("a", None, 1, 0, 8, 1.0) | {"step": 1, "local": True}
+    last = row("b", "a", 1, 8, 12, 2.0) | {"step": 2, "local": True}
+    assert ids([first, last, first | {"time": 3.0}]) == ["a", "b"]
+
+
 def test_commits_without_a_row_do_not_break_the_chain():
     assert ids([row("a", None, 1, 0, 8), row("b", "a", 5, 8, 16)]) == ["a", "b"]
 

@@ -24,8 +24,8 @@ def committed_rows(
 
     Every participant writes a row for a step, with the same id. Workers that were lost or healed
     also leave rows that did not lead to the final state. Following ``parent_row`` back from the row
-    with the most commits (then the latest time) excludes those. If a parent was merged or lost, the
-    lineage continues at the nearest earlier step.
+    with the most commits (then the highest step, then the latest time) excludes those. If a parent
+    was merged or lost, the lineage continues at the nearest earlier step.
 
     Args:
         since: Unix time of the last restart. Later rows take precedence as the starting point,
@@ -141,9 +141,10 @@ def _get_first_step(row: Row) -> int:
     return get_first(row, "step")
 
 
-def _rank(row: Row, since: float) -> tuple[bool, float, float]:
+def _rank(row: Row, since: float) -> tuple[bool, float, float, float]:
+    """Local steps make no commit, and the worker that writes last may not have taken the last one."""
     time = get_number(row, "time", 0)
-    return time >= since, get_number(row, "commits", 0), time
+    return time >= since, get_number(row, "commits", 0), get_number(row, "step", 0), time
 
 
 def _position(row: Row, key: str) -> int:
