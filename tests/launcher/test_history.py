@@ -126,6 +126,17 @@ def test_logged_values_of_two_fleets_stay_apart(first_steps):
     assert len(rows) < 64 and all(row.get("min") == row.get("max") for row in rows)
 
 
+def test_evaluations_of_different_models_stay_apart():
+    rows = [
+        {"kind": "evaluate", "name": "test", "step": step, "scores": {"loss": loss}, **model}
+        for step in range(2000)
+        for loss, model in ((0, {}), (1, {"which": "mean"}))
+    ]
+    thinned = thinning.thin_series(rows)
+    assert len(thinned) < len(rows)
+    assert all(row.get("min") == row.get("max") for row in thinned)
+
+
 def test_readers_keep_everything_without_a_limit(tmp_path, monkeypatch):
     monkeypatch.setenv("SHOAL_HISTORY_MB", "inf")
     for module in (history, metrics):

@@ -13,7 +13,7 @@ from shoal.check.doctor.diagnose import examine, outlook, read_run
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.report import write_run_report
 from shoal.report.run import load_run
-from shoal.report.text import summarize_run
+from shoal.report.text import list_scores, summarize_run
 
 pytestmark = pytest.mark.slow
 
@@ -72,6 +72,23 @@ def test_page_matches_the_run(trained: Path) -> None:
     page = write_run_report(trained).read_text()
     assert "Linear" in page
     assert "dynamic" in page
+
+
+def test_headline_has_the_score_of_the_saved_model(tmp_path: Path) -> None:
+    data = (torch.randn(16, 6), torch.zeros(16, dtype=torch.long))
+    model = torch.nn.Linear(6, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    fleet = shoal.init(model, optimizer, sync=shoal.sync.Leader(sync_every=2), run_dir=tmp_path)
+    for _ in fleet.epochs(1):
+        for x, y in fleet.batches(data, local_batch=8):
+            fleet.backward(torch.nn.functional.cross_entropy(model(x), y))
+            fleet.step()
+    fleet.evaluate(data, lambda *_: {"accuracy": (1, 4)}, name="test")
+    fleet.evaluate(data, lambda *_: {"accuracy": (3, 4)}, name="test", which="mean")
+    fleet.close()
+    run = load_run(tmp_path)
+    assert summarize_run(run).endswith("test accuracy 0.25.")
+    assert list_scores(run.evaluations[-1], losses=False) == [("test accuracy (mean model)", 0.75)]
 
 
 def test_doctor_reads_the_run_configuration(trained: Path) -> None:

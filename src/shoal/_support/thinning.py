@@ -141,7 +141,7 @@ def _get_values(row: Row) -> Mapping[str, float]:
 
 def _name_series(row: Row) -> Hashable:
     if values := _get_values(row):
-        return row.get("name"), *values
+        return row.get("name"), row.get("which"), *values
     # The summary needs each preempted group's coverage.
     is_periodic = row.get("kind") in _PERIODIC_KINDS and "coverage" not in row
     return row["kind"] if is_periodic else None

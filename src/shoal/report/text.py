@@ -48,9 +48,12 @@ FILTERS = {
 
 
 def final_score(run: RunData) -> tuple[str, float] | None:
-    """Return the last test score, else the summary's accuracy, else another score that is no loss."""
+    """Return the last test score, else the summary's accuracy, else another score that is no loss.
+
+    Among tests, or among the others, those of the default model come first, since the run saves it.
+    """
     named: dict[str, float] = {}
-    for row in run.evaluations:
+    for row in sorted(run.evaluations, key=lambda row: "which" not in row):
         named.update(list_scores(row, losses=False)[:1])
     tests = [(name, value) for name, value in named.items() if "test" in name.lower()]
     if tests:
@@ -65,9 +68,10 @@ def list_scores(row: Row, *, losses: bool) -> list[tuple[str, float]]:
     """List an evaluation's finite losses or other scores, with labels such as ``test accuracy``."""
     name = str(row.get("name") or "").strip()
     prefix = "" if name in ("", "evaluate") else f"{name} "
+    suffix = f" ({row['which']} model)" if "which" in row else ""
     scores = row.get("scores")
     return [
-        (f"{prefix}{key}", to_float(value))
+        (f"{prefix}{key}{suffix}", to_float(value))
         for key, value in (scores.items() if isinstance(scores, Mapping) else ())
         if ("loss" in key) == losses and math.isfinite(to_float(value))
     ]
