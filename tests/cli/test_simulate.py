@@ -12,6 +12,7 @@ from shoal.cli import simulate
 from shoal.errors import UsageError
 from shoal.simulation import checkpoint
 from shoal.simulation.config import parse_recipe, read_recipe
+from shoal.simulation.page import summarize_simulation
 from shoal.sync import Leader
 from tests.simulation import tiny_simulation
 
@@ -78,6 +79,8 @@ def test_command_writes_a_self_contained_page(recipe, tmp_path):
     lines = output.strip().splitlines()
     assert [line.split(":")[0] for line in lines] == ["fixed", "averaged", "report"]
     assert all("(simulated)" in line for line in lines[:2])
+    assert "(leader), target reached after" in lines[0]
+    assert "(mean), target reached after" in lines[1]
     page = (out / "report.html").read_text()
     assert page.count("simulated") > 5
     assert "<script" not in page and "http://" not in page.replace("http://www.w3.org", "")
@@ -99,6 +102,13 @@ def test_progress_and_a_missed_target_are_reported(tmp_path, monkeypatch, capsys
     assert "simulating tiny: 50% of 1,536 samples" in log
     assert "tiny missed its target of classification_error <= -1" in log
     assert f"with the mean model, whose lowest was {lowest:.4g}." in log
+    assert "(leader), target missed" in summarize_simulation({"tiny": record})["tiny"]
+
+
+def test_a_center_that_the_rule_lacks_is_reported(tmp_path, capsys):
+    setup = tiny_simulation.setup(Leader(sync_every=48), models=("center",))
+    simulate._simulate_with_progress("tiny", setup, tmp_path)
+    assert "tiny has no center to evaluate" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -98,6 +98,8 @@ def _simulate_with_progress(name: str, setup: SimulationConfig, directory: Path)
         display.update(f"simulating {name} ...", force=True)
         record = simulated(setup, directory, on_progress=show)
         show(record.used, force=True)
+    if "center" in setup.models and not any("center" in e.scores for e in record.evaluations):
+        echo(f"{name} has no center to evaluate, because its rule keeps none.", err=True)
     return record
 
 

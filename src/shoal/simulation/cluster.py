@@ -96,7 +96,12 @@ class SimulatedCluster:
             )
         probe = Order(n=samples, seed=_PROBE_SEED, epoch=0)
         self.probe: Indices = probe.take(0, min(setup.probe_samples, samples))
-        self.record = SimulatedRun(settings={}, engine=self.training.name, target=setup.target)
+        self.record = SimulatedRun(
+            settings={},
+            engine=self.training.name,
+            has_leader=setup.rule.capabilities.default_output == "leader",
+            target=setup.target,
+        )
         self.members: list[SimulatedWorker] = []
         self._events = list(setup.events)
         groups = even_groups(setup.workers, setup.group_count)

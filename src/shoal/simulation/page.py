@@ -16,7 +16,7 @@ from shoal.report.html import PageFigure, write_page
 from shoal.report.panels import EVENT_STYLES, FAINT, INK, Axis, Chart, Panel, assign_styles
 from shoal.report.tables import MISSING, Column, Table
 from shoal.report.text import flatten_settings, format_count, format_number
-from shoal.simulation.record import SIMULATED, SimulatedRun
+from shoal.simulation.record import SIMULATED, CostToTarget, SimulatedRun
 
 Runs = Mapping[str, SimulatedRun]
 
@@ -55,7 +55,15 @@ def _summarize(run: SimulatedRun, metric: str) -> str:
     for model in _list_models(run)[:1]:
         score = run.evaluations[-1].scores.get(model, {}).get(metric, math.nan)
         text += f", {_spaced(metric)} {format_number(score, 3)} ({model})"
+        if cost := run.reached.get(model):
+            text += f", {_describe_target(cost)}"
     return f"{text}{'' if run.ended == 'finished' else f'; {run.ended}'} (simulated)"
+
+
+def _describe_target(cost: CostToTarget) -> str:
+    if cost.virtual_seconds is None:
+        return "target missed"
+    return f"target reached after {format_duration(cost.virtual_seconds)}"
 
 
 def _spaced(name: str) -> str:
@@ -90,9 +98,9 @@ def _tabulate(runs: Runs) -> Iterator[Table[Any]]:
         id="scores",
         title="Final models",
         note=(
-            "Leader: the current weights of the last leader. Mean: the average of all workers "
-            "with finite weights. Best: the lowest error of any worker. Center: the rule's "
-            "center variable."
+            "Leader: the current weights of the last leader, or of the first worker if none has "
+            "led. Mean: the average of all workers with finite weights. Best: the lowest error of "
+            "any worker. Center: the rule's center variable."
         ),
     )
     yield Table(
@@ -157,8 +165,9 @@ def _pick_metric(runs: Runs) -> str:
 
 
 def _list_models(run: SimulatedRun) -> list[str]:
-    """List the evaluated models in order of appearance."""
-    return list(dict.fromkeys(name for e in run.evaluations for name in e.scores))
+    """List the evaluated models. The first stands for the run, so it is a leader only if the rule has one."""
+    names = dict.fromkeys(name for e in run.evaluations for name in e.scores)
+    return sorted(names, key=lambda name: name == "leader" and not run.has_leader)
 
 
 def _plot_error(runs: Runs) -> PageFigure:

@@ -69,6 +69,7 @@ class SimulatedRun:
 
     Attributes:
         engine: ``loop``, ``layers`` or ``vmap``.
+        has_leader: Whether the rule outputs a leader.
         workers: All workers, including those that left.
         events: JSON objects with ``kind`` and ``virtual_seconds``.
         lost_rounds: Rounds aborted by a kill.
@@ -86,6 +87,7 @@ class SimulatedRun:
 
     settings: Mapping[str, object]
     engine: str
+    has_leader: bool = True
     workers: list[SimulatedWorkerRecord] = field(default_factory=list[SimulatedWorkerRecord])
     evaluations: list[SimulatedEvaluation] = field(default_factory=list[SimulatedEvaluation])
     events: list[dict[str, object]] = field(default_factory=list[dict[str, object]])
