@@ -90,7 +90,7 @@ def test_only_selects_experiments(tmp_path: Path) -> None:
     result = run_all(tmp_path, *both, is_long=True, only=("B",))
     assert [claim.verdict for claim in result.claims] == ["not run", "shown"]
     assert result.environment["command"] == "shoal reproduce test --long --only B"
-    with pytest.raises(UsageError, match="--only takes A, B"):
+    with pytest.raises(UsageError, match="Expected one of: A, B"):
         run_all(tmp_path, *both, only=("C",))
     with pytest.raises(UsageError, match="--long was not given"):
         run_all(tmp_path, *both, only=("B",))

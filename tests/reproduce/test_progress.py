@@ -26,3 +26,13 @@ def test_time_estimate_ignores_cached_work() -> None:
     assert stream.getvalue() == ""
     progress.log("piece")
     assert stream.getvalue() == " 70%  piece  (30 s, about 1 min 30 s left)\n"
+
+
+def test_unequal_units_give_no_time_estimate() -> None:
+    clock, stream = Clock(), io.StringIO()
+    progress = ProgressMeter(4, stream=stream, line_seconds=60, clock=clock)
+    progress.has_equal_units = False
+    for _ in range(3):
+        clock.now += 30
+        progress.advance(1, "run")
+    assert stream.getvalue() == " 25%  run  (30 s)\n 75%  run  (1 min 30 s)\n"

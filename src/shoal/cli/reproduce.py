@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import textwrap
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -38,7 +39,9 @@ Processes = Annotated[
 ]
 OnlyClaims = Annotated[
     list[str] | None,
-    typer.Option("--only", metavar="ID", help="Run only this claim's experiment. Repeatable."),
+    typer.Option(
+        "--only", metavar="ID", help="Run only this experiment, or this claim's. Repeatable."
+    ),
 ]
 LongFlag = Annotated[bool, typer.Option("--long", help="Add the Fashion-MNIST runs (resumable).")]
 
@@ -217,6 +220,8 @@ def _run(name: str, options: ReproductionOptions, *, as_json: bool, strict: bool
 def _show(result: ReproductionResult, directory: Path) -> None:
     from rich.console import Console
 
+    from shoal.reproduce.paper import ClaimVerdict
+
     console = Console(markup=False, highlight=False, emoji=False, soft_wrap=True)
 
     def print_item(text: str, prefix: str) -> None:
@@ -238,6 +243,9 @@ def _show(result: ReproductionResult, directory: Path) -> None:
         )
         print_item(claim.criterion, "  criterion: ")
         print_item(result.describe_value(claim) or "nothing", "  measured: ")
+    counts = Counter(claim.verdict for claim in result.claims)
+    totals = ", ".join(f"{counts[verdict]} {verdict}" for verdict in ClaimVerdict)
+    console.print(f"claims: {totals}")
     console.print(f"report: {directory / 'report.html'}")
 
 

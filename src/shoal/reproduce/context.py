@@ -24,15 +24,27 @@ from shoal.reproduce.statistics import format_mean_error
 
 
 class ProgressMeter:
-    """Counts work toward ``total``, in any unit. Only terminals show a live status line."""
+    """Counts work toward ``total``, in any unit.
+
+    Terminals show a live status line. Other streams get one every ``line_seconds``, if that is given.
+
+    Attributes:
+        has_equal_units: Whether all units take about as long. If not, no remaining time is estimated.
+    """
 
     def __init__(
-        self, total: float, *, stream: TextIO, clock: Callable[[], float] = time.monotonic
+        self,
+        total: float,
+        *,
+        stream: TextIO,
+        line_seconds: float | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.total = total
         self.done = 0.0
+        self.has_equal_units = True
         self._skipped = 0.0
-        self._display = LiveDisplay(stream, line_seconds=None, clock=clock)
+        self._display = LiveDisplay(stream, line_seconds=line_seconds, clock=clock)
         self._clock = clock
         self._start = clock()
 
@@ -44,7 +56,9 @@ class ProgressMeter:
     def seconds_left(self) -> float | None:
         """The estimated remaining time, or None before any work was timed."""
         timed = self.done - self._skipped
-        return self.seconds / timed * max(self.total - self.done, 0.0) if timed > 0 else None
+        if timed <= 0 or not self.has_equal_units:
+            return None
+        return self.seconds / timed * max(self.total - self.done, 0.0)
 
     def skip(self, work: float) -> None:
         """Count cached work, which must not affect the time estimate."""
@@ -99,7 +113,6 @@ class ExperimentContext:
     Attributes:
         experiment: The one that is running.
         progress: Its meter. Set ``total`` if that is known only at run time.
-        ``keys`` lists those that a continued table repeats.
         remaining: How many new long runs may still start, or None for no limit.
         shared: Objects for later experiments. They are not saved.
         unfinished: An experiment that stops early sets a sentence that says how far it got.
@@ -174,7 +187,7 @@ class ExperimentContext:
         """Report rows under the ``title``, ``columns`` and ``note`` of ``tables.NAME``.
 
         A column is a title, or a title and a style for :func:`convert_cell`. ``more`` appends the
-        columns that are known only at run time.
+        columns that are known only at run time. ``keys`` lists those that a continued table repeats.
         """
         layout = self.paper.tables[name]
         columns = [(c, None) if isinstance(c, str) else c for c in (*layout["columns"], *more)]

@@ -9,6 +9,7 @@ from typing import TextIO
 
 import torch
 
+from shoal._support.config import suggest
 from shoal.errors import ResumableStop, UsageError
 from shoal.reproduce.context import ExperimentContext, ProgressMeter, ReproductionOptions
 from shoal.reproduce.paper import Experiment, Paper, resolve
@@ -100,8 +101,8 @@ def _validate(paper: Paper, options: ReproductionOptions) -> None:
     for name in options.only:
         experiment = next((e for e in paper.experiments if name in (e.name, *e.claims)), None)
         if experiment is None:
-            known = [id for e in paper.experiments for id in e.claims or [e.name]]
-            raise UsageError(f"Unknown claim {name!r}. --only takes {', '.join(known)}.")
+            known = dict.fromkeys(id for e in paper.experiments for id in (e.name, *e.claims))
+            raise UsageError(f"--only {name} is no experiment or claim. {suggest(name, known)}")
         if reason := _explain_skip(experiment, options):
             raise UsageError(f"Cannot run {name}, because {reason}.")
     # Long experiments may build on the ones that --quick skips.

@@ -131,20 +131,21 @@ def test_verdicts_follow_from_the_stored_runs_alone(reproduce, name, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monkeypatch, tmp_path):
+def test_an_interrupted_experiment_repeats_only_the_missing_run(reproduce, monkeypatch, capsys):
     simulate, calls = training.simulate, []
 
-    def interrupt_second(setup, checkpoints):
+    def interrupt_second(setup, checkpoints, **options):
         calls.append((setup.rule.name, checkpoints.name))
         if len(calls) == 2:
             raise KeyboardInterrupt
-        return simulate(setup, checkpoints)
+        return simulate(setup, checkpoints, **options)
 
     monkeypatch.setattr(training, "simulate", interrupt_second)
     with pytest.raises(ResumableStop, match="1 of at least 12 runs"):
         reproduce("leader-4", seeds=[1])
     reproduce("leader-4", seeds=[1])
     assert len(calls) == 13 and len(set(calls)) == 12 and calls[1] == calls[2]
+    assert "of this run's 64 samples" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -406,6 +407,8 @@ def test_seeds_train_apart_and_share_their_baseline_and_precision(tmp_path, monk
     )
     with pytest.raises(UsageError, match="has no seed 3"):
         run_seed(once, 3, True)
+    with pytest.raises(UsageError, match="--seed needs --only"):
+        run(paper, tmp_path, data=tmp_path, seeds=[1])
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from shoal.reproduce.cifar10.criteria import (
     steps_to_error,
 )
 from shoal.reproduce.cifar10.precision import allows_bf16, choose_precision, describe_precisions
-from shoal.reproduce.context import ExperimentContext
+from shoal.reproduce.context import ExperimentContext, ProgressMeter
 from shoal.reproduce.jobs import JobLimitError, JobPool, JobResult, ResultCache, TrainingJob
 from shoal.reproduce.paper import Settings, merge
 from shoal.reproduce.runs import Runs, RunTable, collect
@@ -56,7 +56,9 @@ class _Scheduler:
         data: Path | None,
         work: Path,
         shared: Mapping[str, ResultCache],
+        progress: ProgressMeter,
     ) -> None:
+        self._progress = progress
         self._shared = shared
         self._table = table
         self._pool = pool
@@ -100,6 +102,7 @@ class _Scheduler:
         return found
 
     def _train(self, name: str, changes: Settings) -> JobResult:
+        self._progress.log(f"{name}: started")
         trainer = _TRAINERS[self._table["kind"]]
         work = self._work / name.replace(" ", "-")
         settings = merge(self._settings, changes)
@@ -191,6 +194,8 @@ def check_seeds(context: ExperimentContext) -> None:
     for seed in context.options.seeds:
         if context.options.data is None:
             raise UsageError("--seed selects the runs to train. Add --data, or remove it.")
+        if not context.options.only:
+            raise UsageError("Each experiment has its own seeds, so --seed needs --only.")
         if seed not in known:
             raise UsageError(
                 f"{context.experiment.name} has no seed {seed}. Its seeds: "
@@ -221,8 +226,10 @@ def run_experiment(context: ExperimentContext) -> None:
     all_seeds = _list_all_seeds(table)
     may_be_incomplete = data is None
     remaining = context.remaining
+    context.progress.has_equal_units = False  # Timing takes seconds, and training up to an hour.
     with context.resumable_jobs(name, select_recorded(table), _count_runs(table)) as pool:
-        scheduler = _Scheduler(table, pool, data, directory / "work" / name, _open_shared(context))
+        work = directory / "work" / name
+        scheduler = _Scheduler(table, pool, data, work, _open_shared(context), context.progress)
         if context.options.seeds:
             with suppress(JobLimitError):  # Shared runs may still be missing.
                 scheduler.collect(sorted(set(context.options.seeds)))
@@ -239,7 +246,7 @@ def run_experiment(context: ExperimentContext) -> None:
         _write_steps(directory / name / "steps.csv", list(pool.finished.values()))
     status = f"{len(pool.finished)} of at least {_count_runs(table)} runs are stored."
     for method, owner in table.get("shared", {}).items():
-        status += f" It also needs the {method} runs of --only {owner}."
+        status += f" Its {method} runs are those of --only {owner}."
     if runs is not None:
         context.raw[name]["precision"] = describe_precisions(table, runs)
         context.judge(runs, seeds=seeds, is_valid=not at_edge)

@@ -14,7 +14,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,7 @@ from shoal.recipes.config import Recipe
 from shoal.recipes.training import open_workload, train
 from shoal.report.run import load_run
 from shoal.reproduce.batch_size.studies import analyze
+from shoal.reproduce.context import ProgressMeter
 from shoal.reproduce.dynamic.spikes import spikes
 from shoal.reproduce.jobs import JobResult
 from shoal.reproduce.models.training import take_steps
@@ -43,8 +44,9 @@ from shoal.reproduce.models.workloads import pool_before_relu
 from shoal.reproduce.paper import Settings
 from shoal.reproduce.result import describe_environment
 from shoal.simulation.checkpoint import SimulationCheckpoint
-from shoal.simulation.config import parse_recipe
+from shoal.simulation.config import SimulationConfig, parse_recipe
 from shoal.simulation.leases import SharedSampler
+from shoal.simulation.record import SimulatedRun
 from shoal.simulation.simulate import simulate
 from shoal.study.run import run_study
 from shoal.study.spec_file import format_toml, spec_from
@@ -55,6 +57,7 @@ from shoal.workloads.workload import Workload
 Trainer: TypeAlias = Callable[[Settings, Settings, Path], dict[str, Any]]
 
 _ERROR = "classification_error"
+_PROGRESS_SECONDS = 60.0
 # These runs are meant to share a machine at low priority, where a slow worker has not failed.
 _PATIENT_OPTIONS = (
     "--hang-seconds=1800",
@@ -226,7 +229,7 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
 def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Simulate a cluster. ``error`` is the last one of the first output model."""
     (setup,) = parse_recipe(settings).setups.values()
-    record = simulate(setup, work)
+    record = _simulate_with_progress(setup, work)
     SimulationCheckpoint(work, setup).remove()
     curves = {
         model: [
@@ -243,6 +246,21 @@ def train_simulated(experiment: Settings, settings: Settings, work: Path) -> dic
         "seconds_per_step": record.virtual_seconds * setup.workers / record.steps,
         "idle_share": record.idle_share,
     }
+
+
+def _simulate_with_progress(setup: SimulationConfig, work: Path) -> SimulatedRun:
+    progress: ProgressMeter | None = None
+
+    def show(samples: int) -> None:
+        nonlocal progress
+        if progress is None:  # The first count includes the samples from before a resume.
+            meter = ProgressMeter(setup.samples, stream=sys.stderr, line_seconds=_PROGRESS_SECONDS)
+            progress = stack.enter_context(closing(meter))
+            progress.skip(samples)
+        progress.advance(samples - progress.done, f"of this run's {setup.samples:,} samples")
+
+    with ExitStack() as stack:
+        return simulate(setup, work, on_progress=show)
 
 
 def train_control(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
