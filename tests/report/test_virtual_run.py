@@ -74,6 +74,12 @@ def test_page_matches_the_run(trained: Path) -> None:
     assert "dynamic" in page
 
 
+def test_headline_counts_the_samples_that_the_last_step_did_not_know_of(trained: Path) -> None:
+    with (trained / "events.jsonl").open("a") as file:
+        print(json.dumps({"kind": "finish", "samples": 2 * SAMPLES + 8}), file=file)
+    assert f"Trained {2 * SAMPLES + 8} samples" in summarize_run(load_run(trained))
+
+
 def test_headline_has_the_score_of_the_saved_model(tmp_path: Path) -> None:
     data = (torch.randn(16, 6), torch.zeros(16, dtype=torch.long))
     model = torch.nn.Linear(6, 2)

@@ -49,6 +49,8 @@ class RunData:
         noise_scale: What the gradient noise says about other worker counts, if it was measured.
         has_growing_batch: Whether the batch follows a schedule. The estimate for other worker counts
             assumes that it follows the workers.
+        final_samples: The samples at the end of training, or NaN before it. The steps' totals can
+            be lower, because workers only estimate them between rounds.
         counts: Samples ``used``, ``repeated`` and ``missed``, or empty if unknown.
         notes: Warnings about incomplete data.
     """
@@ -68,6 +70,7 @@ class RunData:
     noise_scale: Row | None = None
     attempts: tuple[Row, ...] = ()
     has_growing_batch: bool = False
+    final_samples: float = math.nan
 
     @property
     def name(self) -> str:
@@ -142,6 +145,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     def select(*kinds: str) -> tuple[Row, ...]:
         return tuple(row for row in marked if row.get("kind") in kinds)
 
+    ends = select("start", "next_fleet", "finish")[-1:]
     return RunData(
         directory=directory,
         config=config,
@@ -158,6 +162,9 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
         attempts=select("attempt_end"),
         noise_scale=summarize_noise(rows, chain),
         has_growing_batch=any(row.get("wanted") for row in select("wanted_workers")),
+        final_samples=next(
+            (to_float(row.get("samples")) for row in ends if row["kind"] == "finish"), math.nan
+        ),
     )
 
 

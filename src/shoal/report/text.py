@@ -99,7 +99,8 @@ def _describe_training(run: RunData) -> str:
         return "No step has been committed"
     # After a resume, the first step's total includes earlier samples.
     before = np.fmax(steps.samples[0] - steps.global_batch[0], 0.0)
-    many = format_count(float(steps.samples[-1]) - before)
+    total = run.final_samples if math.isfinite(run.final_samples) else float(steps.samples[-1])
+    many = format_count(total - before)
     known = steps.workers[np.isfinite(steps.workers)]
     low, high = (int(known.min()), int(known.max())) if len(known) else (0, 0)
     who = f" on {low} to {high} workers" if low != high else f" on {high} workers"
