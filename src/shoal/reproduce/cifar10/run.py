@@ -169,6 +169,8 @@ class _Scheduler:
             return choose_rate({lr: error for lr, (error, _) in scores.items()})
 
         def choose(scores: Mapping[float, Score]) -> float:
+            if scores[max(scores)] < min(scores[lr] for lr in scores if lr < max(scores)):
+                return max(scores)
             rate = choose_sound(scores) or min(scores)
             is_inside = rate > min(scores) and scores[2 * rate] < scores[rate]
             return 2 * rate if is_inside else rate
