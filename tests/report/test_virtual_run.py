@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -95,6 +96,8 @@ def test_headline_has_the_score_of_the_saved_model(tmp_path: Path) -> None:
     run = load_run(tmp_path)
     assert summarize_run(run).endswith("test accuracy 0.25.")
     assert list_scores(run.evaluations[-1], losses=False) == [("test accuracy (mean model)", 0.75)]
+    stale = replace(run, evaluations=({**run.evaluations[0], "step": 1}, run.evaluations[1]))
+    assert summarize_run(stale).endswith("test accuracy (mean model) 0.75.")
 
 
 def test_doctor_reads_the_run_configuration(trained: Path) -> None:

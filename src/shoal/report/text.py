@@ -50,10 +50,13 @@ FILTERS = {
 def final_score(run: RunData) -> tuple[str, float] | None:
     """Return the last test score, else the summary's accuracy, else another score that is no loss.
 
-    Among tests, or among the others, those of the default model come first, since the run saves it.
+    Where a step has scores of several models, the default model's count, since the run saves it.
     """
+    defaults = {(row.get("name"), row.get("step")) for row in run.evaluations if "which" not in row}
     named: dict[str, float] = {}
-    for row in sorted(run.evaluations, key=lambda row: "which" not in row):
+    for row in run.evaluations:
+        if "which" in row and (row.get("name"), row.get("step")) in defaults:
+            continue
         named.update(list_scores(row, losses=False)[:1])
     tests = [(name, value) for name, value in named.items() if "test" in name.lower()]
     if tests:

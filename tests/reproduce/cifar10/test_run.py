@@ -164,6 +164,20 @@ def test_a_rate_at_the_edge_of_its_grid_withholds_the_claims(reproduce, monkeypa
 
 
 @pytest.mark.slow
+def test_the_grid_grows_while_its_largest_rate_is_the_best(tmp_path, monkeypatch):
+    errors = {0.025: 8.9, 0.05: 7.7, 0.1: 7.8, 0.2: 7.5, 0.4: 8.0}
+
+    def train(table, settings, work):
+        error = errors[settings["optimizer"]["lr"]]
+        return {"error": error, "test_error": error}
+
+    monkeypatch.setitem(_TRAINERS, "budget", train)
+    rates = dict.fromkeys(TABLES["budgets"]["methods"], [0.05, 0.1, 0.2])
+    result = run(select("cifar10", {"budgets": {"rates": rates}}), tmp_path, data=tmp_path)
+    assert [lr for _, lr, _ in result.tables[0].values] == [0.2] * 4
+
+
+@pytest.mark.slow
 def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, monkeypatch):
     data = write_smoke_data("cifar10", tmp_path) | {"holdout": 64, "width": 2}
     table = TABLES["dynamic-resnet8"] | {"workers": [4, 8]}
@@ -425,6 +439,8 @@ def test_the_averaged_worker_takes_a_simulated_workers_steps(tmp_path, monkeypat
     simulated = training.train_control(table, settings, tmp_path)["curves"]["mean"]
     np.testing.assert_allclose(curves["last"], simulated, rtol=1e-4)
     assert curves["average"] != curves["last"]
+    forgetful = training.train_control(table, settings | {"average_decay": 0.0}, tmp_path)["curves"]
+    np.testing.assert_allclose(forgetful["average"], simulated, rtol=1e-4)
 
 
 @pytest.mark.slow
