@@ -172,7 +172,7 @@ def test_the_grid_grows_while_its_largest_rate_is_the_best(tmp_path, monkeypatch
         return {"error": error, "test_error": error}
 
     monkeypatch.setitem(_TRAINERS, "budget", train)
-    rates = dict.fromkeys(TABLES["budgets"]["methods"], [0.05, 0.1, 0.2])
+    rates = {method: [0.05, 0.1, 0.2] for method in TABLES["budgets"]["methods"]}
     result = run(select("cifar10", {"budgets": {"rates": rates}}), tmp_path, data=tmp_path)
     assert [lr for _, lr, _ in result.tables[0].values] == [0.2] * 4
 
