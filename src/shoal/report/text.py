@@ -50,7 +50,7 @@ FILTERS = {
 def final_score(run: RunData) -> tuple[str, float] | None:
     """Return the last test score, else the summary's accuracy, else another score that is no loss.
 
-    Where a step has scores of several models, the default model's count, since the run saves it.
+    If several models were evaluated at a step, use the default one, which the run saves.
     """
     defaults = {(row.get("name"), row.get("step")) for row in run.evaluations if "which" not in row}
     named: dict[str, float] = {}
