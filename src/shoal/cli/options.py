@@ -1,8 +1,15 @@
 """Options that several commands have."""
 
+from dataclasses import replace
 from typing import Annotated
 
 import typer
+
+from shoal.distributed.control.overrides import RunOverrides
+from shoal.errors import UsageError
+
+TRAINING_SETTINGS = "Training settings"
+"""A section of ``--help``."""
 
 JsonFlag = Annotated[
     bool, typer.Option("--json", help="Print one JSON document; logs go to stderr.")
@@ -10,3 +17,46 @@ JsonFlag = Annotated[
 ModuleFlag = Annotated[
     bool, typer.Option("--module", "-m", help="TRAIN.PY is a module's name, as with python -m.")
 ]
+ScalingOption = Annotated[
+    str | None,
+    typer.Option(
+        "--scaling",
+        metavar="RULE[:BATCH]",
+        help=(
+            "Let the learning rate follow the global batch: auto, dynamic, square_root, linear or "
+            "unscaled. auto is dynamic for SGD, and square_root for other optimizers. The script's "
+            "rate is for a global batch of BATCH, by default that of the run's first step."
+        ),
+        rich_help_panel=TRAINING_SETTINGS,
+    ),
+]
+BatchPolicyOption = Annotated[
+    str | None,
+    typer.Option(
+        "--batch-policy",
+        metavar="POLICY",
+        help="Use this policy instead of the script's: proportional, capped:N, constant:N or growing:N.",
+        rich_help_panel=TRAINING_SETTINGS,
+    ),
+]
+
+
+def add_batch_policy(overrides: RunOverrides, text: str | None) -> RunOverrides:
+    """Return the overrides with the policy of ``--batch-policy``, if that is given."""
+    if text is None:
+        return overrides
+    from shoal.fleet.step.batch_policy import Constant, Growing, batch_policy
+
+    if overrides.global_batch is not None:
+        raise UsageError(
+            f"--batch-policy {text} and --global-batch {overrides.global_batch} both set the global "
+            "batch. Omit one of them."
+        )
+    if text == "advised":
+        raise UsageError("--batch-policy advised needs a study. Pass --advice STUDY instead.")
+    policy = batch_policy(text)
+    if isinstance(policy, Growing):
+        return replace(overrides, global_batch=policy.samples, batch_growth=policy.doubles_at)
+    if isinstance(policy, Constant):
+        return replace(overrides, global_batch=policy.samples, batch_growth=())
+    return replace(overrides, batch_policy=text)

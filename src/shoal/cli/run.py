@@ -17,7 +17,13 @@ from typer.core import TyperCommand
 
 from shoal._support.console import LiveDisplay, echo
 from shoal._support.urls import parse_url
-from shoal.cli.options import ModuleFlag
+from shoal.cli.options import (
+    TRAINING_SETTINGS,
+    BatchPolicyOption,
+    ModuleFlag,
+    ScalingOption,
+    add_batch_policy,
+)
 from shoal.cli.torchrun import UNSUPPORTED, TorchrunOptions, is_listening, share_token
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address
@@ -36,14 +42,13 @@ _FAILURES = "Failures"
 _RESTART_MODE = "Scripts that do not call shoal"
 _MACHINES = "Several machines"
 _PREEMPTION = "Preemption"
-_TRAINING = "Training settings"
 _TORCHRUN = "torchrun's options, also with underscores"
 
 # Scripts and their libraries often have options of these names.
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
     "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule "
-    "--resume-from"
+    "--resume-from --scaling"
 )
 
 
@@ -329,13 +334,15 @@ def run(
             "--data",
             metavar="DIR",
             help="For a recipe: the data set's directory.",
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     smoke: Annotated[
         bool,
         typer.Option(
-            "--smoke", help="For a recipe: train only a few steps.", rich_help_panel=_TRAINING
+            "--smoke",
+            help="For a recipe: train only a few steps.",
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = False,
     advice: Annotated[
@@ -347,7 +354,7 @@ def run(
                 "Take the learning rates and batch size from a study or its URL, and "
                 "report its goal."
             ),
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     lease_seconds: Annotated[
@@ -385,7 +392,7 @@ def run(
             "--global-batch",
             metavar="SAMPLES",
             help="Use this global batch instead of the script's batch policy.",
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     lr_factor: Annotated[
@@ -394,7 +401,7 @@ def run(
             "--lr-factor",
             metavar="FACTOR",
             help="Multiply the script's learning rates.",
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     seed: Annotated[
@@ -403,7 +410,7 @@ def run(
             "--seed",
             metavar="N",
             help="Use this as the start seed and as the seed of shoal.init.",
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     max_steps: Annotated[
@@ -412,7 +419,7 @@ def run(
             "--max-steps",
             metavar="N",
             help="Train this many steps instead of the script's epochs or steps.",
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     is_module: ModuleFlag = False,
@@ -586,7 +593,7 @@ def run(
             "--schedule",
             metavar="FILE",
             help="Spread the learning rates that `shoal advise` recorded over --max-steps.",
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
     batch_growth: Annotated[
@@ -598,9 +605,11 @@ def run(
                 "Double the batch at these shares of the run's samples, such as 0.05,0.15,0.35, to end "
                 "at --global-batch. Workers start when the batch needs them. On a resume, none ends the growth."
             ),
-            rich_help_panel=_TRAINING,
+            rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
+    scaling: ScalingOption = None,
+    batch_policy: BatchPolicyOption = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -618,7 +627,9 @@ def run(
         lr_factor=lr_factor,
         seed=seed,
         max_steps=max_steps,
+        scaling=scaling,
     )
+    overrides = add_batch_policy(overrides, batch_policy)
     if schedule is not None:
         overrides = _add_schedule(overrides, schedule)
 

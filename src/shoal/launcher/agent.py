@@ -63,6 +63,8 @@ RETRY_SECONDS = 0.5
 _TRAINING_OPTIONS = (
     "global_batch",
     "batch_growth",
+    "batch_policy",
+    "scaling",
     "lr_factor",
     "seed",
     "max_steps",

@@ -235,6 +235,7 @@ def worker_environment(
         "SHOAL_RUN_DIR": str(config.run_dir.resolve()),
         "SHOAL_BUCKET_URL": config.bucket_url,
         "SHOAL_MIN_WORKERS": str(config.minimum),
+        "SHOAL_MAX_WORKERS": "" if config.maximum == NO_LIMIT else str(config.maximum),
         "SHOAL_PATIENCE_SECONDS": str(config.patience_seconds),
         "SHOAL_CHECKPOINT_SECONDS": str(config.checkpoint_seconds),
     }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from math import sqrt
 
-from shoal.scaling.base import ADAM_FAMILY, SGD_FAMILY, At
+from shoal.scaling.base import ANY_OPTIMIZER, At
 from shoal.scaling.checks import CheckedFields, integer
 from shoal.scaling.stateless import Nothing, Stateless
 
@@ -14,9 +14,9 @@ from shoal.scaling.stateless import Nothing, Stateless
 class SquareRoot(CheckedFields, Stateless):
     """Multiply the base learning rate by sqrt(global_batch / reference_batch), at once.
 
-    The usual rule for Adam and AdamW, whose step is already divided by the gradient's root mean
-    square. With SGD it is the cautious choice: it keeps the variance of a step constant, but on a
-    small budget of samples it makes less progress than linear scaling.
+    The usual rule for Adam and its relatives, whose step is already divided by the gradient's root mean
+    square. With SGD and other optimizers it is the cautious choice: it keeps the variance of a step
+    constant, but on a small budget of samples it makes less progress than linear scaling.
 
     ``m = sqrt(k)``, k = global_batch / reference_batch.
 
@@ -32,7 +32,7 @@ class SquareRoot(CheckedFields, Stateless):
     reference_batch: int = integer()
 
     name = "square_root"
-    optimizers = SGD_FAMILY | ADAM_FAMILY
+    optimizers = ANY_OPTIMIZER
     tested_ratio = 16.0
 
     def multiplier(self, state: Nothing, at: At) -> float:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import math
 import os
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from typing import Any
 
 from shoal.errors import UsageError
 
 OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
+SCALING_RULES = ("auto", "dynamic", "square_root", "linear", "unscaled")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,6 +23,8 @@ class RunOverrides:
         global_batch: a constant global batch, in place of the batch policy. The scaling rule follows it.
         batch_growth: the shares of the run's samples at which the batch doubles, up to ``global_batch``.
             Unlike None, an empty tuple also ends the growth of a resumed run.
+        batch_policy: one that follows the workers, ``proportional`` or ``capped:N``, in place of the script's.
+        scaling: ``RULE`` or ``RULE:BATCH``, in place of the script's scaling rule; see :func:`parse_scaling`.
         lr_factor: multiplies every learning rate, on top of schedules and the scaling rule.
         seed: the seed of ``shoal.init``, and the start seed.
         max_steps: the run's length, in place of its epochs, steps or samples. ``schedule=`` spans it.
@@ -37,6 +40,8 @@ class RunOverrides:
 
     global_batch: int | None = None
     batch_growth: tuple[float, ...] | None = None
+    batch_policy: str | None = None
+    scaling: str | None = None
     lr_factor: float | None = None
     seed: int | None = None
     max_steps: int | None = None
@@ -59,6 +64,13 @@ class RunOverrides:
             if self.global_batch is None:
                 raise UsageError("--batch-growth needs --global-batch, the batch that it ends at.")
             check_growth(self.global_batch, self.batch_growth)
+        if self.scaling is not None:
+            parse_scaling(self.scaling)
+        if self.schedule is not None and self.scaling not in (None, "unscaled"):
+            raise UsageError(
+                f"--scaling {self.scaling} cannot change the rates of --schedule or --advice, which are "
+                "for one global batch. Omit --scaling."
+            )
         if self.lr_factor is not None and not 0 < self.lr_factor < math.inf:
             raise UsageError(f"--lr-factor must be finite and above 0, got {self.lr_factor:g}.")
         if self.seed is not None and not 0 <= self.seed < 2**64:
@@ -73,10 +85,39 @@ class RunOverrides:
         """Return the fields that are set."""
         return {name: value for name, value in asdict(self).items() if value not in (None, ())}
 
+    def updated_by(self, given: RunOverrides) -> RunOverrides:
+        """Return these overrides with the ones that ``given`` sets. Its batch policy replaces this one."""
+        changes = given.to_dict()
+        if given.batch_policy is not None:
+            changes |= {"global_batch": None, "batch_growth": None}
+        elif given.global_batch is not None:
+            changes["batch_policy"] = None
+        if given.batch_growth is not None:  # ``to_dict`` omits an empty one.
+            changes["batch_growth"] = given.batch_growth
+        return replace(self, **changes)
+
     @classmethod
     def from_environment(cls) -> RunOverrides:
         """Return the overrides that the launcher gave this worker."""
         return cls(**json.loads(os.environ.get(OVERRIDES_VARIABLE) or "{}"))
+
+
+def parse_scaling(text: str) -> tuple[str, int | None]:
+    """Split ``--scaling`` into the rule's name and its reference batch, if that is given.
+
+    Example:
+        >>> parse_scaling("auto"), parse_scaling("dynamic:256")
+        (('auto', None), ('dynamic', 256))
+    """
+    name, colon, batch = text.partition(":")
+    if name not in SCALING_RULES:
+        raise UsageError(f"--scaling {text} is no rule. Use one of {', '.join(SCALING_RULES)}.")
+    if colon and not (batch.isdecimal() and int(batch) > 0):
+        raise UsageError(
+            f"--scaling {text} is invalid. After the colon, give the global batch that the script's "
+            f"learning rate is tuned for, as in {name}:256."
+        )
+    return name, int(batch) if colon else None
 
 
 def parse_growth(text: str) -> tuple[float, ...]:

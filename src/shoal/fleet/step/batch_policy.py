@@ -212,8 +212,10 @@ def _check_samples(what: str, samples: int) -> None:
         raise UsageError(f"{what} must be a positive integer, got {samples}.")
 
 
-def find_imposed_policy(overrides: RunOverrides) -> Constant | Growing | None:
+def find_imposed_policy(overrides: RunOverrides) -> BatchPolicy | None:
     """Return the policy that the launcher puts in place of the script's, if any."""
+    if overrides.batch_policy is not None:
+        return batch_policy(overrides.batch_policy)
     if overrides.global_batch is None:
         return None
     if overrides.batch_growth:

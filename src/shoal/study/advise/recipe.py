@@ -209,6 +209,11 @@ def follow_advice(
             "The script or its arguments differ from the study's (%s), so the advice may not hold.",
             " ".join([script.path, *script.arguments]),
         )
+    if given.batch_policy is not None:
+        raise UsageError(
+            f"--batch-policy {given.batch_policy} follows the workers, but the advice's rates are for "
+            "one global batch. Omit it, or choose that batch with --global-batch."
+        )
     advice = TrainingAdvice.read(study)
     batch = given.global_batch or advice.local_batch * min(workers, advice.max_workers)
     if workers > advice.max_workers and not given.global_batch:
@@ -227,7 +232,7 @@ def follow_advice(
         advised = replace(advised, max_steps=length, schedule_steps=None)
     else:
         advised = replace(advised, end_step=math.ceil(SEED_MARGIN * steps))
-    return replace(advised, **given.to_dict())
+    return advised.updated_by(given)
 
 
 def describe_length(script: StudiedScript) -> str:
