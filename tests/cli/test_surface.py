@@ -25,7 +25,7 @@ reproduce dynamic: --quick --long --out --json --strict --seed-base --long-cells
 reproduce leader: --quick --long --out --json --strict --long-cells --processes --only
 reproduce loop: --out --json --strict --seed-base --processes
 reproduce models: --out --json --strict --processes --only
-resize: RUN N --json
+resize: RUN N --json --now
 run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance --run-dir --resume
   --script --checkpoint-every --join --token-file --bind --advertise --port --coordinator-port --max-restarts
   --resume-args --resume-from
@@ -34,6 +34,7 @@ run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
   --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
   --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule --batch-growth
+  --scaling --batch-policy --local-batch
 simulate: FILE --out --json
 status: RUN --watch --json
 study compare: STUDY... --out --goal --study --trials --train-samples --json

@@ -91,11 +91,20 @@ def is_running(pid):
 class Run:
     """A ``shoal run`` process. :meth:`close` stops it and its children.
 
-    ``place`` is a command prefix, for example to enter another network namespace.
+    ``place`` is a command prefix, for example to enter another network namespace. ``arguments`` are the
+    script's.
     """
 
     def __init__(
-        self, directory, script, *options, run_dir=None, environment=None, piped=False, place=()
+        self,
+        directory,
+        script,
+        *options,
+        run_dir=None,
+        environment=None,
+        piped=False,
+        place=(),
+        arguments=(),
     ):
         self.directory = directory
         self.run_dir = Path(run_dir or directory / "run")
@@ -111,7 +120,7 @@ class Run:
         if piped:
             self._reader = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=self._out)
         self.process = subprocess.Popen(
-            [*command, *options, str(train)],
+            [*command, *options, str(train), *arguments],
             stdout=self._reader.stdin if self._reader else self._out,
             stderr=self._err,
             stdin=subprocess.DEVNULL,

@@ -28,6 +28,11 @@ while not (here / "finish").exists():
     time.sleep(0.02)
 """
 RESUME = ("--resume-args", "--load {checkpoint} --at={step}")
+REPORTS_STEPS = """
+from shoal.distributed.control.client import ControlClient
+client = ControlClient(start['SHOAL_CONTROL'], start['SHOAL_TOKEN'])
+client.call('script_progress', {'name': start['SHOAL_WORKER'], 'steps': 5, 'writes': 0})
+"""
 
 
 def make_script(before="", after=""):
@@ -49,11 +54,12 @@ def list_values(ranks, *names):
     return [tuple(int(rank[name]) for name in names) for rank in ranks]
 
 
-def join(run, first, tmp_path, workers):
+def join(run, first, tmp_path, workers, **keywords):
     address, token = find_control(str(first.run_dir))
     script = (tmp_path / "train.py").read_text()
     options = ("--join", address, "--workers", str(workers))
-    return run(script, *options, run_dir=tmp_path / "other", environment={"SHOAL_TOKEN": token})
+    environment = {"SHOAL_TOKEN": token}
+    return run(script, *options, run_dir=tmp_path / "other", environment=environment, **keywords)
 
 
 @pytest.mark.parametrize(
@@ -267,3 +273,59 @@ def test_a_script_without_a_process_group_is_not_killed_for_a_slow_start(run, tm
     assert not launched.events("hang")
     (tmp_path / "finish").touch()
     assert launched.wait() == 0
+
+
+@pytest.mark.processes
+def test_placeholders_reach_a_joined_machine_and_survive_a_takeover_and_a_resume(run, tmp_path):
+    (tmp_path / "settings.py").write_text("import sys\nARGUMENTS = sys.argv[1:]\n")
+    script = "import settings\n" + make_script(before="start['parsed'] = settings.ARGUMENTS")
+    options = ("--auto-resume", "--lease-seconds", "1", "--resume-args=-n{workers}")
+    own = {"arguments": ["--accumulate={accumulation}", "{other}"]}
+    first = run(script, "--global-batch", "12", "--local-batch", "2", *options, **own)
+    assert await_ranks(first, 0, 1)[0]["parsed"] == ["--accumulate=6", "{other}"]
+
+    second = run(script, "--workers", "3", *options, **own)
+    ranks = await_ranks(first, 1, 3)
+    assert [rank["parsed"] for rank in ranks] == [["--accumulate=2", "{other}", "-n3"]] * 3
+    until(lambda: "stay idle" in str(first.events("note")), "the note on the fourth worker")
+
+    for path in tmp_path.glob("start-*.json"):
+        path.unlink()
+    first.process.kill()
+    assert await_ranks(second, 0, 3)[0]["parsed"] == ["--accumulate=2", "{other}", "-n3"]
+    second.process.send_signal(signal.SIGTERM)
+    assert second.wait() == 75
+
+    for path in tmp_path.glob("start-*.json"):
+        path.unlink()
+    third = run(script, "--workers", "2", *options, **own)
+    assert await_ranks(third, 0, 2)[0]["parsed"] == ["--accumulate=3", "{other}", "-n2"]
+
+
+@pytest.mark.processes
+def test_braces_are_the_scripts_own_without_a_local_batch(run):
+    arguments = ["--name=run-{workers}", "{accumulation}"]
+    launched = run(make_script(), "--resume-args={workers}", arguments=arguments)
+    stop(await_ranks(launched, 0, 1)[0]["pid"])
+    assert await_ranks(launched, 1, 1)[0]["arguments"] == [*arguments, "{workers}"]
+    assert "gets {accumulation} as it is" in launched.err
+
+
+@pytest.mark.processes
+def test_a_resize_waits_and_returns_with_another_machine_if_the_new_size_ends_at_once(
+    run, tmp_path
+):
+    script = make_script(after=f"if start['WORLD_SIZE'] == '2': sys.exit()\n{REPORTS_STEPS}")
+    first = run(script, *RESUME, "--resume-from", f"{tmp_path}/step_*")
+    first.until_events("trained_size", 1)
+    second = join(run, first, tmp_path, 2)
+    until(lambda: "A resize waits" in format_status(read_status(first.run_dir)), "the wait")
+    (tmp_path / "step_5").touch()
+    first.control("resize", workers=3, now=True)
+    first.until_events("trained_size", 2)
+
+    first.control("resize", workers=2, now=True)
+    assert await_ranks(first, 3, 3)[2]["arguments"][-1] == "--at=5"
+    assert "On 2 workers, the script ended without taking a step" in first.out
+    first.finish()
+    assert (first.wait(), second.wait()) == (0, 0)

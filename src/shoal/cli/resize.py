@@ -17,16 +17,25 @@ def resize(
     ],
     workers: Annotated[int, typer.Argument(metavar="N", help="The new number of workers.")],
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
+    now: Annotated[
+        bool,
+        typer.Option(
+            "--now", help="In restart mode: do not wait for the script's next checkpoint."
+        ),
+    ] = False,
 ) -> None:
     """Resize a running fleet. When it shrinks, the newest workers leave gracefully.
 
-    Under a growing batch, the size then stays until the run stops.
+    Under a growing batch, the size then stays until the run stops. In restart mode, a resize that would discard
+    more than a minute of training waits for the script's next checkpoint.
     """
-    reply = call_run(run, "resize", {"workers": workers})
+    reply = call_run(run, "resize", {"workers": workers, "now": now})
     if as_json:
         echo(json.dumps(reply))
     else:
         echo(f"{run}: workers {reply['workers_before']} → {reply['workers_after']}")
+        for note in reply.get("notes", ()):
+            echo(note)
 
 
 def call_run(run: str, route: str, body: dict[str, object]) -> dict[str, Any]:

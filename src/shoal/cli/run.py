@@ -33,6 +33,7 @@ from shoal.distributed.elastic.timeouts import parse_timeouts
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig, choose_hash_seed, parse_workers
+from shoal.launcher.size_placeholders import ACCUMULATION, WORKERS
 from shoal.launcher.worker.module_main import find_module_file
 
 # The sections of --help.
@@ -48,7 +49,7 @@ _TORCHRUN = "torchrun's options, also with underscores"
 _COMMON_OPTIONS = (
     "--seed --resume --auto-resume --data --port --timeout --patience --groups --script --max-steps "
     "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule "
-    "--resume-from --scaling"
+    "--resume-from --scaling --local-batch"
 )
 
 
@@ -391,7 +392,7 @@ def run(
         typer.Option(
             "--global-batch",
             metavar="SAMPLES",
-            help="Use this global batch instead of the script's batch policy.",
+            help="Use this global batch instead of the script's batch policy. See also --local-batch.",
             rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
@@ -610,6 +611,18 @@ def run(
     ] = None,
     scaling: ScalingOption = None,
     batch_policy: BatchPolicyOption = None,
+    local_batch: Annotated[
+        int | None,
+        typer.Option(
+            "--local-batch",
+            metavar="SAMPLES",
+            help=(
+                "The script's batch on one worker, before accumulation. {accumulation} in its arguments "
+                "then keeps --global-batch at every size, and {workers} is the size."
+            ),
+            rich_help_panel=_RESTART_MODE,
+        ),
+    ] = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -694,6 +707,7 @@ def run(
         is_max_restarts_given=_is_given(context, "max_restarts"),
         resume_arguments=resume_arguments,
         resume_pattern=resume_pattern,
+        local_batch=local_batch,
         hang_seconds=hang_seconds,
         gather_seconds=gather_seconds,
         drain_seconds=drain_seconds,
@@ -718,6 +732,9 @@ def run(
     if config.runner is None and ("--help" in config.arguments or config.arguments == ("-h",)):
         raise typer.Exit(subprocess.call([config.python, *config.command]))
     _warn_of_misplaced_options(context, config)
+    if join is None and not config.resume and not resumes_latest:
+        config = config.check_batch_split()  # The others may get their options from the run.
+        _warn_of_unfilled_placeholders(config)
     if advice is not None:
         config = _follow_advice(config, advice, is_joining=join is not None)
 
@@ -785,6 +802,16 @@ def _warn_of_misplaced_options(context: typer.Context, config: LaunchConfig) -> 
                     "meant shoal's option, put it before the script.",
                     err=True,
                 )
+
+
+def _warn_of_unfilled_placeholders(config: LaunchConfig) -> None:
+    values = {argument.rpartition("=")[2] for argument in config.arguments}
+    if config.local_batch is None and (names := sorted(values & {ACCUMULATION, WORKERS})):
+        echo(
+            f"shoal: The script gets {names[0]} as it is. To have it filled in, pass --global-batch "
+            "and --local-batch.",
+            err=True,
+        )
 
 
 def find_program(

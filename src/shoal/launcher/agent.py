@@ -49,6 +49,7 @@ from shoal.launcher.membership.restart_policy import (
 from shoal.launcher.membership.watchdog import Heartbeat
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.display import count_workers
+from shoal.launcher.size_placeholders import list_placeholders
 from shoal.launcher.storage.lease import RUNNING_FRACTION
 from shoal.launcher.supervisor.exit_handler import advise_on, describe_failure, find_device_error
 from shoal.launcher.worker.processes import last_traceback
@@ -62,6 +63,7 @@ UNSHARED_LEASES = 6
 RETRY_SECONDS = 0.5
 _TRAINING_OPTIONS = (
     "global_batch",
+    "local_batch",
     "batch_growth",
     "batch_policy",
     "scaling",
@@ -505,6 +507,8 @@ class NodeAgent:
         """A scheduler gives all machines the same options, so only a difference is reported."""
         own = self._own.overrides.to_dict() | {"groups": self._own.groups}
         run = self.config.overrides.to_dict() | {"groups": self.config.groups}
+        own["local_batch"] = self._own.local_batch
+        run["local_batch"] = self.config.local_batch
         for name in _TRAINING_OPTIONS:
             if own.get(name) not in (None, run.get(name)):
                 self._machine.print(
@@ -642,6 +646,8 @@ class NodeAgent:
 
     def _register(self, workers: int) -> dict[str, Any]:
         body = {"workers": workers, "host": platform.node(), "versions": versions()}
+        if placeholders := list_placeholders(self.config.arguments):
+            body["placeholders"] = placeholders
         if self.config.machine_group is not None:
             body["group"] = self.config.machine_group
         address = self.link.client.address

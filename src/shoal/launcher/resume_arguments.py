@@ -16,7 +16,7 @@ from shoal.errors import UsageError
 RUN_DIR_MACRO = "${SHOAL_RUN_DIR}"
 _PLACEHOLDER = re.compile(r"\{(checkpoint|directory|step)\}")
 # A file system has its own clock.
-_CLOCK_SLACK_SECONDS = 2.0
+CLOCK_SLACK_SECONDS = 2.0
 
 
 class Checkpoint(NamedTuple):
@@ -68,7 +68,7 @@ def list_checkpoints(pattern: str, run_dir: Path, since: float) -> list[Checkpoi
         with contextlib.suppress(OSError):  # The script may delete old checkpoints.
             # A file that is downloaded or moved into place keeps its time of modification.
             modified_at = os.stat(path).st_mtime
-            if max(modified_at, os.lstat(path).st_ctime) >= since - _CLOCK_SLACK_SECONDS:
+            if max(modified_at, os.lstat(path).st_ctime) >= since - CLOCK_SLACK_SECONDS:
                 numbers = tuple(map(int, re.findall(r"\d+", path)))
                 found.append(Checkpoint(numbers, modified_at, path))
     by_series: dict[str, list[Checkpoint]] = {}

@@ -253,7 +253,7 @@ def worker_environment(
         environment["SHOAL_GROUP"] = str(group)
     if config.allows_fsdp:
         environment["SHOAL_REPLICA_SIZE"] = str(config.replica_size)
-    if config.resume_arguments:
+    if config.resume_arguments or config.local_batch:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
     if not config.forks:
         environment[FORK_VARIABLE] = "0"

@@ -37,7 +37,7 @@ _TORCHRUN_VARIABLES = {
     *("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID"),
     *("TORCHELASTIC_USE_AGENT_STORE", "TORCHELASTIC_ERROR_FILE"),
 }
-# Set if a restart adds arguments to the script's.
+# Set if a restart adds arguments to the script's, or fills in their placeholders.
 RESUME_ARGUMENTS_VARIABLE = "SHOAL_ADDS_ARGUMENTS"
 ARGUMENT_MACROS = {"${local_rank}": "LOCAL_RANK", "${SHOAL_RUN_DIR}": "SHOAL_RUN_DIR"}
 """What a worker replaces in the script's arguments, and the variable that it puts there."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 import enum
 import math
 import threading
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,6 +22,9 @@ from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry
 from shoal.launcher.membership.setup_exchange import SetupExchange
 
 Reply = dict[str, Any]
+
+MAX_STEP_TIMES = 100_000
+_NO_TIMES: list[float] = []
 
 
 class Mode(enum.StrEnum):
@@ -43,26 +47,58 @@ class Attempt:
     Attributes:
         number: The restarts before it.
         arguments: What is added to the script's command.
+        placeholders: What replaces each of them in that command.
+        is_trial: The script has yet to write a checkpoint at this size, after training at another.
+        awaited_size: That of a resize which waits for the script's checkpoint.
         is_open: Whether workers may start. It is False before all are registered, and once it ends.
         size: The ``WORLD_SIZE`` that its workers were given.
         master: The address and port of rank 0's store.
-        has_extra_worker: A worker beyond ``size`` is ready to start.
+        ranks: The workers that have been given a rank.
+        idle: Those beyond ``size`` that are ready to start.
         calls_shoal: The script has called shoal after all.
         errors: The tracebacks that workers have reported, the earliest first.
         steps: The most optimizer steps that a worker has reported.
         active_at: When a worker last stepped or printed.
+        step_times: The number and Unix time of rank 0's steps. Old ones are thinned.
+        has_compiled_steps: Rank 0 steps inside ``torch.compile``, where nothing is counted.
+        handles_sigterm, schedule_counts_workers: See :mod:`shoal.launcher.worker.script_traits`.
     """
 
     number: int = 0
     arguments: tuple[str, ...] = ()
+    placeholders: dict[str, str] = field(default_factory=dict[str, str])
+    is_trial: bool = False
+    awaited_size: int | None = None
     is_open: bool = True
     size: int = 0
     master: tuple[str, int] | None = None
-    has_extra_worker: bool = False
+    ranks: frozenset[str] = frozenset()
+    idle: frozenset[str] = frozenset()
     calls_shoal: bool = False
     errors: dict[str, str] = field(default_factory=dict[str, str])
     steps: int = 0
     active_at: float = math.inf
+    step_times: list[tuple[int, float]] = field(default_factory=list[tuple[int, float]])
+    has_compiled_steps: bool = False
+    handles_sigterm: bool = False
+    schedule_counts_workers: bool = False
+
+    @property
+    def has_stepped(self) -> bool:
+        return self.steps > 0 or self.has_compiled_steps
+
+    def has_no_rank(self, name: str) -> bool:
+        """Return whether all ranks belong to other workers."""
+        return len(self.ranks) >= self.size > 0 and name not in self.ranks
+
+    def add_step_times(self, last_step: int, times: list[float]) -> None:
+        """Record the times of the steps up to ``last_step``. A report may repeat."""
+        known = self.step_times[-1][0] if self.step_times else 0
+        steps = enumerate(times, start=last_step - len(times) + 1)
+        if len(self.step_times) > MAX_STEP_TIMES:
+            half = MAX_STEP_TIMES // 2
+            self.step_times = self.step_times[:half:2] + self.step_times[half:]
+        self.step_times.extend(step for step in steps if step[0] > known)
 
 
 class ModeService:
@@ -72,6 +108,7 @@ class ModeService:
         run_variables: The variables that are the same for the whole run.
         has_node_per_worker: Each worker sees only its own device, as under Ray.
         refusal: Why the size cannot change now, if it cannot.
+        request_size: Answers ``shoal resize`` in restart mode.
     """
 
     def __init__(self, registry: WorkerRegistry, setup: SetupExchange) -> None:
@@ -83,6 +120,7 @@ class ModeService:
         self.run_variables: dict[str, str] = {}
         self.has_node_per_worker = False
         self.refusal = ""
+        self.request_size: Callable[[int, bool], Reply] | None = None
 
     def begin(self, mode: Mode, attempt: Attempt) -> None:
         """Let the waiting workers start as ``attempt``, if it is open."""
@@ -116,8 +154,11 @@ class ModeService:
         if not (attempt.is_open and member.alive):
             return {}
         if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
-            return {"mode": self.mode, "variables": {}, "arguments": []}
-        rank, attempt.size = self._setup.place(member.name)
+            return {"mode": self.mode, "variables": {}, "arguments": [], "placeholders": {}}
+        planned = attempt.size if self.mode is Mode.RESTART else 0
+        rank, attempt.size = self._setup.place(member.name, planned)
+        if self.mode is not Mode.ELASTIC:
+            attempt.ranks |= set(filter(None, self._setup.list_holders()))
         if self.mode is Mode.RESTART and not self._admits(member.name):
             return {}
         if attempt.master is None and (rank == 0 or self.mode is Mode.ELASTIC):
@@ -126,7 +167,8 @@ class ModeService:
         if attempt.master is None:
             return {}
         variables = self._list_variables(member, rank, *attempt.master)
-        return {"mode": self.mode, "variables": variables, "arguments": attempt.arguments}
+        command = {"arguments": attempt.arguments, "placeholders": attempt.placeholders}
+        return {"mode": self.mode, "variables": variables, **command}
 
     def _list_variables(
         self, member: WorkerRecord, rank: int, address: str, port: int
@@ -159,10 +201,11 @@ class ModeService:
         return member.name if self.has_node_per_worker else member.host
 
     def _admits(self, name: str) -> bool:
-        """Return whether a worker has a rank in this attempt. One that has none causes the next."""
+        """Return whether a worker has a rank in this attempt. One that has none is idle."""
         if name in self._setup.list_holders():
             return True
-        self.attempt.has_extra_worker = True
+        self.attempt.idle |= {name}
+        self._find(name).row = {"phase": "idle"}
         self._registry.wake()
         return False
 
@@ -191,8 +234,20 @@ class ModeService:
             self._changed.notify_all()
             self._registry.wake()
 
-    def on_script_progress(self, name: str, steps: int, writes: int) -> None:
-        """Record how many optimizer steps and writes to its output a worker in restart mode has made."""
+    def on_script_progress(
+        self,
+        name: str,
+        steps: int,
+        writes: int,
+        times: list[float] = _NO_TIMES,
+        has_compiled_steps: bool = False,
+        handles_sigterm: bool = False,
+        schedule_counts_workers: bool = False,
+    ) -> None:
+        """Record how many optimizer steps and writes to its output a worker in restart mode has made.
+
+        Only rank 0 sends the other fields. ``times`` are those of its latest steps.
+        """
         member = self._find(name)
         with self._changed:
             attempt = self.attempt
@@ -205,7 +260,11 @@ class ModeService:
                 member.advanced_at = self._registry.clock()
             if row != member.row:
                 attempt.active_at = self._registry.clock()
+            attempt.handles_sigterm |= handles_sigterm
+            attempt.schedule_counts_workers |= schedule_counts_workers
+            attempt.has_compiled_steps |= has_compiled_steps
             attempt.steps = max(attempt.steps, steps)
+            attempt.add_step_times(steps, times)
             member.row = row
 
     def on_script_error(self, name: str, traceback: Text) -> None:

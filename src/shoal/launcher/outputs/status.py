@@ -144,7 +144,9 @@ def format_status(status: dict[str, Any]) -> str:
         lines.append("No supervisor answers. It is writing the report, handing over, or lost.")
     elif status["state"] == "running" and not status["workers"]:
         lines.append("No worker is listed. That needs a connection to the supervisor.")
-    if is_restart_mode:
+    if is_restart_mode and wanted:
+        lines.append("A resize waits for the script's next checkpoint.")
+    elif is_restart_mode:
         lines.append("The script writes its own checkpoints.")
     elif status["checkpoint_step"] is None:
         lines.append("No durable checkpoint yet.")

@@ -106,7 +106,7 @@ class RunOutputs:
                 f"checkpoint. With {2 * config.replica_size} workers, a failure would cost one step."
             )
         has_checkpoint = any(self._run_dir.glob("checkpoints/**/step-*"))
-        if config.resume and not has_checkpoint and config.resume_arguments is None:
+        if config.resume and not has_checkpoint and not config.restart_option:
             self.print(f"{where} has no checkpoint, so training starts at step 0.")
 
     def write_metrics(self, rows: Iterable[tuple[str, Mapping[str, object]]]) -> None:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import enum
 import math
-import shlex
 import signal
+import time
+from collections.abc import Callable
 from typing import Any
 
 from shoal._support.fs import last_line
@@ -27,14 +28,11 @@ from shoal.launcher.membership.restart_policy import (
     RestartPolicy,
 )
 from shoal.launcher.outputs.writer import RunOutputs
-from shoal.launcher.resume_arguments import (
-    Checkpoint,
-    fill_arguments,
-    has_placeholder,
-    list_checkpoints,
-)
 from shoal.launcher.rundir import read_events
 from shoal.launcher.supervisor.exit_handler import FAILURE_DRAIN_SECONDS, ExitHandler
+from shoal.launcher.supervisor.resize_policy import Ending, Verdict
+from shoal.launcher.supervisor.resizes import ResizeCoordinator, find_trained_size
+from shoal.launcher.supervisor.script_checkpoints import ScriptCheckpoints
 from shoal.launcher.supervisor.stalls import StallDetector
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker_group import WorkerGroup
@@ -70,6 +68,7 @@ class RestartCoordinator:
         outputs: RunOutputs,
         exits: ExitHandler,
         workers: WorkerGroup[Any],
+        wall_clock: Callable[[], float] = time.time,
     ) -> None:
         self.config = config
         self.registry = registry
@@ -88,11 +87,16 @@ class RestartCoordinator:
         self._ending: list[WorkerRecord] = []
         self._exited: list[WorkerRecord] = []  # those of this attempt, the earliest first
         self._is_stalled = False
-        self._idle: set[str] = set()  # the workers without a rank that have been reported
+        self._is_resize = False  # whether the last attempt was ended without a failure
+        self._had_stepped = False  # when it was told to end
+        self._lacking_since: float | None = None
         self._returning: dict[str, float] = {}  # until when each machine is awaited
-        self._checkpoint: Checkpoint | None = None  # from which this attempt has resumed
-        self._skipped: Checkpoint | None = None  # the newest, if it may be incomplete
-        self._doubted: set[Checkpoint] = set()  # all that have been skipped
+        self._checkpoints = ScriptCheckpoints(config)
+        trained = find_trained_size(read_events(config.run_dir))
+        self._resizes = ResizeCoordinator(
+            config, registry, modes, self._checkpoints, outputs.record, trained, wall_clock
+        )
+        modes.request_size = self._resizes.request
         self._steps_at_failure = 0
         self._has_trained = False
         self._advances = 0  # the attempts that have written a checkpoint
@@ -112,7 +116,9 @@ class RestartCoordinator:
     def on_exit(self, member: WorkerRecord) -> None:
         """Log an exit. What it means is decided once all ranks have exited."""
         is_expected = member.leave_requested_at is not None or self._has_failure()
-        self._exited.append(member)
+        # The ranks do not need an idle worker.
+        if member in self._ending or not self.modes.attempt.has_no_rank(member.name):
+            self._exited.append(member)
         if not member.host:
             self.outputs.console.finish(member.name, is_ending=True)
         if member.killed is not None or is_expected:
@@ -161,25 +167,14 @@ class RestartCoordinator:
                 f"Warning: the script starts at step 0 unless its own arguments say otherwise. {_HOW_TO_RESUME}"
             )
 
-    def _find_elastic_option(self) -> str:
-        config = self.config
-        if config.replica_size > 1:
-            return "--replica-size"
-        if config.runner is not None:
-            return "This command"
-        if config.groups is not None:
-            return "--groups"
-        names = (name for name in config.overrides.to_dict() if name != "seed")
-        return next((f"--{name.replace('_', '-')}" for name in names), "")
-
     # While an attempt runs
 
     def _watch_attempt(self, now: float) -> None:
         registry = self.registry
         attempt = self.modes.attempt
-        if (attempt.steps or self.has_finished_rank) and (option := self._find_elastic_option()):
-            message = f"{option} needs a script that calls shoal.init, and this one does not."
-            return self.exits.fail(USER_ERROR, message)
+        if (attempt.steps or self.has_finished_rank) and (refusal := self.config.restart_refusal):
+            return self.exits.fail(USER_ERROR, refusal)
+        self._resizes.watch()
         for member in self.modes.list_ranks():
             is_early = member.exited_at is not None and member.exited_at < self._decided_at
             if is_early and attempt.number == 0 and member not in self._exited:
@@ -188,26 +183,21 @@ class RestartCoordinator:
             self._end_attempt(now)
         elif self.has_finished_rank:
             if all(member in self._exited for member in self.modes.list_ranks()):
-                self._finish()
-        elif self._is_resized():
+                self._finish(now)
+        elif self._has_lost_rank() or self._resizes.is_due():
             self._end_attempt(now)
         if self._phase is AttemptPhase.RUNNING and not registry.state.is_ending:
-            self._warn_about_idle_workers()
             self._handle_stalls(now)
 
     def _has_failure(self) -> bool:
         return any(m.code != SUCCESS and m.leave_requested_at is None for m in self._exited)
 
-    def _is_resized(self) -> bool:
-        registry = self.registry
+    def _has_lost_rank(self) -> bool:
         attempt = self.modes.attempt
-        alive = registry.alive()
-        if any(m.leave_requested_at is not None for m in [*alive, *self._exited]):
-            return True
-        local = sum(not member.host for member in alive)
-        is_smaller = attempt.size > max(len(alive), registry.minimum)
-        can_grow = attempt.has_extra_worker or local < registry.expected_local
-        return is_smaller or (can_grow and not self.modes.refusal)
+        alive = self.registry.alive()
+        leaving = [m for m in [*alive, *self._exited] if m.leave_requested_at is not None]
+        is_smaller = attempt.size > max(len(alive), self.registry.minimum)
+        return is_smaller or not all(attempt.has_no_rank(member.name) for member in leaving)
 
     def _handle_stalls(self, now: float) -> None:
         registry = self.registry
@@ -231,19 +221,13 @@ class RestartCoordinator:
                 self._is_stalled = True
                 self._end_attempt(now)
 
-    def _warn_about_idle_workers(self) -> None:
-        """Name the workers that were accepted before it was known that the size cannot change."""
-        if not (self.modes.refusal and self.modes.attempt.has_extra_worker):
-            return
-        known = self._idle | {member.name for member in self.modes.list_ranks()}
-        if names := [m.name for m in self.registry.active() if m.name not in known]:
-            self._idle.update(names)
-            self.outputs.note(
-                f"Warning: the script has started on {self.modes.attempt.size} ranks, so these workers "
-                f"stay idle: {', '.join(names)}. {self.modes.refusal}"
-            )
+    def _has_finished_untrained(self) -> bool:
+        attempt = self.modes.attempt
+        return self.has_finished_rank and attempt.is_trial and not attempt.has_stepped
 
-    def _finish(self) -> None:
+    def _finish(self, now: float) -> None:
+        if self._has_finished_untrained():
+            return self._end_attempt(now)
         if any(member.leave_requested_at is not None for member in self.modes.list_ranks()):
             message = "A rank had to leave after another had finished. Its results may be missing."
             return self.exits.fail(RESUMABLE, message)
@@ -259,6 +243,7 @@ class RestartCoordinator:
         self._due_at = now + (min(drain_seconds, FAILURE_DRAIN_SECONDS) if is_failure else math.inf)
         self._phase = AttemptPhase.ENDING
         self.modes.attempt.is_open = False
+        self._had_stepped = self.modes.attempt.has_stepped
         self._ending = [*self._exited, *self.registry.alive()]
         for member in self._ending:
             if member.active:
@@ -288,14 +273,12 @@ class RestartCoordinator:
             return self._become_elastic()
         culprit = self._find_culprit()
         is_failure = culprit is not None or self._is_stalled
-        self._record_attempt("failure" if is_failure else "resize")
-        due_at: float | None = now
-        if is_failure:
-            due_at = self._handle_failure(culprit, now)
-        elif not self.config.may_restart:
-            due_at = None
-            if not self.registry.state.is_handing_over:
-                self.exits.fail(RESUMABLE, f"A worker has left. {_HOW_TO_RESUME}")
+        self._is_resize = not (is_failure or self._has_finished_untrained())
+        self._record_attempt("resize" if self._is_resize else "failure")
+        self._resizes.conclude()
+        if self._is_resize and not self._may_resize():
+            return
+        due_at = now if self._is_resize else self._judge_attempt(culprit, now)
         if due_at is None:
             return
         hosts = {m.host for m in self._ending if m.host and m.will_return}
@@ -307,8 +290,8 @@ class RestartCoordinator:
         self.modes.begin(Mode.RESTART, Attempt(number=attempt.number + 1, is_open=False))
 
     def _become_elastic(self) -> None:
-        if self.config.resume_arguments is not None:
-            message = "The script calls shoal, which resumes it. Omit --resume-args."
+        if option := self.config.restart_option:
+            message = f"The script calls shoal, which resumes and resizes it. Omit {option}."
             return self.exits.fail(USER_ERROR, message)
         self.outputs.note(
             "The script created torch's process group and then called shoal. It starts again without "
@@ -317,6 +300,21 @@ class RestartCoordinator:
         self.registry.state.ever_committed = False
         self.modes.refusal = ""
         self.modes.begin(Mode.ELASTIC_WITHOUT_VARIABLES, Attempt())
+
+    def _may_resize(self) -> bool:
+        """Stop the run if a restart might begin at step 0, and overwrite the script's checkpoints."""
+        if not self.config.may_restart:
+            reason = f"A worker has left. {_HOW_TO_RESUME}"
+        elif self._had_stepped and self._checkpoints.is_missing():
+            reason = (
+                f"No checkpoint of this run matches {self.config.resume_pattern}, so a restart would "
+                "begin at step 0. If the script has written one, correct --resume-from."
+            )
+        else:
+            return True
+        if not self.registry.state.is_handing_over:
+            self.exits.fail(RESUMABLE, reason)
+        return False
 
     def _find_culprit(self) -> WorkerRecord | None:
         """Return the worker that failed first. Its peers then fail too, and may be reaped earlier."""
@@ -330,15 +328,32 @@ class RestartCoordinator:
         exited = [m for m in unasked if m.name not in self.modes.attempt.errors]
         return next(iter([*killed, *exited, *reported]))
 
-    def _handle_failure(self, culprit: WorkerRecord | None, now: float) -> float | None:
+    def _judge_attempt(self, culprit: WorkerRecord | None, now: float) -> float | None:
         """Show the cause, and return when to restart. If the run ends instead, return None."""
-        config = self.config
         has_raised = culprit is not None and (culprit.code or 0) > 0
-        cause = "The ranks hung." if culprit is None else _describe_exit(culprit)
         error = self._read_error(culprit) if culprit is not None and has_raised else ""
-        self.outputs.note(cause)
+        ending = Ending.FINISHED_WITHOUT_STEP
+        if culprit is not None or self._is_stalled:
+            has_stepped = self.modes.attempt.has_stepped
+            ending = Ending.FAILED_AFTER_STEP if has_stepped else Ending.FAILED_WITHOUT_STEP
+            self.outputs.note("The ranks hung." if culprit is None else _describe_exit(culprit))
         if error and not self.outputs.console.has_shown(error):
             self.outputs.print(f"Its last output was:\n{error}")
+        if self.has_finished_rank and ending is Ending.FAILED_AFTER_STEP:
+            return self._handle_failure(culprit, error, now)
+        verdict, text = self._resizes.judge(ending, culprit, self._ending)
+        if verdict is Verdict.ORDINARY_FAILURE:
+            return self._handle_failure(culprit, error, now)
+        if verdict is Verdict.STOP:
+            return self.exits.fail(RESUMABLE, text)
+        self.outputs.note(text)
+        if verdict is Verdict.RETRY and has_raised:
+            self._checkpoints.skip_resumed()
+        return now
+
+    def _handle_failure(self, culprit: WorkerRecord | None, error: str, now: float) -> float | None:
+        config = self.config
+        has_raised = culprit is not None and (culprit.code or 0) > 0
         has_advanced = self._has_advanced(has_raised=has_raised)
         self._steps_at_failure = self.modes.attempt.steps
         self._advances += has_advanced
@@ -363,8 +378,16 @@ class RestartCoordinator:
         elif due_at is None:
             reason = f"The script has failed more often than --max-restarts {config.max_restarts} allows."
         else:
-            if has_raised:
-                self._skip_unloadable_checkpoint()
+            resumed = self._checkpoints.resumed
+            if (
+                resumed
+                and has_raised
+                and not self.modes.attempt.steps
+                and self._checkpoints.skip_resumed()
+            ):
+                self.outputs.note(
+                    f"The script failed before its first step from {resumed.path}, which may be incomplete."
+                )
             return due_at
         if is_usage_error:
             self.exits.fail(USER_ERROR, f"{error}\n{reason}".strip())
@@ -374,7 +397,7 @@ class RestartCoordinator:
 
     def _has_advanced(self, *, has_raised: bool) -> bool:
         """Return whether the attempt has written a later checkpoint than the one that it resumed."""
-        newest, resumed = self._find_checkpoint(), self._checkpoint
+        newest, resumed = self._checkpoints.find_newest(), self._checkpoints.resumed
         if newest is None or newest == resumed:
             return False
         if resumed is None or newest.path != resumed.path or not has_raised:
@@ -391,23 +414,6 @@ class RestartCoordinator:
             return ""
         return last_line(log) if member.code == USER_ERROR else last_traceback(log)
 
-    def _skip_unloadable_checkpoint(self) -> None:
-        """A kill while the script saved may have left its newest checkpoint incomplete."""
-        checkpoint = self._checkpoint
-        if checkpoint is None or self.modes.attempt.steps:
-            return
-        if self._skipped is not None and self._skipped.is_newer_than(checkpoint):
-            self._skipped = None  # The one before fails too, so the cause is another.
-            return
-        can_choose = has_placeholder(self.config.resume_arguments or "")
-        if checkpoint in self._doubted or not can_choose or len(self._list_checkpoints()) < 2:
-            return
-        self._skipped = checkpoint
-        self._doubted.add(checkpoint)
-        self.outputs.note(
-            f"The script failed before its first step from {checkpoint.path}, which may be incomplete."
-        )
-
     def _record_attempt(self, reason: str) -> None:
         attempt = self.modes.attempt
         self.outputs.record(
@@ -416,7 +422,7 @@ class RestartCoordinator:
             workers=attempt.size,
             steps=attempt.steps,
             duration_seconds=round(self.registry.clock() - self._began_at, 3),
-            checkpoint=self._checkpoint and self._checkpoint.path,
+            checkpoint=self._checkpoints.resumed and self._checkpoints.resumed.path,
             reason=reason,
         )
 
@@ -438,49 +444,36 @@ class RestartCoordinator:
         local = sum(not member.host for member in active)
         if is_awaited or not active or local < registry.expected_local:
             return
-        number = self.modes.attempt.number
-        try:
-            arguments = self._choose_arguments(number)
-        except UsageError as error:
-            return self.exits.fail(USER_ERROR, str(error))
+        size = self._resizes.plan_size()
+        if size is None:
+            return self._await_workers(now)
+        split = self.config.batch_split
+        attempt = Attempt(number=self.modes.attempt.number, size=size)
+        attempt.placeholders = split.compute_values(size) if split else {}
+        if attempt.number or self.config.resume:
+            registry.state.ever_committed = True  # An error must not discard the run's directory.
+            try:
+                attempt.arguments, text = self._checkpoints.choose_arguments()
+            except UsageError as error:
+                return self.exits.fail(USER_ERROR, str(error))
+            arguments = list(attempt.arguments)
+            self.outputs.record("restart", number=attempt.number, arguments=arguments, text=text)
         self._phase = AttemptPhase.RUNNING
         self._began_at = now
+        self._lacking_since = None
         self._stalls.restart(now)
-        self.modes.begin(Mode.RESTART, Attempt(number=number, arguments=arguments))
+        self._resizes.begin(attempt, is_resize=self._is_resize)
+        self.modes.begin(Mode.RESTART, attempt)
 
-    def _choose_arguments(self, number: int) -> tuple[str, ...]:
-        """Return what makes the script resume, and say from where it will continue."""
-        config = self.config
-        if not (number or config.resume):
-            return ()
-        self.registry.state.ever_committed = True  # An error must not discard the run's directory.
-        self._checkpoint = self._find_checkpoint()
-        if config.resume_pattern is not None and self._checkpoint is None:
-            arguments = ()
-            how = f"at step 0, because no checkpoint of this run matches {config.resume_pattern}"
-        elif arguments := fill_arguments(config.resume_arguments or "", self._checkpoint):
-            how = f"with {shlex.join(arguments)}"
-        elif self._checkpoint is not None:
-            how = f"with the same arguments. The newest checkpoint is {self._checkpoint.path}"
-        else:
-            how = "with the same arguments: at step 0, unless the script resumes by itself"
-        text = f"Restarting all ranks {how}."
-        self.outputs.record("restart", number=number, arguments=list(arguments), text=text)
-        return arguments
-
-    def _list_checkpoints(self) -> list[Checkpoint]:
-        config = self.config
-        if config.resume_pattern is None:
-            return []
-        found = list_checkpoints(config.resume_pattern, config.run_dir, config.started_at)
-        if "{step}" in (config.resume_arguments or ""):
-            # A file such as `best.pt` has no step to resume from.
-            most = max((len(checkpoint.numbers) for checkpoint in found), default=0)
-            found = [checkpoint for checkpoint in found if len(checkpoint.numbers) == most]
-        return [checkpoint for checkpoint in found if checkpoint != self._skipped]
-
-    def _find_checkpoint(self) -> Checkpoint | None:
-        return next(iter(self._list_checkpoints()), None)
+    def _await_workers(self, now: float) -> None:
+        """Wait for other machines, because the present workers fill no size that the run can have."""
+        seconds = self.config.patience_seconds
+        if self._lacking_since is None:
+            self._lacking_since = now
+            reason = self._resizes.explain_size()
+            self.outputs.note(f"Waiting up to {seconds:g} s for more workers. {reason}")
+        elif now - self._lacking_since > seconds:
+            self.exits.fail(RESUMABLE, self._resizes.explain_size())
 
 
 def _describe_exit(member: WorkerRecord) -> str:

@@ -13,6 +13,7 @@ import logging
 import os
 import sys
 import time
+from collections import deque
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.first_use import on_first_use
@@ -21,6 +22,8 @@ from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
 from shoal.errors import ResumableStop, ShoalError
+from shoal.launcher.size_placeholders import fill_placeholders
+from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
 from shoal.launcher.worker.import_watch import after_import
 
@@ -32,6 +35,7 @@ _log = logging.getLogger(__name__)
 _REPORT_SECONDS = 0.25
 _RETRY_SECONDS = 1.0
 _MAX_TRACEBACK_CHARACTERS = 1 << 16
+_TIMES_PER_REPORT = 1000
 _PROCESS_GROUP = Patch(
     "`torch.distributed.init_process_group`",
     active="Under `shoal run`",
@@ -61,7 +65,12 @@ class ScriptLink:
         self._pid: int | None = None
         self._seed: int | None = None
         self._port: str | None = None
+        self._is_rank_zero = False
         self._steps = 0
+        self._reported_steps = 0
+        self._step_times: deque[tuple[int, float]] = deque(maxlen=_TIMES_PER_REPORT)
+        self._has_compiled_steps = False
+        self._schedule_counts_workers = False
         self._optimizer_id: int | None = None
         self._stop_noting_reads: Undo = lambda: None
         self._stop_counting: Undo = lambda: None
@@ -103,8 +112,8 @@ class ScriptLink:
         is_given = self._port is not None and os.environ.get("MASTER_PORT") == self._port
         return is_given and init_method in (None, "env://") and options.get("store") is None
 
-    def start(self, seed: int | None) -> list[str]:
-        """Set torchrun's variables, and return the arguments that a restart adds to the script's."""
+    def start(self, seed: int | None, arguments: list[str]) -> list[str]:
+        """Set torchrun's variables, and return the script's ``arguments`` as this start needs them."""
         self._pid = os.getpid()
         self._seed = seed
         address = os.environ.get("SHOAL_ADVERTISE", "127.0.0.1")
@@ -113,6 +122,7 @@ class ScriptLink:
             pass
         os.environ.update(reply["variables"])
         self._port = reply["variables"].get("MASTER_PORT")
+        self._is_rank_zero = reply["variables"].get("RANK") == "0"
         on_first_use.append(self._note_use)
         self.uses_shoal = reply["mode"].startswith("elastic")
         self._stop_noting_reads = watch_reads(early_reads)
@@ -122,7 +132,8 @@ class ScriptLink:
             self._enter_restart_mode()
         # An adapter has to keep its framework from creating a process group, before it is called.
         after_import("shoal.integrations.base", lambda _module: self._become_elastic())
-        return reply["arguments"]
+        arguments = [*arguments, *reply["arguments"]]
+        return [fill_placeholders(argument, reply["placeholders"]) for argument in arguments]
 
     def _note_use(self) -> None:
         self._become_elastic()
@@ -148,17 +159,26 @@ class ScriptLink:
         if self._seed is not None:
             label = f"{os.environ['RANK']} {os.environ['SHOAL_WORKER']}"
             separate_generators(self._seed, label)
+        after_import("accelerate.scheduler", self._watch_scheduler)
         self._reporter = BackgroundCaller(self._connect(), self._report, self._flush)
+
+    def _watch_scheduler(self, module: Any) -> None:
+        def on_found() -> None:
+            self._schedule_counts_workers = True
+
+        script_traits.watch_accelerate_scheduler(module, on_found)
 
     def _count_steps(self, module: Any) -> None:
         def count(optimizer: object, _args: object, _kwargs: object) -> None:
             # A counter in compiled code would make it compile again at every step.
             if sys.modules["torch"].compiler.is_compiling():
+                self._has_compiled_steps = True
                 return
             if self._optimizer_id is None:
                 self._optimizer_id = id(optimizer)
                 self._warn_if_alone()
             if id(optimizer) == self._optimizer_id:
+                self._step_times.append((self._steps + 1, time.time()))
                 self._steps += 1
             else:
                 self.writes += 1  # It shows that the script is alive, but is no further step.
@@ -199,8 +219,18 @@ class ScriptLink:
         from shoal.distributed.control.failover import check_lease
 
         check_lease()
-        body = {"name": os.environ["SHOAL_WORKER"], "steps": self._steps, "writes": self.writes}
+        steps = self._steps
+        body = {"name": os.environ["SHOAL_WORKER"], "steps": steps, "writes": self.writes}
+        if self._is_rank_zero:
+            times = self._step_times.copy()
+            body |= {
+                "times": [at for step, at in times if self._reported_steps < step <= steps],
+                "has_compiled_steps": self._has_compiled_steps,
+                "handles_sigterm": script_traits.handles_sigterm(),
+                "schedule_counts_workers": self._schedule_counts_workers,
+            }
         client.call("script_progress", body)
+        self._reported_steps = steps
         return _REPORT_SECONDS
 
     def _flush(self, client: ControlClient) -> None:

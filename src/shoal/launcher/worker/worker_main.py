@@ -269,7 +269,7 @@ def main(script: str, arguments: list[str]) -> int:
     on_stand_ins[:] = [guard_files]
     try:
         if "SHOAL_CONTROL" in os.environ:
-            arguments = [*arguments, *_link.start(read_start_seed())]
+            arguments = _link.start(read_start_seed(), arguments)
             correct_rank_holders()
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]

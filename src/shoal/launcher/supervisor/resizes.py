@@ -1,0 +1,365 @@
+"""Change the size of a run in restart mode without harming it.
+
+An attempt's size is fixed, and need not be the number of workers: the others are *idle*, and wait for a
+rank. A request or a join only changes the *planned* size. The attempt ends for it at a moment when that
+discards little (:mod:`.checkpoint_wait`). Other machines' workers are dismissed only after the new size
+has taken a step, so until then the run can return to the old one.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from shoal._support.limits import require_open_files
+from shoal.errors import UsageError
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.mode import Attempt, ModeService
+from shoal.launcher.membership.registry import NO_LIMIT, WorkerRecord, WorkerRegistry
+from shoal.launcher.membership.restart_policy import USER_ERROR
+from shoal.launcher.outputs.display import count_workers
+from shoal.launcher.supervisor import resize_policy
+from shoal.launcher.supervisor.checkpoint_wait import CheckpointWait, describe_unsaved
+from shoal.launcher.supervisor.resize_policy import Ending, Trial, Verdict
+from shoal.launcher.supervisor.script_checkpoints import ScriptCheckpoints
+
+_SCHEDULE_COUNTS_WORKERS = (
+    "Accelerate steps the script's scheduler once per worker, so the schedule in its checkpoints is wrong "
+    "at another size. To resize a new run, leave the scheduler out of accelerator.prepare, and step it "
+    "once per optimizer step."
+)
+
+
+@dataclass(frozen=True)
+class TrainedSize:
+    """The last size at which the script has taken a step. The event ``trained_size`` stores it."""
+
+    workers: int
+    schedule_counts_workers: bool = False
+
+
+def find_trained_size(events: Iterable[Mapping[str, Any]]) -> TrainedSize | None:
+    """Return the size at which earlier launches left a run, unless it had finished."""
+    found = None
+    for event in events:
+        is_attempt = event.get("kind") == "attempt_end"
+        if event.get("kind") == "trained_size":
+            found = TrainedSize(event["workers"], event["schedule_counts_workers"])
+        elif is_attempt and event["reason"] == "finish":
+            found = None
+        elif is_attempt and event["steps"] and (not found or found.workers != event["workers"]):
+            found = TrainedSize(event["workers"])  # An earlier release has only this event.
+    return found
+
+
+class ResizeCoordinator:
+    """Plans the size of each attempt. Thread-safe, and its lock is taken before the registry's.
+
+    Args:
+        record: Logs an event. Only the methods that the main thread calls use it.
+        trained: From :func:`find_trained_size`.
+    """
+
+    def __init__(
+        self,
+        config: LaunchConfig,
+        registry: WorkerRegistry,
+        modes: ModeService,
+        checkpoints: ScriptCheckpoints,
+        record: Callable[..., None],
+        trained: TrainedSize | None,
+        wall_clock: Callable[[], float],
+    ) -> None:
+        self._config = config
+        self._registry = registry
+        self._modes = modes
+        self._checkpoints = checkpoints
+        self._record = record
+        self._trained = trained
+        self._wall_clock = wall_clock
+
+        self._lock = threading.RLock()
+        self._requested = NO_LIMIT  # a smaller size, until the workers beyond it are dismissed
+        self._kept = NO_LIMIT  # the size to which the run has returned, until the next request
+        self._added_local = 0  # to the local target, since the last attempt began
+        self._trial: Trial | None = None
+        self._wait = self._create_wait()
+        self._attempt = Attempt()  # the last one that has begun
+        self._named_idle: set[str] = set()
+
+    # Which size
+
+    def plan_size(self) -> int | None:
+        """Return the size that an attempt would have now, or None if the workers fill no allowed one."""
+        registry = self._registry
+        with self._lock:
+            available = registry.expected_local + registry.remote_workers
+            split = self._config.batch_split
+            allowed = split.list_sizes() if split else None
+            if fixed := self._find_fixed_size():
+                allowed = [fixed]
+            most = min(available, self._requested, self._kept)
+            return resize_policy.choose_size(most, registry.minimum, allowed)
+
+    def _find_fixed_size(self) -> int | None:
+        trained = self._trained
+        if trained is None or not (trained.schedule_counts_workers and self._config.holds_batch):
+            return None
+        # After a failure before the first checkpoint, the schedule begins again.
+        is_fresh = not self._modes.attempt.is_open and self._checkpoints.is_missing()
+        return None if is_fresh else trained.workers
+
+    def explain_size(self) -> str:
+        """Say why the run does not use the workers that it has."""
+        if self._modes.refusal:
+            return self._modes.refusal
+        if fixed := self._find_fixed_size():
+            return f"The run needs exactly {count_workers(fixed)}. {_SCHEDULE_COUNTS_WORKERS}"
+        if self._kept != NO_LIMIT:
+            return "Another size has failed, so the run keeps this one until `shoal resize`."
+        split = self._config.batch_split
+        return f"{split.describe_sizes()}." if split else ""
+
+    def request(self, workers: int, is_urgent: bool) -> dict[str, Any]:
+        """Answer ``shoal resize``, or raise ``UsageError``."""
+        registry = self._registry
+        with self._lock:
+            attempt = self._modes.attempt
+            present = registry.target_local + registry.remote_workers
+            before = attempt.size or present
+            self._check_request(workers, is_urgent=is_urgent and workers != before)
+            self._kept = NO_LIMIT
+            self._requested = workers if workers < present else NO_LIMIT
+            self._add_local(max(0, workers - present))
+            self._wait.is_urgent = is_urgent and workers != before
+            notes = [self._wait.describe(attempt)] if workers != before else []
+            if self._trained is not None and workers not in (before, self._trained.workers):
+                notes.append(self._describe_batch(self._trained, workers))
+            notes = [note for note in notes if note]
+            return {"workers_before": before, "workers_after": workers, "notes": notes}
+
+    def _check_request(self, workers: int, *, is_urgent: bool) -> None:
+        self._registry.check_size(workers)
+        require_open_files(workers)
+        split = self._config.batch_split
+        if self._find_fixed_size() not in (None, workers):
+            raise UsageError(
+                f"Cannot resize to {count_workers(workers)}. {_SCHEDULE_COUNTS_WORKERS}"
+            )
+        if split and workers not in split.list_sizes():
+            raise UsageError(
+                f"Cannot resize to {count_workers(workers)}: {split.describe_sizes()}."
+            )
+        has_unsaved_steps = self._wait.can_save_steps(self._modes.attempt)
+        if is_urgent and has_unsaved_steps and self._checkpoints.is_missing():
+            raise UsageError(
+                f"No checkpoint of this run matches {self._config.resume_pattern}, so the script would "
+                "begin at step 0. Omit --now to wait for its first one."
+            )
+
+    def _add_local(self, workers: int) -> None:
+        self._added_local += workers
+        self._registry.grow(workers)
+
+    # When
+
+    def is_due(self) -> bool:
+        """Return whether the running attempt should end now, because another size is planned."""
+        with self._lock:
+            attempt = self._modes.attempt
+            planned = self._plan_change(attempt)
+            if planned is None:
+                if attempt.awaited_size is not None:  # The resize was taken back.
+                    attempt.awaited_size = None
+                    self._wait = self._create_wait()
+                return False
+            if self._wait.is_over(attempt, self._wall_clock()):
+                return True
+            if attempt.awaited_size != planned:
+                attempt.awaited_size = planned
+                moment = self._wait.describe(attempt)
+                self._note(f"The run will have {count_workers(planned)}. {moment}")
+            return False
+
+    def _create_wait(self) -> CheckpointWait:
+        return CheckpointWait(self._config.resume_pattern, self._checkpoints)
+
+    def _plan_change(self, attempt: Attempt) -> int | None:
+        planned = self.plan_size()
+        if self._modes.refusal or not attempt.ranks or planned in (None, attempt.size):
+            return None
+        # The ranks train on until the machines that join have finished their imports.
+        is_ready = all(m.name in attempt.idle for m in self._list_idle() if m.host)
+        return planned if is_ready or planned < attempt.size else None
+
+    # While an attempt runs
+
+    def begin(self, attempt: Attempt, *, is_resize: bool) -> None:
+        """Take note of an attempt whose size and checkpoint are chosen, and say what changes.
+
+        Args:
+            is_resize: The last attempt was ended for this one, and has not failed.
+        """
+        with self._lock:
+            last = self._attempt
+            self._attempt = attempt
+            self._wait = self._create_wait()
+            if last.has_stepped and (is_resize or last.size != attempt.size):
+                self._note(self._describe_loss(last, attempt.size))
+            self._update_trial(attempt.size)
+            attempt.is_trial = self._trial is not None
+            split = self._config.batch_split
+            if split and self._config.holds_batch and last.size != attempt.size:
+                self._note(
+                    f"The global batch of {split.global_batch} is {count_workers(attempt.size)} × "
+                    f"accumulation {split.count_accumulation(attempt.size)} × local batch {split.local_batch}."
+                )
+
+    def _update_trial(self, size: int) -> None:
+        trained, trial = self._trained, self._trial
+        added_local = self._added_local
+        self._added_local = 0
+        if trial is not None and trial.size == size:
+            self._trial = replace(trial, added_local=trial.added_local + added_local)
+        elif trained is None or trained.workers == size or self._checkpoints.is_missing():
+            self._trial = None
+        else:
+            if trial is not None and trial.old_size == trained.workers:
+                added_local += trial.added_local
+            if self._config.may_restart:
+                self._trial = Trial(size=size, old_size=trained.workers, added_local=added_local)
+            if not self._config.holds_batch:
+                sizes = f"from {trained.workers} to {count_workers(size)}"
+                self._note(f"The size changes {sizes}. {self._describe_batch(trained, size)}")
+
+    def _describe_batch(self, trained: TrainedSize, size: int) -> str:
+        split = self._config.batch_split
+        if split and self._config.holds_batch:
+            return (
+                f"The global batch stays {split.global_batch}, with an accumulation of "
+                f"{split.count_accumulation(size)}."
+            )
+        return resize_policy.describe_batch_change(
+            trained.workers, size, schedule_counts_workers=trained.schedule_counts_workers
+        )
+
+    def _describe_loss(self, last: Attempt, size: int) -> str:
+        resumed = self._checkpoints.resumed
+        if self._config.resume_pattern is None:
+            lost = "the steps since the script's last checkpoint"
+        else:
+            lost = describe_unsaved(last, resumed)
+        return f"The restart on {count_workers(size)} discards {lost}."
+
+    def watch(self) -> None:
+        """Record the size once it has trained, and dismiss or name the idle workers."""
+        with self._lock:
+            attempt = self._modes.attempt
+            if attempt is not self._attempt and attempt.size:
+                self.begin(attempt, is_resize=False)  # It had started before the mode was known.
+            self._record_size(attempt)
+            is_proven = attempt.has_stepped or self._trial is None
+            if attempt.ranks and attempt.size <= self._requested < NO_LIMIT and is_proven:
+                self._dismiss_idle()
+            names = [m.name for m in self._list_idle() if m.name in attempt.idle]
+            is_settled = self._requested == NO_LIMIT and self._plan_change(attempt) is None
+            is_complete = len(names) == len(self._list_idle())
+            if is_settled and is_complete and not self._named_idle.issuperset(names):
+                self._named_idle = set(names)
+                if reason := self.explain_size():
+                    self._note(
+                        f"The script runs on {count_workers(attempt.size)}, so these stay idle: "
+                        f"{', '.join(names)}. {reason}"
+                    )
+
+    def _record_size(self, attempt: Attempt) -> None:
+        if not attempt.has_stepped:
+            return
+        # Rank 0's report of its scheduler may follow that of the first step.
+        counted = self._trained is not None and self._trained.schedule_counts_workers
+        trained = TrainedSize(attempt.size, attempt.schedule_counts_workers or counted)
+        if trained == self._trained:
+            return
+        self._trained = trained
+        self._record(
+            "trained_size",
+            workers=trained.workers,
+            schedule_counts_workers=trained.schedule_counts_workers,
+        )
+        may_change = self._config.may_restart and self._config.minimum < self._config.maximum
+        if may_change and not counted and self._find_fixed_size():
+            self._note(
+                f"Warning: the run keeps its {count_workers(attempt.size)}. {_SCHEDULE_COUNTS_WORKERS}"
+            )
+
+    def _list_idle(self) -> list[WorkerRecord]:
+        return [m for m in self._registry.active() if self._modes.attempt.has_no_rank(m.name)]
+
+    def _dismiss_idle(self) -> None:
+        registry = self._registry
+        for member in sorted(self._list_idle(), key=lambda m: (not m.host, -m.index)):
+            if len(registry.active()) > self._requested and registry.request_leave(member.name):
+                self._added_local -= not member.host
+        surplus = registry.target_local + registry.remote_workers - self._requested
+        self._add_local(-max(0, min(surplus, registry.target_local)))  # Those had not started.
+        self._requested = NO_LIMIT
+
+    # After an attempt
+
+    def conclude(self) -> None:
+        """Prepare the next attempt's workers, once all of the last one's have exited."""
+        with self._lock:
+            attempt = self._modes.attempt
+            self._record_size(attempt)
+            newest = self._checkpoints.find_newest()
+            has_saved = newest != self._checkpoints.resumed or self._config.resume_pattern is None
+            if has_saved and attempt.has_stepped:
+                self._trial = None
+            awaited = self._wait.complete
+            if awaited and newest and newest.path != awaited.path:
+                self._checkpoints.skip(newest)  # SIGTERM may have interrupted it.
+            self._add_local(min(0, self._requested - self._registry.target_local))
+
+    def judge(
+        self, ending: Ending, culprit: WorkerRecord | None, ended: Sequence[WorkerRecord]
+    ) -> tuple[Verdict, str]:
+        """Decide what follows an attempt that has gone wrong, and say why. Prepare a return.
+
+        Args:
+            culprit: The worker that failed first.
+            ended: All workers of the attempt.
+        """
+        with self._lock:
+            trial = self._trial
+            if trial is None or not resize_policy.may_be_caused_by_size(ending, culprit):
+                return Verdict.ORDINARY_FAILURE, ""
+            added_local = trial.added_local + self._added_local
+            can_return = self._can_return(trial.old_size, added_local, ended)
+            verdict = resize_policy.judge_trial(trial, ending, can_return=can_return)
+            if not can_return and culprit is not None and culprit.code == USER_ERROR:
+                verdict = Verdict.ORDINARY_FAILURE  # The command of a resume may be wrong.
+            self._trial = replace(trial, failures=trial.failures + 1)
+            if verdict is Verdict.RETURN:
+                self._registry.grow(-added_local)
+                self._added_local = 0
+                self._requested = NO_LIMIT
+                self._kept = trial.old_size
+                self._trial = None
+                self._trained = self._trained and replace(self._trained, workers=trial.old_size)
+            return verdict, resize_policy.describe_verdict(trial, ending, verdict)
+
+    def _can_return(self, size: int, added_local: int, ended: Sequence[WorkerRecord]) -> bool:
+        registry = self._registry
+        # A machine may or may not have registered its new workers yet.
+        returning = Counter(m.host for m in ended if m.host and m.will_return)
+        registered = Counter(m.host for m in registry.active() if m.host)
+        local = min(max(0, registry.target_local - added_local), registry.local_capacity)
+        split = self._config.batch_split
+        is_allowed = split is None or size in split.list_sizes()
+        return is_allowed and registry.minimum <= size <= local + (returning | registered).total()
+
+    def _note(self, text: str) -> None:
+        self._record("note", text=text)

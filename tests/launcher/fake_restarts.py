@@ -1,0 +1,163 @@
+"""A run in restart mode without processes: the real coordinator and routes, with fake workers and time."""
+
+import os
+import signal
+from types import SimpleNamespace
+
+from shoal.distributed.control.client import versions
+from shoal.distributed.control.overrides import RunOverrides
+from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.mode import Attempt, Mode
+from shoal.launcher.membership.registry import WorkerRegistry
+from shoal.launcher.supervisor.restarts import RestartCoordinator
+from shoal.launcher.supervisor.server import ControlHandlers
+
+
+class FakeRun:
+    """Workers start and obey SIGTERM at once. The test plays the script.
+
+    Attributes:
+        starts: The size and the added arguments of each attempt.
+        stop: The exit code and message, once the run has failed.
+        on_sigterm: What the script does then.
+    """
+
+    def __init__(self, directory, workers, global_batch=None, **options):
+        self.directory = directory
+        self.now = 1000.0
+        self.events = []
+        self.starts = []
+        self.stop = None
+        self.on_sigterm = lambda: None
+        self._restarting = {}
+        self._begun = None
+        (directory / "train.py").touch()
+        defaults = {"resume_arguments": "{step}", "resume_pattern": f"{directory}/step_*"}
+        self.config = LaunchConfig(
+            train_script=directory / "train.py",
+            run_dir=directory,
+            start=workers,
+            started_at=0.0,
+            overrides=RunOverrides(global_batch=global_batch),
+            **defaults | options,
+        ).check_batch_split()
+        self.registry = WorkerRegistry(
+            start=workers, minimum=self.config.minimum, clock=lambda: self.now
+        )
+        self.routes = ControlHandlers(self.registry, dict, dict)
+        self.modes = self.routes.modes
+        self.modes.begin(Mode.RESTART, Attempt(is_open=False))
+        outputs = SimpleNamespace(
+            record=lambda kind, **fields: self.events.append({"kind": kind, **fields}),
+            note=lambda text: self.events.append({"kind": "note", "text": text}),
+            print=lambda text: None,
+            log_path=lambda name: directory / "train.py",
+            console=SimpleNamespace(finish=lambda *_, **__: None, debugged={}),
+        )
+        exits = SimpleNamespace(fail=self._fail, log_exit=lambda *_: None)
+        self._restarts = RestartCoordinator(
+            self.config, self.registry, self.modes, outputs, exits, None, lambda: self.now
+        )
+        self._restarts.announce_mode()
+        self.settle()
+
+    @property
+    def out(self):
+        return "\n".join(event["text"] for event in self.events if "text" in event)
+
+    @property
+    def sizes(self):
+        return [size for size, _ in self.starts]
+
+    @property
+    def hosts(self):
+        """The machine of each worker, whether it has a rank or not."""
+        return sorted(member.host for member in self.registry.active())
+
+    def settle(self, seconds=4):
+        """Let the supervisor and the machines act for a while, without a step."""
+        for _ in range(2 * seconds):
+            self._tick(0.5)
+
+    def train(self, steps, seconds=1.0, **traits):
+        """Take steps of this length, or fewer if the attempt is ended."""
+        attempt = self.modes.attempt
+        for _ in range(steps):
+            self.now += seconds
+            name = self.modes.list_ranks()[0].name
+            self.modes.on_script_progress(name, attempt.steps + 1, 0, [self.now], **traits)
+            self._tick(0.0)
+            if not attempt.is_open:
+                break
+        self.settle(2)
+
+    def save(self, step, create=lambda path: path.touch()):
+        path = self.directory / f"step_{step}"
+        create(path)
+        self.now += 0.1
+        os.utime(path, (self.now, self.now))
+
+    def resize(self, workers, **options):
+        """Return the notes of the answer."""
+        reply = self.routes.on_resize(workers, **options)
+        self.settle()
+        return " ".join(reply["notes"])
+
+    def join(self, host, workers):
+        self.routes.on_join(workers, host, versions())
+        self.settle()
+
+    def leave(self, host):
+        for member in self.registry.active():
+            if member.host == host:
+                self.routes.on_leave(member.name)
+        self.settle()
+
+    def lose(self, host):
+        for member in self.registry.alive():
+            if member.host == host:
+                self.registry.record_exit(member.name, -signal.SIGKILL)
+        self.settle()
+
+    def end(self, code):
+        """Let all ranks exit by themselves."""
+        for member in self.modes.list_ranks():
+            self._exit(member, code)
+        self.settle()
+
+    def _fail(self, code, message):
+        self.stop = code, message
+        self.registry.stop()
+
+    def _exit(self, member, code):
+        if not member.host:
+            self._restarts.on_exit(self.registry.record_exit(member.name, code))
+        elif self.routes.on_exited(member.name, code)["restart"]:
+            self._restarting[member.host] = self._restarting.get(member.host, 0) + 1
+
+    def _tick(self, seconds):
+        self.now += seconds
+        registry = self.registry
+        registry.on_heartbeat({m.name: True for m in registry.alive() if m.host})
+        for member in registry.alive():
+            if member.leave_requested_at is not None:
+                self.on_sigterm()
+                self._exit(member, -signal.SIGTERM)
+        for member in registry.pop_remote_exits():
+            self._restarts.on_exit(member)
+        self._restarts.update(self.now)
+        if registry.state.is_ending:
+            return
+        for host in self._restarting.keys() - {member.host for member in registry.alive()}:
+            self.routes.on_join(self._restarting.pop(host), host, versions())
+        while (
+            self._restarts.allows_starts(self.now) and self.hosts.count("") < registry.target_local
+        ):
+            registry.add()
+        self._restarts.begin_if_ready(self.now)
+        attempt = self.modes.attempt
+        if attempt.is_open and attempt is not self._begun:
+            self._begun = attempt
+            self.starts.append((attempt.size, " ".join(attempt.arguments)))
+        for member in registry.active():
+            self.modes.on_variables(member.name, "127.0.0.1", 1)

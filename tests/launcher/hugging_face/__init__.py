@@ -1,0 +1,1 @@
+"""The manual's commands that resize unedited Trainer and Accelerate scripts."""
