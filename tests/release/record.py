@@ -1,8 +1,8 @@
-"""Record the fixtures. Run this with release 0.4.0 (commit 5d3e2178) installed, never a later one:
+"""Record the fixtures. Run this with release 0.5.0 (commit a6c66657) installed, never a later one:
 
-    python -m tests.release.record [interface] [checkpoints] [script_state] ...
+    python -m tests.release.record [interface] [checkpoints] [stored_runs] [advice]
 
-NAME.tar.gz holds files that the release wrote, and NAME.json the result it got from them.
+The archives hold files that the release wrote, and the JSON files the results it got from them.
 The fixtures of an earlier release come from this file as it was in the release after it.
 """
 
@@ -11,45 +11,30 @@ import importlib
 import inspect
 import json
 import pkgutil
+import re
 import shutil
 import socket
 import sys
 import tarfile
 import tempfile
 from pathlib import Path
-from unittest import mock
 
 import shoal
-from shoal.cli import main
-from shoal.simulation import checkpoint
-from tests.release import scenarios
+from tests.release import scenarios, stored_runs
+from tests.release.comparison import list_keys
 from tests.release.interface import describe_commands, describe_signature
-from tests.release.programs import script_state
 from tests.release.scenarios import PROGRAMS
 
-FIXTURES = scenarios.FIXTURES / "0.4.0"
-PUBLIC_MODULES = """
-    shoal shoal.data shoal.scaling shoal.scaling.schedules shoal.scaling.stateless shoal.sync
-    shoal.study shoal.study.run shoal.study.spec shoal.report shoal.world.virtual shoal.fleet.doctor
-    shoal.engines.contract shoal.engines.task shoal.errors shoal.recipes shoal.scaling.measured
-    shoal.study.recipes
-"""
-PUBLIC_NAMES = """
-    shoal.cli:main shoal.report.figures:overview shoal.report.run:load_run shoal.sync.states:Counters
-    shoal.fleet.rounds.serving:Which shoal.fleet.socket_meter:SocketMeter
-    shoal.workloads.study_digits:digits_mlp shoal.workloads.study_digits:digits_tiny
-    shoal.workloads.study_fashion:fashion_cnn shoal.workloads.study_fashion:fashion_fc
-    shoal.fleet.training_step:TrainingStep shoal.integrations.lightning:ShoalStrategy
-    shoal.integrations.transformers:ShoalTrainer shoal.integrations.transformers:elastic
-    shoal.integrations.accelerate:Accelerator
-"""
+RELEASE = "0.5.0"
+FIXTURES = scenarios.FIXTURES / RELEASE
+CHECKOUT = Path(shoal.__file__).parents[2]
 
 
 @contextlib.contextmanager
 def scratch_directory(archive=None):
     with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
         if archive:
-            scenarios.extract(FIXTURES / f"{archive}.tar.gz")
+            scenarios.extract(FIXTURES / archive)
         yield
 
 
@@ -58,10 +43,10 @@ def save_result(name, result):
     (FIXTURES / f"{name}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def save_archive(name):
+def save_archive(name, compression="gz"):
     """Pack the current directory, with this machine's paths and name removed from the logs."""
-    roots = [Path.cwd(), PROGRAMS, sys.prefix, Path(shoal.__file__).parents[1]]
-    with tarfile.open(FIXTURES / f"{name}.tar.gz", "w:gz") as archive:
+    roots = [Path.cwd(), PROGRAMS, sys.prefix, CHECKOUT]
+    with tarfile.open(FIXTURES / f"{name}.tar.{compression}", f"w:{compression}") as archive:
         for path in sorted(Path().rglob("*")):
             if "__pycache__" in path.parts:
                 continue
@@ -76,24 +61,26 @@ def save_archive(name):
             archive.add(path, recursive=False)
 
 
-def list_public_names():
-    yield from PUBLIC_NAMES.split()
-    testing = pkgutil.iter_modules(importlib.import_module("shoal.testing").__path__)
-    for path in [*PUBLIC_MODULES.split(), *(f"shoal.testing.{module.name}" for module in testing)]:
-        module = importlib.import_module(path)
-        defined = [
-            n for n, value in vars(module).items() if getattr(value, "__module__", "") == path
-        ]
-        yield from (f"{path}:{n}" for n in getattr(module, "__all__", defined) if n[0] != "_")
+def list_documented_names():
+    """Yield the headings of the release's API reference, as ``module:name``."""
+    text = "".join(page.read_text() for page in (CHECKOUT / "docs/api").glob("*.md"))
+    headings = re.findall(r"^#+ `([\w.]+)`$", text, flags=re.MULTILINE)
+    paths = {path.rpartition(".")[2]: path for path in headings if path.startswith("shoal.")}
+    for heading in headings:
+        first, dot, rest = heading.partition(".")
+        parts = (paths.get(first, first) + dot + rest).split(".")  # A member names only its class.
+        pkgutil.resolve_name(".".join(parts))  # This imports the module.
+        length = max(n for n in range(1, len(parts)) if ".".join(parts[:n]) in sys.modules)
+        yield f"{'.'.join(parts[:length])}:{'.'.join(parts[length:])}"
 
 
 def record_interface():
+    """Pinning a name makes it public, so this adds only those of the API reference."""
     importlib.import_module("tests.startup.sitecustomize")  # The adapters import torchvision.
-    names = list(list_public_names())
-    for name in names.copy():
-        for base in getattr(pkgutil.resolve_name(name), "__mro__", ()):
-            if base.__module__.startswith("shoal."):
-                names += [f"{name}.{member}" for member in vars(base) if member[0] != "_"]
+    names = set(list_documented_names())
+    for path in scenarios.FIXTURES.glob("*/api.json"):
+        if path.parent != FIXTURES:
+            names.update(json.loads(path.read_text()))
     signatures = dict.fromkeys(sorted(names))
     for name in signatures:
         value = pkgutil.resolve_name(name)
@@ -107,12 +94,12 @@ def record_interface():
 
 def record_checkpoints():
     results, logs = {}, {}
-    for mode in dict(scenarios.RESUMES_0_4):
+    for mode in dict(scenarios.RESUMES_0_5):
         with scratch_directory():
             scenarios.launch(mode, 2, interrupt=True)
             save_archive(f"run_{mode}")
-    for mode, workers in scenarios.RESUMES_0_4:
-        with scratch_directory(f"run_{mode}"):
+    for mode, workers in scenarios.RESUMES_0_5:
+        with scratch_directory(f"run_{mode}.tar.gz"):
             if mode in ("allreduce", "groups"):
                 logs[mode] = scenarios.read_run_logs()
             results[f"{mode}-{workers}"] = scenarios.resume_training(mode, workers)
@@ -120,54 +107,43 @@ def record_checkpoints():
     save_result("run_logs", logs)
 
 
-def record_script_state():
-    for kind in dict(scenarios.STATE_RESUMES):
+def record_stored_runs():
+    results, histories = {}, {}
+    for name, launch in stored_runs.RUNS.items():
         with scratch_directory():
-            script = [script_state.__file__, kind, "--interrupt"]
-            scenarios.run_launcher("--workers=2", *script, exit_code=75)
-            save_archive(f"state_{kind}")
-    results = {}
-    for kind, workers in scenarios.STATE_RESUMES:
-        with scratch_directory(f"state_{kind}"):
-            results[f"{kind}-{workers}"] = scenarios.resume_with_state(kind, workers)
-    save_result("resumed_state", results)
-    # A result that the release got wrong must not become the expected one.
-    for kind in dict(scenarios.STATE_RESUMES):
+            uninterrupted = launch.finish()
         with scratch_directory():
-            if scenarios.train_with_state(kind, "--workers=2") != results[f"{kind}-2"]:
-                print(f"{kind}: the resumed run differs from an uninterrupted one")
-
-
-def record_simulation():
-    save = checkpoint.SimulationCheckpoint.save_if_due
-
-    def save_and_stop(self, scheduler):
-        save(self, scheduler)
-        if scheduler.cluster.leases.used >= 256:
-            raise KeyboardInterrupt
-
-    with (
-        scratch_directory(),
-        mock.patch.object(checkpoint, "SAVE_SECONDS", 0.0),
-        mock.patch.object(checkpoint.SimulationCheckpoint, "save_if_due", save_and_stop),
-    ):
-        assert main(["simulate", str(PROGRAMS / "simulation.toml"), "--out=simulation"]) == 75
-        save_archive("simulation")
-    with scratch_directory("simulation"):
-        save_result("simulation", scenarios.simulate())
+            launch.run(interrupt=True)
+            Path("first_step").unlink()
+            save_archive(f"stored_{name}", "xz")
+        for changes in [{}, *(each for run, each in stored_runs.CHANGES if run == name)]:
+            with scratch_directory(f"stored_{name}.tar.xz"):
+                result = stored_runs.resume(name, **changes)
+            # A result that the release got wrong must not become the expected one.
+            stored_runs.assert_same_result(result, uninterrupted)
+            assert result["first_step"] == results.setdefault(name, result)["first_step"] > 1
+        if name in stored_runs.HISTORIES:
+            with scratch_directory(f"stored_{name}.tar.xz"):
+                histories[name] = stored_runs.read_history()
+    save_result("stored_runs", results)
+    save_result("histories", histories)
 
 
 def record_advice():
     with scratch_directory():
-        shutil.copy(PROGRAMS / "studied.py", ".")
-        scenarios.advise_script()
+        shutil.copy(PROGRAMS / "advised.py", ".")
+        advice = scenarios.advise_with_growing_batch()
         save_archive("advice")
-    with scratch_directory("advice"):
-        run = scenarios.train_by_stored_schedule()
-        save_result("advice", {"advice": scenarios.advise_script(), "run": run})
+    with scratch_directory("advice.tar.gz"):
+        commands = advice["command"], advice["growing"]["command"]
+        runs = {command: scenarios.train_as_printed(command) for command in commands}
+    save_result("advice", {"keys": list_keys(advice), "runs": runs})
 
 
 if __name__ == "__main__":
+    if shoal.__version__ != RELEASE:
+        sys.exit(f"Expected shoal {RELEASE}, got {shoal.__version__} from {CHECKOUT}.")
+    FIXTURES.mkdir(exist_ok=True)
     recorders = {name[7:]: value for name, value in globals().items() if name.startswith("record_")}
     for name in sys.argv[1:] or recorders:
         recorders[name]()

@@ -7,6 +7,7 @@ import contextlib
 import io
 import json
 import os
+import shlex
 import tarfile
 import tempfile
 from pathlib import Path
@@ -69,6 +70,14 @@ RESUMES_0_4 = [
     ("sparse_loco", 2),
     ("sparse_loco_overlap", 2),
 ]
+RESUMES_0_5 = [
+    ("allreduce", 0),
+    ("groups", 2),
+    ("diloco", 2),
+    ("frozen", 0),
+    ("stream", 0),
+    ("loader", 0),
+]
 # (function of script_state.py, workers). Each run was stopped on two workers.
 STATE_RESUMES = [
     ("carried", 2),
@@ -98,12 +107,14 @@ def run_cli(*arguments):
     return {"exit_code": exit_code, **json.loads(output.getvalue())}
 
 
-def run_launcher(*arguments, exit_code=0):
+def run_command(arguments, exit_code=0):
     with tempfile.TemporaryDirectory() as logs, WorkerProcesses(logs, os.environ) as processes:
-        launcher = processes.start(
-            forked.main, ["run", "--run-dir=run", "--no-report", *map(str, arguments)]
-        )
+        launcher = processes.start(forked.main, arguments)
         assert launcher.wait(300) == exit_code, launcher.log
+
+
+def run_launcher(*arguments, exit_code=0):
+    run_command(["run", "--run-dir=run", "--no-report", *map(str, arguments)], exit_code)
 
 
 def launch(mode, workers, *, interrupt=False, resume=False, program=train.__file__):
@@ -244,9 +255,9 @@ def simulate():
     return run_cli("simulate", str(PROGRAMS / "simulation.toml"), "--out=simulation")
 
 
-def advise_script(*options):
-    """Advise on ./studied.py, with a modeled step time that does not depend on the machine."""
-    return run_cli("advise", "studied.py", "--step-seconds=0.01", "--link=100gbe", *options)
+def advise_script(*options, script="studied.py"):
+    """Advise on a script here, with a modeled step time that does not depend on the machine."""
+    return run_cli("advise", script, "--step-seconds=0.01", "--link=100gbe", *options)
 
 
 def train_by_stored_schedule():
@@ -256,6 +267,21 @@ def train_by_stored_schedule():
     run_launcher(*options, "studied.py")
     # The script sets no seed, so its losses differ between runs.
     return {"lr": load_run(Path("run")).steps.lr.tolist()}
+
+
+def advise_with_growing_batch():
+    return advise_script("--max-workers=4", script="advised.py")
+
+
+def train_as_printed(command):
+    """Run a command line that advice printed, and return the batch and the rate of each step."""
+    program, *arguments = shlex.split(command)
+    assert program == "shoal"
+    earlier = set(Path().glob("runs/*"))
+    run_command(arguments)
+    (directory,) = set(Path().glob("runs/*")) - earlier
+    steps = load_run(directory).steps
+    return {"global_batch": steps.global_batch.tolist(), "lr": steps.lr.tolist()}
 
 
 def read_run_logs():

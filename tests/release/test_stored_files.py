@@ -13,6 +13,7 @@ from shoal.reproduce.leader.comparison import ComparisonSettings, open_cache, ru
 from shoal.study.advise.loss_surface import LossSurface
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.release import scenarios
+from tests.release.comparison import assert_matches, list_keys
 from tests.release.programs import frameworks, train
 from tests.release.scenarios import FIXTURES
 
@@ -27,6 +28,7 @@ RESUMES = {
     "0.2.0": scenarios.RESUMES_0_2,
     "0.3.0": scenarios.RESUMES_0_3,
     "0.4.0": scenarios.RESUMES_0_4,
+    "0.5.0": scenarios.RESUMES_0_5,
 }
 each_release = pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 
@@ -37,24 +39,6 @@ def unpack(name, release="0.1.0"):
 
 def load_result(name, release="0.1.0"):
     return json.loads((FIXTURES / release / f"{name}.json").read_text())
-
-
-def assert_matches(actual, expected, path="result"):
-    """Compare JSON data, allowing new keys, reworded messages and another CPU's rounding."""
-    if isinstance(expected, dict):
-        assert not expected.keys() - actual.keys(), path
-        for key, value in expected.items():
-            assert_matches(actual[key], value, f"{path}.{key}")
-    elif isinstance(expected, list):
-        assert len(actual) == len(expected), path
-        for index, value in enumerate(expected):
-            assert_matches(actual[index], value, f"{path}[{index}]")
-    elif isinstance(expected, str) and len(expected.split()) > 3:
-        assert isinstance(actual, str), path
-    elif isinstance(expected, float):
-        assert actual == pytest.approx(expected, rel=1e-4, abs=1e-5), path
-    else:
-        assert actual == expected, path
 
 
 @pytest.mark.parametrize(
@@ -175,6 +159,27 @@ def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule(monkeypatch):
         assert_matches(
             option["seconds"][0] / option["steps"][0], before["seconds"][0] / before["steps"][0]
         )
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_advice_with_a_growing_batch_opens_without_training():
+    unpack("advice", "0.5.0")
+    runs = Path("advice/advised/runs.jsonl")
+    stored = runs.read_text()
+    advice = scenarios.advise_with_growing_batch()
+    assert advice["exit_code"] == 0
+    assert runs.read_text() == stored
+    # The predictions and their margins may be corrected.
+    assert not set(load_result("advice", "0.5.0")["keys"]) - set(list_keys(advice))
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_commands_that_advice_printed_train_the_same_rates():
+    unpack("advice", "0.5.0")
+    for command, expected in load_result("advice", "0.5.0")["runs"].items():
+        assert_matches(scenarios.train_as_printed(command), expected)
 
 
 def assert_matches_except(actual, expected, keys):

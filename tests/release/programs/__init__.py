@@ -1,1 +1,1 @@
-"""User programs written against release 0.1.0. Editing them invalidates the fixtures."""
+"""User programs written against a release. Editing them invalidates the fixtures."""

@@ -1,0 +1,143 @@
+"""The runs that 0.5.0 stopped midway, and the ways in which they are resumed.
+
+Every resume of a run must give the same result, which is also that of an uninterrupted run.
+"""
+
+import json
+import os
+import shlex
+from pathlib import Path
+from typing import NamedTuple
+from unittest import mock
+
+from shoal.report.run import load_run
+from tests.release.comparison import assert_matches
+from tests.release.scenarios import PROGRAMS, run_cli, run_launcher
+
+GROWTH = "--global-batch=32 --batch-growth=0.2,0.6"
+RESTART = "--resume-args='--resume {checkpoint}' --resume-from=out/step_*.pt"
+
+
+class Launch(NamedTuple):
+    """A command line. ``script`` is a file of programs/ with its arguments.
+
+    ``extra_workers`` may join later. They may come too late to train, so their results are not read.
+    """
+
+    script: str
+    workers: int = 2
+    options: str = ""
+    extra_workers: int = 0
+    history_mb: float = 4
+
+    def run(self, *, resume=False, interrupt=False):
+        program, *arguments = self.script.split()
+        workers = f"--workers={self.workers}:{self.workers + self.extra_workers}"
+        options = [workers, *shlex.split(self.options), *["--resume"] * resume]
+        script = [PROGRAMS / program, *arguments, *["--interrupt"] * interrupt]
+        with mock.patch.dict(os.environ, SHOAL_HISTORY_MB=str(self.history_mb)):
+            run_launcher(*options, *script, exit_code=75 if interrupt else 0)
+
+    def finish(self, *, resume=False):
+        """Train to the end, and return this launch's first step, the totals and the ranks' results."""
+        self.run(resume=resume)
+        paths = [Path(f"rank-{rank}.json") for rank in range(self.workers)]
+        return {
+            "first_step": int(Path("first_step").read_text()),
+            "totals": read_totals(),
+            "ranks": [json.loads(path.read_text()) for path in paths],
+        }
+
+
+RUNS = {
+    "containers": Launch("state_routes.py containers"),
+    "variables": Launch("state_routes.py variables"),
+    "state_dicts": Launch("state_routes.py state_dicts"),
+    "functions": Launch("state_routes.py functions"),
+    "optimizer_state": Launch("state_routes.py optimizer_state"),
+    "carried": Launch("state_routes.py carried"),
+    "sync_rule": Launch("state_routes.py sync_rule"),
+    "implicit": Launch("torch_state.py implicit"),
+    "validated": Launch("torch_state.py validated"),
+    "epoch_end": Launch("torch_state.py epoch_end"),
+    "second_model": Launch("torch_state.py second_model"),
+    "wrapped": Launch("torch_state.py wrapped"),
+    "unwrapped": Launch("torch_state.py unwrapped"),
+    "growing": Launch("torch_state.py growing", 2, GROWTH, extra_workers=2),
+    "sharded": Launch("torch_state.py sharded", 4, "--replica-size=2"),
+    "lightning": Launch("adapter_state.py lightning"),
+    "lightning_manual": Launch("adapter_state.py lightning_manual"),
+    "transformers": Launch("adapter_state.py transformers"),
+    "accelerate": Launch("adapter_state.py accelerate"),
+    "sharded_accelerate": Launch(
+        "adapter_state.py accelerate_without_hooks", 2, "--replica-size=2"
+    ),
+    "restart": Launch("unedited.py", 2, RESTART),
+    "thinned": Launch("long_run.py", 1, history_mb=0.1),
+}
+# Each run is resumed with its own command. These are the further resumes, by what they change in it.
+CHANGES = [
+    ("containers", {"workers": 1}),
+    ("containers", {"workers": 4}),
+    ("variables", {"workers": 1}),
+    ("state_dicts", {"workers": 1}),
+    ("functions", {"workers": 1}),
+    ("carried", {"workers": 1}),
+    ("wrapped", {"workers": 1}),
+    ("unwrapped", {"workers": 1}),
+    ("growing", {"options": ""}),
+    ("sharded", {"options": "--replica-size=4"}),
+    ("sharded", {"workers": 1, "options": "--replica-size=1"}),
+    ("sharded_accelerate", {"options": "--replica-size=1"}),
+    ("sharded_accelerate", {"options": ""}),
+    ("restart", {"workers": 1}),
+]
+HISTORIES = ["growing", "sharded", "restart", "thinned"]
+
+
+def resume(name, **changes):
+    return RUNS[name]._replace(**changes).finish(resume=True)
+
+
+def read_totals():
+    """Return what the journals of all launches add up to, however they have been thinned."""
+    run = load_run(Path("run"))
+    journals = Path("run").glob("logged/*.jsonl")
+    logged = [json.loads(line) for path in journals for line in path.read_text().splitlines()]
+    saws = [row for row in logged if "saw" in row["values"]]
+    return {
+        "counts": dict(run.counts),
+        "steps": len(run.steps),
+        "samples": run.steps.global_batch.sum().item(),
+        "evaluations": sum(row.get("merged", 1) for row in run.evaluations),
+        "saw": sum(row.get("merged", 1) * row.get("mean", row["values"])["saw"] for row in saws),
+    }
+
+
+def read_history():
+    """Return what the status and the report's reader find in a run."""
+    status = run_cli("status", "run")
+    run = load_run(Path("run"))
+    stride = 1 + len(run.steps) // 32
+    columns = ("step", "samples", "global_batch", "lr", "loss")
+    return {
+        "status": {
+            key: status[key]
+            for key in ("state", "mode", "step", "samples", "total_samples", "checkpoint_step")
+        },
+        "report_exists": Path(run_cli("report", "run")["report"]).is_file(),
+        "totals": read_totals(),
+        "total_loss": run.steps.loss.sum().item(),
+        "steps": {name: getattr(run.steps, name)[::stride].tolist() for name in columns},
+        "evaluations": [[row["step"], row["scores"]] for row in run.evaluations[::stride]],
+        "has_growing_batch": run.has_growing_batch,
+        "attempts": [[row["workers"], row["checkpoint"], row["reason"]] for row in run.attempts],
+    }
+
+
+def assert_same_result(found, expected):
+    """Compare the totals, and the ranks that both runs had. The texts in ``values`` must be equal."""
+    assert_matches(found["totals"], expected["totals"], "totals")
+    for rank, (own, other) in enumerate(zip(found["ranks"], expected["ranks"], strict=False)):
+        assert own.get("values") == other.get("values"), f"The values of rank {rank} differ."
+        assert_matches(own, other, f"rank {rank}")
