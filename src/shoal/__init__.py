@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from shoal._released import ReleasedPathFinder
 from shoal._support.lazy import export_lazily
 
-__version__ = "0.5.0"
+__version__ = "0.6.0"
 
 sys.meta_path.insert(0, ReleasedPathFinder())
 
