@@ -67,7 +67,7 @@ def fit_lightning(
     return read_weights(module), trainer.global_step
 
 
-def fit_trainer(directory, max_steps, world=None, epochs=3):
+def fit_trainer(directory, max_steps, world=None, epochs=3, has_fixed_steps=True):
     import transformers
 
     from shoal.integrations.transformers import ShoalTrainer
@@ -100,7 +100,7 @@ def fit_trainer(directory, max_steps, world=None, epochs=3):
         model, arguments, optimizers=(make_optimizer(model), None), shoal={"world": world}
     )
     trainer.train()
-    assert predicted == {trainer.state.global_step}
+    assert predicted == {trainer.state.global_step} or not has_fixed_steps
     return read_weights(model), trainer.state.global_step
 
 

@@ -46,7 +46,7 @@ ACCEPTED = {
     Dynamic(reference_batch=8): SGD,
     NoiseMatched(reference_batch=8): SGD,
     AdaScale(reference_batch=8): SGD,
-    SquareRoot(reference_batch=8): SGD | {"adam", "adamw"},
+    SquareRoot(reference_batch=8): set(optimizers()),
     Legw(reference_batch=8, warmup_epochs=1): SGD | {"adam", "adamw"},
 }
 

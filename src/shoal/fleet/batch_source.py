@@ -135,22 +135,47 @@ class BatchSource:
 
     def count_batches(self, workers: int) -> int | None:
         """Count the first worker's micro-batches in a whole epoch, if the data has a length."""
-        settings, batching = self.reader.settings, self.batching
-        if self._growth is not None and not settings.samples_batches:
+        if self._growth is not None and not self.reader.settings.samples_batches:
             return self.epoch_samples and self._count_growing_batches(self.epoch_samples, workers)
+        return self.predict_batches(workers)
+
+    @property
+    def is_predictable(self) -> bool:
+        """Whether :meth:`predict_batches` holds for an epoch that has begun."""
+        return self._growth is None
+
+    def predict_batches(
+        self,
+        workers: int,
+        *,
+        earlier_steps: int = 0,
+        offset: int = 0,
+        counts_steps: bool = False,
+        is_limited: bool = True,
+    ) -> int | None:
+        """Count the first worker's micro-batches in an epoch that ``workers`` finish from ``offset``.
+
+        Args:
+            counts_steps: count each step as one batch.
+            is_limited: apply ``limit_steps``.
+        """
+        settings, batching = self.reader.settings, self.batching
         if settings.samples_batches:
             sampler = settings.epoch_sampler()
-            total = len(sampler) if isinstance(sampler, Sized) else None
+            drawn = bisect_left(self.reader.boundaries or [], offset) if offset else 0
+            left = len(sampler) - drawn if isinstance(sampler, Sized) else None
         else:
             length = self.reader.length if settings.replayable else None
-            total = length and -(-self._trim(length, workers) // batching.micro_batch)
+            left = length and -(-self._trim(length - offset, workers) // batching.micro_batch)
         per_step = batching.count_micro_batches(workers)
-        if self.limit_steps and (total is not None or not settings.replayable):
-            total = min(total or MAX_SAMPLES, self.limit_steps * per_step)
-        if total is None:
+        if is_limited and self.limit_steps and (left is not None or not settings.replayable):
+            left = min(left or MAX_SAMPLES, (self.limit_steps - earlier_steps) * per_step)
+        if left is None:
             return None
-        steps, rest = divmod(total, per_step)
-        return steps * -(-per_step // workers) + -(-rest // workers)
+        steps, rest = divmod(left, per_step)
+        if counts_steps:
+            return earlier_steps + steps + bool(rest)
+        return (earlier_steps + steps) * -(-per_step // workers) + -(-rest // workers)
 
     def count_earlier_batches(self, workers: int) -> int:
         """Count the first worker's micro-batches in the committed steps of this epoch."""
@@ -399,6 +424,10 @@ class ShardSource(BatchSource):
 
     def count_batches(self, workers: int) -> int | None:
         return super().count_batches(1)
+
+    @property
+    def is_predictable(self) -> bool:
+        return False
 
     def estimate_total(self, epochs: int, workers: int) -> int:
         progress, count = self._progress, self.count_batches(workers) or 0

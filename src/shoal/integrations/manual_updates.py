@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.combined import NoUpdate
 from shoal.fleet.step.other_modules import average_gradients, list_gradients, load_gradients
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.workers import Workers
@@ -24,16 +25,6 @@ def needs_closure(optimizer: Optimizer) -> bool:
     """Whether the optimizer evaluates the loss itself, as L-BFGS does."""
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is closure.empty
-
-
-class NoUpdate(Optimizer):
-    """The fleet's optimizer. It only shows the script's first learning rate in the metrics."""
-
-    def __init__(self, model: nn.Module) -> None:
-        super().__init__([next(model.parameters())], {"lr": 0.0})
-
-    def step(self, closure: Any = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        pass
 
 
 class ManualUpdates:
@@ -48,7 +39,7 @@ class ManualUpdates:
     def __init__(
         self, model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any = None
     ) -> None:
-        self.fleet_optimizer = NoUpdate(model)
+        self.fleet_optimizer = NoUpdate(model, optimizers)
         self._parameters = list(model.parameters())
         self._model = model
         self._optimizers = optimizers

@@ -6,6 +6,14 @@ from shoal.fleet.default_group.registration import (
     init_process_group,
     install,
     outside_peers,
+    read_start_workers,
 )
 
-__all__ = ["attach", "detach", "init_process_group", "install", "outside_peers"]
+__all__ = [
+    "attach",
+    "detach",
+    "init_process_group",
+    "install",
+    "outside_peers",
+    "read_start_workers",
+]

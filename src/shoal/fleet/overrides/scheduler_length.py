@@ -138,12 +138,14 @@ class ScheduleLengthCheck:
     Attributes:
         is_measurable: whether a scheduler's last step shows its pace. An adapter sets it.
         advice: replaces the arguments of ``shoal.init`` in a warning, since an adapter takes none.
+        list_lines: returns where the script has read its loader's length before training.
     """
 
     def __init__(self, session: WorkerSession) -> None:
         self._session = session
         self.is_measurable: Callable[[Any], bool] = lambda scheduler: True
         self.advice = ""
+        self.list_lines: Callable[[], list[str]] = list
         # Weak, because the script may replace a scheduler, which must then disappear.
         self._decays: WeakKeyDictionary[Any, int] | None = None
         self._checked_batch = 0
@@ -206,4 +208,6 @@ class ScheduleLengthCheck:
                 f"To stretch it over the run, pass scheduler= and scheduler_steps={planned} to "
                 "shoal.init, and do not step it yourself."
             )
+            if lines := self.list_lines():
+                problem += f". The script read len(loader) at {', '.join(lines)}"
             _log.warning("The %s schedule %s. %s", type(scheduler).__name__, problem, advice)

@@ -13,7 +13,7 @@ one such as ``max_seq_len_cached`` describes that tensor. :mod:`shoal.fleet.vari
 from __future__ import annotations
 
 import weakref
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Any
 
 import torch
@@ -155,6 +155,17 @@ class ChangedAttributes:
                 vars(owner)[key] = value
             elif key == "training" and isinstance(owner, nn.Module) and self._modes is None:
                 owner.training = value  # a worker that has trained has made the switch itself
+
+
+def rename_attributes(
+    state: Mapping[str, Values], rename: Callable[[str], str]
+) -> dict[str, Values]:
+    """Return a state of ``ChangedAttributes`` with other names for the model's submodules."""
+    renamed = {}
+    for name, values in state.items():
+        owner, _, module = name.partition(".")
+        renamed[f"model.{rename(module)}" if owner == "model" else name] = values
+    return renamed
 
 
 def list_tensor_attributes(optimizer: Optimizer) -> Values:

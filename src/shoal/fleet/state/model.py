@@ -12,6 +12,7 @@ from shoal._support.torch_internals import STATE_METADATA, version_of
 from shoal.errors import UsageError
 from shoal.fleet.state import weights
 from shoal.fleet.state.checkpoint import is_finite
+from shoal.fleet.state.wrapper_names import WrapperNames
 
 
 class ModelState:
@@ -136,6 +137,18 @@ class ModelState:
         for name, buffer in self.module.named_buffers() if reshaped else ():
             if name in reshaped and name in state["model"]:
                 buffer.data = state["model"][name].to(buffer.device, copy=True)
+
+
+def rename_model_entries(state: Mapping[str, Any], names: WrapperNames) -> dict[str, Any]:
+    """Return those entries of :meth:`ModelState.save` that hold names, with the names translated."""
+    renamed: dict[str, Any] = {}
+    for key in ("model", "nonpersistent", "masked"):
+        renamed[key] = names.rename_keys(state.get(key, {}))
+    for key in ("buffers", "reshaped_buffers", "initially_pruned", "initially_nonfinite"):
+        renamed[key] = list(map(names.rename, state.get(key, ())))
+    metadata = state.get("model_metadata") or {}
+    renamed["model_metadata"] = {names.rename_module(name): v for name, v in metadata.items()}
+    return renamed
 
 
 def check_unchanged(what: str, own: object, saved: object) -> None:

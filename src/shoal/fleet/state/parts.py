@@ -11,10 +11,13 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from torch import nn
+
 from shoal._support import dtensors
 from shoal._support.tensors import states_equal
 from shoal.errors import UsageError
 from shoal.fleet.state import side_effects
+from shoal.fleet.state.wrapper_names import match_wrappers
 
 
 class Stateful(Protocol):
@@ -111,6 +114,8 @@ class Part:
                 return obj.state_dict()
 
         def load(state: Any) -> None:
+            if isinstance(obj, nn.Module):
+                state = match_wrappers(state, save())
             with side_effects.loading():
                 obj.load_state_dict(state)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import count
 from typing import Any, cast
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 
@@ -35,6 +35,23 @@ def combine(optimizers: Sequence[Optimizer]) -> Optimizer:
 def split(optimizer: Optimizer) -> Sequence[Optimizer]:
     """Invert :func:`combine`."""
     return optimizer.optimizers if isinstance(optimizer, CombinedOptimizer) else [optimizer]
+
+
+class NoUpdate(Optimizer):
+    """The fleet's optimizer if the script's ``optimizers`` make the updates. It only shows their rate."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+        super().__init__([next(model.parameters())], {"lr": 0.0})
+        self.optimizers = optimizers
+
+    def step(self, closure: Any = None) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        pass
+
+
+def list_updating(optimizers: Sequence[Optimizer]) -> Sequence[Optimizer]:
+    """Return the optimizers that update the model, given those of ``shoal.init``."""
+    first = optimizers[0]
+    return first.optimizers if isinstance(first, NoUpdate) else optimizers
 
 
 class CombinedOptimizer:

@@ -101,6 +101,10 @@ class LocalStepExecutor(StepExecutor):
         self.effective_batch = 1
         self._loss_download: Download | None = None
 
+    @property
+    def nominal_batch(self) -> int:
+        return self.effective_batch
+
     def begin(self, plan: StepPlan) -> None:
         """Start a step whose scaling rule sees ``effective_batch`` as the batch size."""
         super().begin(plan)

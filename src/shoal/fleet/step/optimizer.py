@@ -76,8 +76,7 @@ class ManagedOptimizer:
         reverts: list[Callable[[], object]] = []
         for number, layer in enumerate(self._layers):
             self._attributes.watch(str(number), layer)
-            # A wrapper that skips Optimizer.__init__ has no table of hooks, or one that torch cannot add to.
-            if isinstance(vars(layer).get(_STEP_HOOKS), OrderedDict):
+            if has_step_hooks(layer):
                 reverts.append(layer.register_step_pre_hook(self._reject_direct_step).remove)
             if _has_load_hooks(layer):
                 hook = layer.register_load_state_dict_post_hook(self.rates.ignore_reload)
@@ -136,6 +135,13 @@ class ManagedOptimizer:
             self._stepping = False
             self.rates.unscale(rates)
         return rates[0]
+
+    def is_stepping(self, optimizer: torch.optim.Optimizer) -> bool:
+        """Whether :meth:`step` is running, and has set the rates of this optimizer."""
+        return self._stepping and optimizer in self._layers
+
+    def undo_at_close(self, undo: Undo) -> None:
+        self._undo.append(undo)
 
     def added_groups(self) -> list[list[int]]:
         """Return the parameter indices of each group that was added after ``shoal.init``."""
@@ -361,6 +367,20 @@ class ManagedOptimizer:
                 "optimizer.step() was called directly, but no plain loss.backward() came before it. "
                 "Call fleet.step() after fleet.backward(loss), or optimizer.step() after loss.backward()."
             )
+
+
+def rename_parameters(saved: Mapping[str, Any], rename: Callable[[str], str]) -> dict[str, Any]:
+    """Return a result of :meth:`ManagedOptimizer.state_dict` with other names for the parameters."""
+    return {
+        **saved,
+        _NAMES: [list(map(rename, group)) for group in saved.get(_NAMES, ())],
+        _REMOVED: list(map(rename, saved.get(_REMOVED, ()))),
+    }
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """A wrapper that skips ``Optimizer.__init__`` has no table of hooks, or one that torch cannot add to."""
+    return isinstance(vars(optimizer).get(_STEP_HOOKS), OrderedDict)
 
 
 def _has_load_hooks(optimizer: torch.optim.Optimizer) -> bool:

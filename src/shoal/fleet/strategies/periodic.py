@@ -190,6 +190,7 @@ class PeriodicStrategy(SyncStrategy):
             session.checkpoint_before_stop()
             raise
         self.rounds.before_step()
+        self.executor.scaling.begin_step(self.executor.effective_batch)
         session.recorder.check_range(self.executor.rule, self.executor.effective_batch)
         return self._open_step(lease)
 

@@ -1,0 +1,79 @@
+"""Warn once per run if the global batch can change while the learning rate does not follow it."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+
+from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.executor import CommittedStep
+
+_log = logging.getLogger(__name__)
+
+
+class BatchChangeCheck:
+    """Runs after each step of a script that has not chosen a scaling rule.
+
+    Every worker notes that the warning is due, and the run's state carries that, so no joiner repeats it.
+
+    Args:
+        can_hold_batch: tells whether the script's loop allows a constant global batch.
+        is_launched: whether ``shoal run`` started this worker, and its options can be advised.
+    """
+
+    def __init__(
+        self, session: WorkerSession, can_hold_batch: Callable[[], bool], *, is_launched: bool
+    ) -> None:
+        self._session = session
+        self._is_launched = is_launched
+        self._worker_range = _read_worker_range() if is_launched else None
+        self._can_hold_batch = can_hold_batch
+
+    def __call__(self, step: CommittedStep) -> None:
+        session = self._session
+        scaling = session.executor.scaling
+        first_batch = scaling.first_batch
+        if scaling.has_reported_change or first_batch is None:
+            return
+        if session.steps_alone and session.rounds is not None and not session.rounds.reduces:
+            return  # An update has one worker's batch, whatever the number of workers.
+        problem = self._describe_range()
+        if not problem and (batch := session.executor.nominal_batch) != first_batch:
+            problem = f"has changed from {first_batch} to {batch} with the workers"
+        if not problem:
+            return
+        scaling.has_reported_change = True
+        if 0 in step.plan.membership.ranks:
+            _log.warning(
+                "The global batch %s, but the learning rate does not follow it, which can spoil the "
+                "result. %s.",
+                problem,
+                self._advise(first_batch),
+            )
+
+    def _describe_range(self) -> str:
+        worker_range, self._worker_range = self._worker_range, None
+        source = self._session.source
+        if worker_range is None or source is None or "SHOAL_GROUP" in os.environ:
+            return ""
+        smallest, largest = map(source.batching.global_batch, worker_range)
+        if smallest == largest:
+            return ""
+        return f"changes with the workers, between {smallest} and {largest}"
+
+    def _advise(self, first_batch: int) -> str:
+        if self._is_launched:
+            hold, scale = f"--global-batch {first_batch}", "--scaling auto"
+        else:
+            hold, scale = f'batch_policy="constant:{first_batch}"', "scaling= in shoal.init"
+        if self._can_hold_batch():
+            return f"Hold the batch with {hold}, or scale the rate with {scale}"
+        return f"Scale the rate with {scale}, or keep the number of workers fixed"
+
+
+def _read_worker_range() -> tuple[int, int] | None:
+    """Return the MIN and MAX of ``--workers``, if the run has a maximum."""
+    if not os.environ.get("SHOAL_MAX_WORKERS"):
+        return None
+    return int(os.environ["SHOAL_MIN_WORKERS"]), int(os.environ["SHOAL_MAX_WORKERS"])

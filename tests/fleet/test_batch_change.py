@@ -1,0 +1,86 @@
+"""The warning about a global batch that changes while the learning rate does not."""
+
+import re
+
+import pytest
+from safetensors.torch import load_file
+
+import shoal
+from shoal.report.run import load_run
+from shoal.testing.threads import ThreadScript, run_workers
+from tests.fleet.default_group.launching import launch
+from tests.fleet.small_fleet import train
+
+pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
+
+WARNING = "the learning rate does not follow it"
+SCRIPT = """
+import torch, shoal
+torch.manual_seed(0)
+model = torch.nn.Linear(2, 1)
+fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
+for x in fleet.steps(torch.randn(64, 2), local_batch=4, max_samples=400):
+    fleet.backward(model(x).square().mean())
+    fleet.step()
+"""
+
+
+def test_it_appears_once_although_rank_0_is_replaced(caplog):
+    run_workers(4, train, ThreadScript(kills={1: 1, 0: 8}, joins={2: 4, 3: 6}))
+    assert caplog.text.count(WARNING) == 1
+    assert "from 16 to 8" in caplog.text
+    assert 'batch_policy="constant:16"' in caplog.text
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"batch_policy": "constant:16"},
+        {"batch_policy": "capped:8"},
+        {"scaling": shoal.scaling.Unscaled()},
+        {"scaling": shoal.scaling.Dynamic(reference_batch=16)},
+    ],
+)
+def test_a_script_that_has_chosen_gets_none(options, caplog):
+    run_workers(2, lambda world: train(world, **options), ThreadScript(kills={1: 1}))
+    assert WARNING not in caplog.text
+
+
+def test_a_short_last_step_is_no_change(caplog):
+    run_workers(3, train)
+    assert WARNING not in caplog.text
+
+
+def test_a_resume_at_another_size_gets_it(tmp_path, caplog):
+    run_workers(2, lambda world: train(world, run_dir=tmp_path), ThreadScript(leaves={0: 2, 1: 2}))
+    assert WARNING not in caplog.text
+    train(run_dir=tmp_path, resume=True)
+    assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.processes
+def test_a_range_gets_it_at_the_start_and_both_options_work(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (tmp_path / "events.toml").write_text("[[event]]\nat_step = 5\nleave = 1\n")
+
+    def run(name, *options):
+        (tmp_path / name).mkdir()
+        code, log = launch(tmp_path / name, *options, tmp_path / "train.py")
+        assert code == 0, log
+        return " ".join(log.split()), tmp_path / name / "run"
+
+    log, steady = run("steady", "--workers=1:2")
+    assert log.count(WARNING) == 1
+    assert "between 4 and 8" in log
+    hold, scale = re.search(r"batch with (.*?), or scale the rate with (.*?)\.", log).groups()
+    resized = ["--workers=1:2", "--script", tmp_path / "events.toml"]
+
+    log, held = run("held", *resized, *hold.split())
+    assert "warning" not in log.lower()
+    expected = load_file(steady / "model.safetensors")["weight"]
+    assert load_file(held / "model.safetensors")["weight"].allclose(expected)
+
+    log, scaled = run("scaled", *resized, *scale.split())
+    assert "warning" not in log.lower()
+    steps = load_run(scaled).steps
+    assert set(zip(steps.workers, steps.lr, strict=True)) == {(2, 0.1), (1, 0.05)}
