@@ -48,6 +48,7 @@ nav:
       - gpu.md
       - restart.md
       - torchrun.md
+      - resizing.md
   - Porting guide:
       - loop-styles.md
       - The training loop: porting.md

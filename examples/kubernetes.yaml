@@ -42,7 +42,7 @@ spec:
                 *) until [ "$JOB_COMPLETION_INDEX" = 0 ] || [ -s "$RUN_DIR/events.jsonl" ]; do sleep 1; done ;;
               esac
               exec shoal run --auto-resume --sigterm-is-notice --bind "$POD_IP" --run-dir "$RUN_DIR" \
-                --workers 4 train.py
+                --workers 4 --scaling auto train.py
           env:
             - name: RUN_DIR
               value: /runs/train-1

@@ -3,13 +3,15 @@
 import re
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
 import shoal
 from shoal.report.run import load_run
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.default_group.launching import launch
-from tests.fleet.small_fleet import train
+from tests.fleet.scaling_oracle import impose
+from tests.fleet.small_fleet import classes, classifier, train
 
 pytestmark = pytest.mark.filterwarnings("ignore:Exception ignored in. <generator object Fleet")
 
@@ -56,6 +58,29 @@ def test_a_resume_at_another_size_gets_it(tmp_path, caplog):
     assert WARNING not in caplog.text
     train(run_dir=tmp_path, resume=True)
     assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.parametrize(
+    ("joins", "length", "warnings"),
+    [({}, {"max_steps": 60}, 1), ({2: 4}, {"max_steps": 60}, 0), ({}, {"max_samples": 480}, 0)],
+)
+def test_a_scaled_run_says_if_its_steps_cover_fewer_samples(
+    joins, length, warnings, monkeypatch, caplog
+):
+    def worker(world):
+        model = classifier()
+        with shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1), world=world) as fleet:
+            for x, _ in fleet.steps(classes(480), local_batch=4, **length):
+                fleet.backward(model(x).square().mean())
+                fleet.step()
+
+    impose(monkeypatch, scaling="auto")
+    run_workers(2 + len(joins), worker, ThreadScript(kills={1: 2}, joins=joins))
+    assert (
+        caplog.text.count("248 samples instead of 480. Hold the batch with --global-batch 8")
+        == warnings
+    )
+    assert caplog.text.count("samples instead of") == warnings
 
 
 @pytest.mark.processes

@@ -1,4 +1,4 @@
-"""Warn once per run if the global batch can change while the learning rate does not follow it."""
+"""Warn once per run if a change of the global batch can spoil the result."""
 
 from __future__ import annotations
 
@@ -11,9 +11,15 @@ from shoal.fleet.step.executor import CommittedStep
 
 _log = logging.getLogger(__name__)
 
+# A worker that is soon replaced costs a run of a fixed number of steps less than this share of its samples.
+_TOLERATED_SHARE = 0.02
+
 
 class BatchChangeCheck:
-    """Runs after each step of a script that has not chosen a scaling rule.
+    """Runs after each step of a script that has no scaling rule of its own.
+
+    Without a rule, the rate does not follow the batch. With that of ``--scaling`` it does, but a run whose
+    length is in steps still trains fewer samples on fewer workers.
 
     Every worker notes that the warning is due, and the run's state carries that, so no joiner repeats it.
 
@@ -38,19 +44,41 @@ class BatchChangeCheck:
             return
         if session.steps_alone and session.rounds is not None and not session.rounds.reduces:
             return  # An update has one worker's batch, whatever the number of workers.
-        problem = self._describe_range()
-        if not problem and (batch := session.executor.nominal_batch) != first_batch:
-            problem = f"has changed from {first_batch} to {batch} with the workers"
-        if not problem:
-            return
-        scaling.has_reported_change = True
-        if 0 in step.plan.membership.ranks:
-            _log.warning(
-                "The global batch %s, but the learning rate does not follow it, which can spoil the "
-                "result. %s.",
-                problem,
-                self._advise(first_batch),
-            )
+        check = self._check_length if scaling.is_imposed else self._check_rate
+        if message := check(first_batch):
+            scaling.has_reported_change = True
+            if 0 in step.plan.membership.ranks:
+                _log.warning("%s", message)
+
+    def _check_rate(self, first_batch: int) -> str:
+        change = self._describe_range()
+        if not change and (batch := self._session.executor.nominal_batch) != first_batch:
+            change = f"has changed from {first_batch} to {batch} with the workers"
+        return change and (
+            f"The global batch {change}, but the learning rate does not follow it, which can spoil the "
+            f"result. {self._advise(first_batch)}."
+        )
+
+    def _check_length(self, first_batch: int) -> str:
+        session, progress = self._session, self._session.progress
+        batch = session.executor.nominal_batch
+        if session.max_steps is None or session.source is None or batch >= first_batch:
+            return ""
+        by_epochs = (session.max_epochs or 0) * (session.source.length or 0)
+        planned = min(
+            filter(None, (session.max_steps * first_batch, by_epochs, session.max_samples))
+        )
+        expected = progress.cursor + (session.max_steps - progress.step) * batch
+        lost = progress.step * first_batch - progress.cursor
+        if min(lost, planned - expected) <= _TOLERATED_SHARE * planned:
+            return ""
+        advice = "Raise the number of steps"
+        if self._can_hold_batch():
+            advice = f"Hold the batch with --global-batch {first_batch}"
+        return (
+            f"The run ends after {session.max_steps:,} steps, so at a global batch of {batch} it will "
+            f"train {expected:,} samples instead of {planned:,}. {advice}."
+        )
 
     def _describe_range(self) -> str:
         worker_range, self._worker_range = self._worker_range, None
@@ -66,7 +94,7 @@ class BatchChangeCheck:
         if self._is_launched:
             hold, scale = f"--global-batch {first_batch}", "--scaling auto"
         else:
-            hold, scale = f'batch_policy="constant:{first_batch}"', "scaling= in shoal.init"
+            hold, scale = f'batch_policy="constant:{first_batch}"', "a rule as scaling="
         if self._can_hold_batch():
             return f"Hold the batch with {hold}, or scale the rate with {scale}"
         return f"Scale the rate with {scale}, or keep the number of workers fixed"
