@@ -4,9 +4,11 @@ from functools import partial
 
 import pytest
 from torch.nn.functional import mse_loss
+from torch.optim.lr_scheduler import ExponentialLR
 from torch.testing import assert_close
 
-from tests.fleet.growth_oracle import make_loader, make_model, read_weights
+from shoal.testing.threads import Ended, ThreadScript, run_workers
+from tests.fleet.growth_oracle import make_decay, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import (
     OPTIMIZERS,
     impose,
@@ -89,3 +91,65 @@ def test_lightnings_manual_optimization_is_scaled(kinds, tmp_path):
     multipliers = list_multipliers(kinds[1])
     expected = [train_plain(kind, multipliers=multipliers) for kind in kinds]
     assert_close(run_resized(fit), [expected] * 2)
+
+
+def fit_accelerate(world, schedule, policy, max_steps, directory=None, breaks=False):
+    from shoal.integrations.accelerate import Accelerator
+
+    options = {"world": world, "batch_policy": policy, "run_dir": directory, "resume": True}
+    accelerator = Accelerator(cpu=True, shoal=options)
+    model = make_model()
+    optimizer = OPTIMIZERS["sgd"](model)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, make_loader())
+    if max_steps == "epochs":
+        max_steps = 3 * len(loader)
+    planned = (max_steps or 24) * accelerator.num_processes
+    decays = {
+        "exponential": lambda: ExponentialLR(optimizer.optimizer, 0.95),
+        "planned by size": lambda: make_decay(optimizer.optimizer, planned),
+        "fixed plan": lambda: make_decay(optimizer.optimizer, 48),
+    }
+    decay = accelerator.prepare(decays[schedule]())
+    for _ in accelerator.epochs(3, max_steps=max_steps):
+        for x, y in loader:
+            accelerator.backward(mse_loss(model(x), y))
+            optimizer.step()
+            decay.step()
+            optimizer.zero_grad()
+            if breaks and accelerator.fleet.step_count >= max_steps:
+                break
+    accelerator.fleet.close()
+    return read_weights(model), accelerator.fleet.samples_seen, decay.get_last_lr()
+
+
+def stop_and_resume_alone(fit, monkeypatch):
+    assert run_workers(2, fit, ThreadScript(leaves={0: 4, 1: 4})) == [Ended("left", 75)] * 2
+    plan_for(1, monkeypatch)
+    return fit(None)
+
+
+@pytest.mark.parametrize("max_steps", [None, 20])
+@pytest.mark.parametrize("schedule", ["exponential", "planned by size", "fixed plan"])
+def test_accelerate_keeps_its_schedule_in_a_resume_at_another_size(
+    schedule, max_steps, tmp_path, monkeypatch
+):
+    fit = partial(fit_accelerate, schedule=schedule, policy="constant:8", max_steps=max_steps)
+    expected = run_workers(2, fit)[0]
+    assert_close(stop_and_resume_alone(partial(fit, directory=tmp_path), monkeypatch), expected)
+
+
+def test_accelerate_trains_all_epochs_if_its_step_limit_came_from_them(tmp_path, monkeypatch):
+    fit = partial(
+        fit_accelerate, schedule="planned by size", policy="proportional", max_steps="epochs"
+    )
+    assert [result[1:] for result in run_resized(fit)] == [(192, [0.0])] * 2
+    assert stop_and_resume_alone(partial(fit, directory=tmp_path), monkeypatch)[1:] == (192, [0.0])
+
+
+def test_accelerate_says_if_the_scripts_own_limit_ends_those_epochs(tmp_path, caplog):
+    options = {"schedule": "planned by size", "policy": "proportional", "max_steps": "epochs"}
+    run_workers(2, partial(fit_accelerate, **options, breaks=True))
+    assert "`break`" not in caplog.text
+    run_resized(partial(fit_accelerate, **options, breaks=True, directory=tmp_path))
+    assert caplog.text.count("Remove the `break`, and resume") == 1
+    assert fit_accelerate(None, **options, directory=tmp_path)[1] == 192

@@ -85,6 +85,8 @@ CHANGES = [
     ("carried", {"workers": 1}),
     ("wrapped", {"workers": 1}),
     ("unwrapped", {"workers": 1}),
+    ("wrapped", {"script": "torch_state.py unwrapped"}),
+    ("unwrapped", {"script": "torch_state.py wrapped"}),
     ("growing", {"options": ""}),
     ("sharded", {"options": "--replica-size=4"}),
     ("sharded", {"workers": 1, "options": "--replica-size=1"}),

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from shoal.fleet.state.parts import Stateful
+from shoal.integrations.accelerate_schedules import convert_lambdas
 from shoal.integrations.base import (
     TrainerRun,
     close_unless_sharded,
@@ -30,6 +31,7 @@ import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field
+from fractions import Fraction
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -97,8 +99,8 @@ class Accelerator(FleetAccelerator):
 
     Note:
         - ``num_processes`` and a prepared loader's length are those of DDP on the workers that the
-          launcher started with, so that a script plans the same schedule. After a resize, the schedule
-          advances with the data.
+          launcher started with, so that a script plans the same schedule. After a resize or a resume
+          at another size, the schedule keeps its length and advances with the data.
         - A ``break`` ends the run.
         - ``save_state``, ``save_model`` and ``save`` write on the primary.
         - During training, the other prepared loaders are divided between the workers. Every worker
@@ -287,7 +289,7 @@ class Accelerator(FleetAccelerator):
     def _count_scheduler_steps(self) -> int:
         # Accelerate steps a scheduler once per process, also between epochs.
         if self._step is None:
-            return self.processes
+            return self.processes if self._run is None else self._run.planned_workers
         if self._step.state is StepState.REDUCED and self._open().updates is None:
             raise UsageError(
                 "scheduler.step() was called before optimizer.step(). shoal may have to repeat the "
@@ -331,14 +333,19 @@ class Accelerator(FleetAccelerator):
 
         Args:
             start: the first epoch of a new run, such as one that follows :meth:`load_state`.
-            max_steps: also end the run after this many optimizer steps.
+            max_steps: also end the run after this many optimizer steps. If that is the steps of ``total``
+                epochs at the starting size, the run trains those epochs at any size.
         """
         run = self._open()
         if start and not (run.fleet.step_count or self._missing_checkpoint):
             steps = 0 if run.epoch_batches == math.inf else start * run.epoch_steps
             run.start_at(steps, start)
         run.join(missing_checkpoint=self._missing_checkpoint)
-        run.planned_workers = self.processes  # The script has planned with this launch's number.
+        given_steps = max_steps
+        if self._equals_epochs(run, total, max_steps):
+            max_steps = None
+        if self._epochs is None:
+            self._keep_schedules(run, counts_steps=max_steps is not None)
         self.workers = run.workers
         self.workers.shares = True
         self.has_read_whole = False
@@ -355,13 +362,42 @@ class Accelerator(FleetAccelerator):
             yield run.position.epoch
             self._is_epoch_open = False
             self._stop_after_break()
-            if self._has_broken_out and run.position.epoch != self._last_epoch and not max_steps:
+            if self._has_broken_out and given_steps != max_steps:
+                self._warn_if_break_is_early(given_steps or 0, total or 0)
+            if self._has_broken_out and run.position.epoch != self._last_epoch and not given_steps:
                 raise UsageError(
                     "The script broke out of the training loader and went on to the next epoch. To end "
                     "the run early, pass max_steps= to accelerator.epochs(). For shorter epochs, use "
                     "a Subset or a sampler. In a zip(), put the training loader first, and repeat a "
                     "loader that is shorter."
                 )
+
+    def _equals_epochs(self, run: TrainerRun, total: int | None, max_steps: int | None) -> bool:
+        """Whether the step limit is that of all epochs at this launch's size, and so false at any other."""
+        if not (total and max_steps) or run.epoch_batches == math.inf or run.growth is not None:
+            return False
+        with patching(run, planned_workers=self.processes):
+            return max_steps == total * run.epoch_steps
+
+    def _warn_if_break_is_early(self, max_steps: int, epochs: int) -> None:
+        fleet = self.fleet
+        if fleet.step_count >= max_steps and fleet.epoch < epochs and self.is_main_process:
+            self._warn_once(
+                f"The script ended the run with `break` after {fleet.step_count} steps, in epoch "
+                f"{fleet.epoch} of {epochs}. Its limit of {max_steps} steps holds only at its starting "
+                "size. Remove the `break`, and resume to train the rest."
+            )
+
+    def _keep_schedules(self, run: TrainerRun, *, counts_steps: bool) -> None:
+        """Convert what the script has planned for this launch's size to the run's own plan."""
+        ratio = Fraction(self.processes, run.planned_workers)
+        if not counts_steps:
+            ratio *= run.reference_batches
+            with patching(run, planned_workers=self.processes):
+                ratio /= run.reference_batches
+        for wrapper in self._prepared.schedulers:
+            if wrapper.step_with_optimizer:
+                convert_lambdas(wrapper.scheduler, float(ratio))
 
     def _stop_after_break(self) -> None:
         """End the run after a ``break``. Only a later call shows that no exception caused it."""
@@ -432,7 +468,7 @@ class Accelerator(FleetAccelerator):
         reference_steps = 1 if self._max_steps else run.preview_advance(self._step_batches)
         for index, batch in enumerate(step.micro_batches):
             self.sync_gradients = index == len(step) - 1
-            self._scheduler_steps = self.processes * reference_steps * self.sync_gradients
+            self._scheduler_steps = run.planned_workers * reference_steps * self.sync_gradients
             yield from self._yield_batch(batch)
             updates.end_batch(step)
         if updates.commit(step):
@@ -509,11 +545,13 @@ class Accelerator(FleetAccelerator):
         if run.fleet.loss_scale < loss_scale:
             return True
         if run.growth is None:
-            self._scheduler_steps = self.processes * (1 if self._max_steps else reference_steps)
+            self._scheduler_steps = run.planned_workers * (
+                1 if self._max_steps else reference_steps
+            )
         elif run.growth.max_steps and self._max_steps:
-            self._scheduler_steps = self.processes * run.growth.count_scheduler_steps()
+            self._scheduler_steps = run.planned_workers * run.growth.count_scheduler_steps()
         else:  # As if each local batch had a process.
-            limit = self.processes * (self._max_steps or math.inf)
+            limit = run.planned_workers * (self._max_steps or math.inf)
             self._scheduler_steps = run.count_local_steps(local_batches, limit)
         return False
 
