@@ -293,6 +293,15 @@ def test_a_size_that_takes_no_step_gives_way_to_the_old_one(start, size, code):
     assert run.registry.state.finished and run.stop is None
 
 
+def test_a_checkpoint_from_a_size_that_took_no_step_is_not_resumed(start):
+    run = start(1)
+    train_past_checkpoint(run)
+    run.resize(2)
+    run.save(99)
+    run.end(0)
+    assert run.starts[1:] == [(2, "10"), (1, "10")]
+
+
 def test_another_machine_is_dismissed_once_the_smaller_size_has_stepped(start):
     run = start(2)
     run.join("a", 2)

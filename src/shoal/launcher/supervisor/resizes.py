@@ -318,6 +318,10 @@ class ResizeCoordinator:
             has_saved = newest != self._checkpoints.resumed or self._config.resume_pattern is None
             if has_saved and attempt.has_stepped:
                 self._trial = None
+            elif has_saved and newest and attempt.is_trial:
+                self._checkpoints.skip(
+                    newest
+                )  # It has no new step, and may say that training is over.
             awaited = self._wait.complete
             if awaited and newest and newest.path != awaited.path:
                 self._checkpoints.skip(newest)  # SIGTERM may have interrupted it.
