@@ -186,8 +186,22 @@ def test_a_wait_is_a_hang_once_the_peers_have_moved_on(
     def is_found(now):
         record_report(worker, now, phase=phase, seconds=now)
         worker.row |= {"membership": "current", "peers": peers}
-        worker.row["transfers"] = min(now, transfer_seconds)
+        worker.progressed_at = min(now, transfer_seconds)
         awaited = {"w0": {asked: 50}} if asked and now >= 50 else {}
         return watchdog.find_hung([worker], now, awaited=awaited)
 
     assert next(filter(is_found, range(400)), None) == found_at
+
+
+@pytest.mark.parametrize(("phase", "limit"), [("compute", 10), ("user", 100)])
+def test_a_limit_counts_from_the_last_progress(phase, limit):
+    now = 0
+    registry = WorkerRegistry(start=1, clock=lambda: now)
+    worker = registry.add()
+    watchdog = HangWatchdog(10.0, 100.0)
+    registry.on_progress(worker.name, {"phase": "compute", "step": 4}, 0.0)
+    assert phases(watchdog, [worker], now) == []
+    for now in range(600):  # It copies 84 GB at 200 MB/s, and then hangs.
+        row = {"phase": phase, "step": 5, "progress": min(now, 420)}
+        registry.on_progress(worker.name, row, age_seconds=now)
+        assert bool(phases(watchdog, [worker], now)) == (now > 420 + limit)

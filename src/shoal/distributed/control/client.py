@@ -183,7 +183,13 @@ class JsonClient:
             self.close()
         if self._connection is None:
             self._connection = Connection(
-                self.address, self._token, seconds, self._check, self._listener, self._compresses
+                self.address,
+                self._token,
+                seconds,
+                self._check,
+                self._listener,
+                self._compresses,
+                counts_progress=False,  # Background threads repeat these calls during a hang too.
             )
             self.own_address = self._connection.socket.getsockname()[0]
         self._connection.idle_seconds = seconds

@@ -21,6 +21,7 @@ from http import HTTPStatus
 from time import monotonic
 from typing import Any, Self, TypeVar
 
+from shoal._support.progress import note_progress
 from shoal.distributed.control import compression, security
 from shoal.distributed.control.http import join_address, split_address
 
@@ -28,6 +29,8 @@ _T = TypeVar("_T")
 _POLL_SECONDS = 0.1
 _MAX_HEAD_BYTES = 64 * 1024
 _SEND_BYTES = 256 * 1024
+# A smaller body may be a poll, which is no progress.
+_MIN_PROGRESS_BYTES = 1 << 14
 _STATUS = re.compile(r"HTTP/1\.[01] (\d{3})(?: .*)?")
 
 
@@ -48,13 +51,6 @@ class ResponseHead:
     headers: Mapping[str, str]
 
 
-class BulkTransfers:
-    """Counts this process's reads and writes of large bodies, which tell a slow transfer from a hang."""
-
-    MIN_BYTES = 1 << 14
-    count = 0
-
-
 class Connection:
     """A connection to a listener that has proven to have the token. See :mod:`.security`.
 
@@ -65,6 +61,7 @@ class Connection:
         check: Called before each read and write, and ten times a second in a wait. May raise to cancel.
         listener: The listener's identity, if that is not its address.
         compresses: Whether to offer :mod:`.compression` to another machine.
+        counts_progress: Whether moving a large body is progress of this process.
     """
 
     def __init__(
@@ -75,6 +72,7 @@ class Connection:
         check: Callable[[], None] = lambda: None,
         listener: str = "",
         compresses: bool = False,
+        counts_progress: bool = True,
     ) -> None:
         self.address = address
         self.token = token
@@ -82,6 +80,7 @@ class Connection:
         self.check = check
         self.listener = listener
         self.compresses = compresses
+        self.counts_progress = counts_progress
 
         self._unread = bytearray()
         self._headers = {"Host": address}
@@ -194,7 +193,7 @@ class Connection:
     def filling(self, view: memoryview) -> Iterator[int]:
         """Like :meth:`fill`, but yield the size of each read."""
         while view:
-            BulkTransfers.count += len(view) >= BulkTransfers.MIN_BYTES
+            self._note_transfer(view)
             count = min(len(self._unread), len(view))
             view[:count] = self._unread[:count]
             del self._unread[:count]
@@ -233,8 +232,12 @@ class Connection:
         """Write bytes as they are, without compression."""
         unsent = memoryview(data)
         while unsent:
-            BulkTransfers.count += len(unsent) >= BulkTransfers.MIN_BYTES
+            self._note_transfer(unsent)
             unsent = unsent[self._wait(partial(self.socket.send, unsent[:_SEND_BYTES])) :]
+
+    def _note_transfer(self, rest: memoryview) -> None:
+        if self.counts_progress and len(rest) >= _MIN_PROGRESS_BYTES:
+            note_progress()
 
     def _receive(self, view: memoryview) -> int:
         if self._stream is None:

@@ -54,7 +54,6 @@ class HangWatchdog:
         self._current: dict[str, tuple[tuple[str, float], float]] = {}
         self._first_step: dict[str, float] = {}
         self._stepped: set[str] = set()
-        self._transfers: dict[str, tuple[float, float]] = {}  # the count, and when it changed
         self._last_check: float | None = None
         self._paused_until = 0.0
 
@@ -107,25 +106,22 @@ class HangWatchdog:
         if silent > scale * self.hang_seconds:
             return HungWorker(name=member.name, phase="silent", seconds=silent)
         phase = str(member.row.get("phase", ""))
-        seconds = member.reported_at - member.phase_started_at
-        self._track_phase(member, phase, seconds)
+        seconds = member.reported_at - member.active_at
+        self._track_phase(member, phase, member.reported_at - member.phase_started_at)
         # ``busy`` is the inside of ``fleet.long_operation()``.
         if phase in ("", "busy") or (is_over and phase in ("user", *WAITING_PHASES)):
             return None
         if phase in WAITING_PHASES:
-            is_hung = member.reported_at > self._find_wait_deadline(member, requests, now, scale)
+            is_hung = member.reported_at > self._find_wait_deadline(member, requests, scale)
         else:
             is_hung = seconds > self._limit(member.name, phase)
         return HungWorker(name=member.name, phase=phase, seconds=seconds) if is_hung else None
 
     def _find_wait_deadline(
-        self, member: WorkerRecord, requests: Mapping[PeerRequest, float], now: float, scale: int
+        self, member: WorkerRecord, requests: Mapping[PeerRequest, float], scale: int
     ) -> float:
-        """Return until when a worker may claim to wait. A slow transfer of weights counts as progress."""
-        count = get_number(member.row, "transfers", 0)
-        if count != self._transfers.setdefault(member.name, (0, -math.inf))[0]:
-            self._transfers[member.name] = count, now
-        active_at = max(member.phase_started_at, self._transfers[member.name][1])
+        """Return until when a worker may claim to wait."""
+        active_at = member.active_at
         grace_seconds = GRACE_FACTOR * self.hang_seconds
         if member.row["phase"] == "quorum":  # It may be copying or loading the state.
             return max(active_at, min(requests.values(), default=math.inf)) + grace_seconds
