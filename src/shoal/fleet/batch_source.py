@@ -26,7 +26,7 @@ from shoal.fleet.arguments import check_batch_sizes, check_count
 from shoal.fleet.data_check import DataCheck
 from shoal.fleet.growth import BatchGrowth
 from shoal.fleet.state.progress import TrainingProgress
-from shoal.fleet.step.batch_policy import BatchPolicy, count_full_batches
+from shoal.fleet.step.batch_policy import BatchPolicy, Constant, count_full_batches
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.sync.conflicts import Feature, check_features
 
@@ -265,8 +265,14 @@ class BatchSource:
 
     def require_whole_steps(self) -> None:
         """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step."""
-        if self.reader.settings.drop_last:
-            self._batches_per_step = max(1, self.batching.local_batch // self.multiple)
+        settings, policy = self.reader.settings, self.batching.policy
+        if not settings.drop_last:
+            return
+        samples = self.batching.local_batch
+        if isinstance(policy, Constant) and settings.is_split_by_rank and self._can_resize:
+            # The ranks that this batch stands for would drop that step, and len(loader) omits it.
+            samples = policy.samples if policy.samples % samples == 0 else samples
+        self._batches_per_step = max(1, samples // self.multiple)
 
     def _last_step_multiple(self, workers: int) -> int:
         if self._growth is not None:  # Its steps need not end where the loader's batches do.

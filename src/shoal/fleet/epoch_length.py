@@ -174,7 +174,9 @@ class EpochLength:
         """Whether a read has a per-step scheduler, which shoal steps or ``ScheduleLengthCheck`` judges."""
         rates = self._session.executor.rates
         lengths = (find_decay_steps(scheduler) or 0 for scheduler in rates.finder.list_all())
-        has_scheduler = rates.clock is not None or max(lengths, default=0) >= read.batches
+        # One that counts updates of several batches may be shorter than an epoch's batches.
+        shortest = min(read.batches, (self._session.max_epochs or read.batches) + 1)
+        has_scheduler = rates.clock is not None or max(lengths, default=0) >= shortest
         return read.is_before_training and has_scheduler
 
     def _advise_on_batch(self, step: _OpenStep) -> str:

@@ -11,6 +11,7 @@ from torch import nn
 from torch.nn.functional import mse_loss
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
+from torch.optim.lr_scheduler import LambdaLR, OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 from torch.testing import assert_close
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -260,3 +261,119 @@ def test_a_stretched_schedule_allows_the_scripts_own_accumulation():
         for is_declared in (False, True)
     )
     assert_close(declared, own)
+
+
+def make_rank_loader(world, samples=64, **options):
+    """Return the loader of a script whose set-up reads the size."""
+    data = TensorDataset(X[:samples], Y[:samples])
+    workers = registration.read_start_workers()
+    rank = min(world.number, workers - 1) if world else 0
+    sampler = DistributedSampler(data, num_replicas=workers, rank=rank, shuffle=False)
+    return DataLoader(data, batch_size=4, sampler=sampler, **options)
+
+
+SCHEDULERS = {
+    "length in its state": lambda optimizer, steps: OneCycleLR(optimizer, 0.1, total_steps=steps),
+    "length in a function": lambda optimizer, steps: LambdaLR(optimizer, lambda i: 1 - i / steps),
+}
+
+
+def train_stretched(world, directory, kind, workers, **options):
+    """Return the rate of the step that starts at each number of samples."""
+    data = TensorDataset(X, Y)
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    steps = 3 * len(data) // (4 * workers)
+    options |= {"scheduler": SCHEDULERS[kind](optimizer, steps), "scheduler_steps": steps}
+    rates = {}
+    with shoal.init(model, optimizer, world=world, run_dir=directory, **options) as fleet:
+        fleet.ignore_state("rates")
+        for _ in fleet.epochs(3):
+            for x, y in fleet.batches(data, local_batch=4):
+                start = fleet.samples_seen
+                fleet.backward(mse_loss(model(x), y))
+                if fleet.step():
+                    rates[start] = fleet.lr
+    return rates
+
+
+@pytest.mark.parametrize("kind", SCHEDULERS)
+@pytest.mark.parametrize(("first", "second"), [(2, 1), (1, 2)])
+def test_a_stretched_schedule_resumes_at_another_size(kind, first, second, tmp_path):
+    def run(workers, name, script=None, **options):
+        start_with(workers)
+        worker = partial(
+            train_stretched, directory=tmp_path / name, kind=kind, workers=workers, **options
+        )
+        return run_workers(workers, worker, script or ThreadScript())[0]
+
+    whole = run(first, "whole")
+    run(first, "resumed", ThreadScript(leaves=dict.fromkeys(range(first), 5)))
+    resumed = run(second, "resumed", resume=True)
+    common = sorted(whole.keys() & resumed.keys())
+    assert len(common) > 10
+    assert [resumed[at] for at in common] == pytest.approx([whole[at] for at in common])
+
+
+def list_batch_numbers(world, directory=None, **options):
+    """Return each epoch's length, as read before its batches, and the number of its last batch."""
+    model, loader = make_model(), make_rank_loader(world, 60, drop_last=True)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    numbers = []
+    with shoal.init(model, optimizer, world=world, run_dir=directory, **options) as fleet:
+        fleet.ignore_state("numbers")
+        for _ in fleet.epochs(2):
+            batches = fleet.batches(loader)
+            length = len(batches)
+            for x, y in batches:
+                mse_loss(model(x), y).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            numbers.append((length, batches.index))
+    return numbers, read_weights(model)
+
+
+def test_a_held_batch_drops_the_last_step_that_ddp_drops(monkeypatch, caplog):
+    start_with(2)
+    expected = run_workers(2, list_batch_numbers)[0]
+    impose(monkeypatch, global_batch=8)
+    numbers, weights = run_workers(2, list_batch_numbers, ThreadScript(kills={1: 3}))[0]
+    assert numbers == expected[0] == [(7, 6)] * 2
+    assert_close(weights, expected[1])
+    assert "len()" not in caplog.text
+
+
+def test_a_held_batch_keeps_the_length_of_the_batches_through_a_resume(monkeypatch, tmp_path):
+    impose(monkeypatch, global_batch=8)
+    stop_on_two_workers(partial(list_batch_numbers, directory=tmp_path))
+    assert list_batch_numbers(None, tmp_path, resume=True)[0] == [(7, 6)] * 2
+
+
+def accumulate_on_schedule(world, directory, **options):
+    model, loader = make_model(), make_rank_loader(world)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 3 * len(loader) // 2)
+    with shoal.init(model, optimizer, world=world, run_dir=directory, **options) as fleet:
+        for _ in fleet.epochs(3):
+            batches = fleet.batches(loader)
+            for x, y in batches:
+                mse_loss(model(x), y).backward()
+                if batches.index % 2:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    cosine.step()
+
+
+@pytest.mark.parametrize(
+    ("overrides", "count"), [({"global_batch": 8}, 0), ({"scaling": "auto"}, 1)]
+)
+def test_a_schedules_pace_is_measured_between_updates(
+    overrides, count, monkeypatch, tmp_path, caplog
+):
+    impose(monkeypatch, **overrides)
+    stop_on_two_workers(partial(accumulate_on_schedule, directory=tmp_path))
+    accumulate_on_schedule(None, tmp_path, resume=True)
+    messages = [message for message in caplog.messages if "len(" in message]
+    assert ["planned for 12 steps" in text and "about 22" in text for text in messages] == [
+        True
+    ] * count

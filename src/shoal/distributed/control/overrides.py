@@ -34,6 +34,7 @@ class RunOverrides:
         stop_step: preempt this launch after that step. The workers leave, usually one step later, by a
             checkpoint and an exit inside the training loop. Schedules keep their length.
         is_trial: ignore the script's ``run_dir`` and ``log_with``, which belong to its real run.
+        keeps_warnings: in a trial, warn about a changing batch and a schedule's length as the real run does.
         end_step: end the run after that step, as ``fleet.stop()`` does. Schedules keep their length.
         goal, predicted_steps: what advice expects of the run. The launcher reports whether it held.
     """
@@ -50,6 +51,7 @@ class RunOverrides:
     epoch_steps: int | None = None
     stop_step: int | None = None
     is_trial: bool | None = None
+    keeps_warnings: bool | None = None
     end_step: int | None = None
     goal: str | None = None
     predicted_steps: int | None = None

@@ -51,13 +51,22 @@ def measure_progress(session: WorkerSession, global_batch: int) -> Fraction | No
 
 
 class StretchedClock(SchedulerClock):
-    """Steps schedulers ``planned_steps`` times over the whole run. It counts steps, not samples."""
+    """Steps schedulers ``planned_steps`` times over the whole run. It counts steps, not samples.
+
+    Args:
+        start_workers: the world size that the script has planned them for.
+    """
 
     def __init__(
-        self, schedulers: Sequence[Any], planned_steps: int, session: WorkerSession
+        self,
+        schedulers: Sequence[Any],
+        planned_steps: int,
+        session: WorkerSession,
+        start_workers: int,
     ) -> None:
         super().__init__(schedulers, reference_batch=0)
         self._planned_steps = planned_steps
+        self._planned_workers = start_workers
         self._session = session
         self._global_batch = 0
 
@@ -81,11 +90,35 @@ class StretchedClock(SchedulerClock):
         while self._counted_samples + 1 <= share * self._planned_steps:
             self._step(1)
 
+    def skip(self, samples: int) -> None:
+        share = measure_progress(self._session, self._global_batch) or 0
+        self._counted_samples = math.floor(share * self._planned_steps)
+
+    def state_dict(self) -> dict[str, int]:
+        plan = {"planned_steps": self._planned_steps, "planned_workers": self._planned_workers}
+        return super().state_dict() | plan
+
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         super().load_state_dict(state)
+        if state.get("planned_workers", self._planned_workers) != self._planned_workers:
+            self._follow_other_plan(state["planned_steps"], state["planned_workers"])
         if self._batch:  # The run was started without scheduler_steps.
             self._counted_samples //= self._batch
             self._batch = 0
+
+    def _follow_other_plan(self, steps: int, workers: int) -> None:
+        """Continue a run that was started at another size, where ``len(loader)`` gave it other ``steps``.
+
+        A scheduler has loaded the run's length with its state, unless that length is inside a function.
+        """
+        if not all(hasattr(scheduler, "lr_lambdas") for scheduler in self._schedulers):
+            self._planned_steps = steps
+            self._planned_workers = workers
+        elif steps != self._planned_steps:
+            self._counted_samples = self._counted_samples * self._planned_steps // steps
+            for scheduler in self._schedulers:
+                scheduler.last_epoch = self._counted_samples
+            self._positions = self._read_positions()
 
 
 class GrowthClock(SchedulerClock):
@@ -132,7 +165,7 @@ def find_decay_steps(scheduler: Any) -> int | None:
 class ScheduleLengthCheck:
     """Warns once if, at its present pace, a per-step decay ends before or after the run.
 
-    The pace of a scheduler that the script steps is measured between two steps of one epoch, so
+    The pace of a scheduler that the script steps is measured between two updates of one epoch, so
     per-epoch schedulers have none. It is measured again after the global batch has changed.
 
     Attributes:
@@ -149,11 +182,16 @@ class ScheduleLengthCheck:
         # Weak, because the script may replace a scheduler, which must then disappear.
         self._decays: WeakKeyDictionary[Any, int] | None = None
         self._checked_batch = 0
-        # The previous step's epoch, number and global batch, the schedulers' positions, and the progress.
+        self._steps_since_update = 0
+        # The previous update's epoch, number and global batch, the schedulers' positions, and the progress.
         self._previous: tuple[tuple[int, int, int], list[int], Fraction | None] | None = None
 
     def __call__(self, step: CommittedStep) -> None:
         session, batch = self._session, step.plan.global_batch
+        steps = self._steps_since_update + len(step.deferred) + 1
+        self._steps_since_update = steps if step.is_accumulated else 0
+        if step.is_accumulated:
+            return
         if batch == self._checked_batch or not session.executor.rates.is_user_owned:
             return
         if self._decays is None:
@@ -169,24 +207,24 @@ class ScheduleLengthCheck:
         positions = [scheduler.last_epoch for scheduler, _ in decays]
         share = measure_progress(session, batch)
         previous, self._previous = self._previous, ((epoch, number, batch), positions, share)
-        if previous is None or previous[0] != (epoch, number - 1, batch):
+        if previous is None or previous[0] != (epoch, number - steps, batch):
             return
         if share is None or previous[2] is None or share <= previous[2]:
             return
         self._checked_batch = batch
-        steps_left = (1 - share) / (share - previous[2])
+        updates_left = (1 - share) / (share - previous[2])
         clock = session.executor.rates.clock
         for (scheduler, planned), before, now in zip(decays, previous[1], positions, strict=False):
             if not self.is_measurable(scheduler):
                 continue
             if clock is not None and (pace := clock.count_per_step(scheduler, batch)):
-                final = now + steps_left * pace
+                final = now + updates_left * steps * pace
             elif now > before and session.growth and batch < session.growth.policy.samples:
                 problem = "follows steps instead of samples, because the script steps it while the batch grows"
                 self._warn(scheduler, planned, problem, step.plan)
                 continue
             elif now > before:  # The script has yet to step it for this step.
-                final = now + (steps_left + 1) * (now - before)
+                final = now + (updates_left + 1) * (now - before)
             else:
                 continue
             if abs(final - planned) > max(_TOLERANCE * planned, session.max_epochs or 1):

@@ -164,6 +164,10 @@ class SchedulerClock:
             self._step(plan.stop - plan.start)
         self._catch_up(samples)
 
+    def skip(self, samples: int) -> None:
+        """Count samples that the run has passed without training, and leave the schedulers as they are."""
+        self._counted_samples += samples
+
     def _catch_up(self, samples: int) -> None:
         while 0 < self._batch <= samples - self._counted_samples:
             self._step(self._batch)
