@@ -18,6 +18,7 @@ pytestmark = pytest.mark.processes
 SCRIPT = Path(__file__).with_name("script.py")
 STATE_SCRIPT = Path(__file__).with_name("state_script.py")
 SHARDED_SCRIPT = Path(__file__).with_name("sharded_script.py")
+RESIZED_SCRIPT = Path(__file__).with_name("resized_script.py")
 EXAMPLES = Path(__file__).parents[2] / "examples"
 RESULTS = ("model.pt", "model.safetensors", "log.txt", "real_run/events.jsonl")
 
@@ -67,13 +68,22 @@ def test_a_correct_script_passes_with_its_warnings(project):
     assert "shoal.init got seed=5" in seed["text"]
     assert "timer.now" in timer["text"]
     assert "After a restart, weights had other values" in meter["text"]
+    (batch,) = report["resize_warnings"]
+    assert "has changed from 8 to 4 with the workers" in batch
 
 
 @pytest.mark.parametrize(
     ("fault", "scenario", "step", "quantity", "words"),
     [
         ("split_per_process", "two workers", 1, "error", "a Subset has other indices"),
-        ("average_on_primary", "two workers", 2, "state", "registered object"),
+        pytest.param(
+            "average_on_primary",
+            "two workers",
+            2,
+            "state",
+            "registered object",
+            marks=pytest.mark.nightly,
+        ),
         ("unregistered_counter", "stop and resume", 8, "loss", "differ by then: updates"),
         pytest.param(
             "unregistered_best",
@@ -105,10 +115,11 @@ def test_the_first_difference_is_reported(project, fault, scenario, step, quanti
 
 def test_state_that_nothing_carries_is_named_wherever_it_is(project):
     code, report = check(project, STATE_SCRIPT, "ema", "closure", "other_module", "best")
-    found = report["difference"]
-    assert (code, found["name"]) == (1, "variable average.module.bias"), report
-    others = "average.module.weight, average.pairs, count.calls, counters.updates, scores['best']"
-    assert found["cause"].endswith(f"Also different: {others}.")
+    assert (code, report["difference"]) == (1, report["differences"][0]), report
+    names = [found["name"].removeprefix("variable ") for found in report["differences"]]
+    average = ["average.module.bias", "average.module.weight", "average.pairs"]
+    assert sorted(names) == [*average, "count.calls", "counters.updates", "scores['best']"]
+    assert report["scenarios"][-2:] == ["kill and join", "resize"]
 
 
 def test_registered_state_passes_in_a_loop_that_needs_its_own_batch(project):
@@ -182,6 +193,67 @@ def test_a_ddp_script_that_scales_its_lr_by_the_world_size_passes(project, fault
     assert f"the world size before training, at {SCRIPT}:19. " in warnings["stored_size"]
 
 
+def find_line(text):
+    lines = RESIZED_SCRIPT.read_text().splitlines()
+    (number,) = [number for number, line in enumerate(lines, 1) if text in line]
+    return f"{RESIZED_SCRIPT}:{number}"
+
+
+def check_resized(project, options, *faults):
+    return check(project, "--steps", "8", *options.split(), RESIZED_SCRIPT, *faults)
+
+
+def test_a_batch_index_that_passes_a_stored_length_is_found(project):
+    code, report = check_resized(project, "--scaling auto", "stored_length")
+    found = report["difference"]
+    assert (code, report["verdict"], found["scenario"]) == (1, "different", "resize"), report
+    assert found["step"] > 100_000
+    assert found["detail"].endswith(f"of 100000 ({find_line('assert index')})")
+    assert "Call len() inside the loop" in found["cause"]
+    assert found["cause"].endswith("--global-batch 4.")
+    (warning,) = report["resize_warnings"]
+    assert find_line("length = len(batches)") in warning
+
+
+@pytest.mark.parametrize(
+    ("options", "faults"),
+    [
+        ("--scaling auto", "stretched upload"),
+        pytest.param("--global-batch 4", "stored_length one_cycle", marks=pytest.mark.nightly),
+        pytest.param("--global-batch 64", "one_cycle", marks=pytest.mark.nightly),
+        pytest.param("--scaling auto --batch-policy capped:4", "", marks=pytest.mark.nightly),
+    ],
+)
+def test_the_remedies_pass_without_a_warning(project, options, faults):
+    code, report = check_resized(project, options, *faults.split())
+    assert (code, report["verdict"], report["resizes"]) == (0, "same", [2, 1, 2]), report
+    assert report["warnings"] == report["resize_warnings"] == report["not_checked"] == []
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("fault", "words"),
+    [
+        ("one_cycle", [find_line("scheduler.step()"), "Tried to step", "scheduler_steps="]),
+        ("stored_size", [find_line("all_gather"), "a growth to two", "get_world_size()"]),
+        ("samples_above_one", ["a resume on one worker", "DistributedSampler on one worker"]),
+    ],
+)
+def test_what_breaks_at_another_size_is_found(project, fault, words):
+    code, report = check_resized(project, "--scaling auto", fault)
+    found = report["difference"]
+    assert (code, report["scenario"]) == (1, "resize"), report
+    assert [word for word in words if word not in found["detail"] + found["cause"]] == []
+
+
+@pytest.mark.nightly
+def test_a_script_that_wraps_only_above_one_worker_and_needs_every_epoch_passes(project):
+    code, report = check_resized(project, "--scaling auto", "wraps_above_one", "history")
+    assert (code, report["resizes"]) == (0, [2, 1, 2]), report
+    (gap,) = report["not_checked"]
+    assert find_line("history[epoch]") in gap
+
+
 def test_an_interrupted_check_restores_the_files(project):
     process = start(project, "--steps", "100000", SCRIPT, "long_epochs")
     until(lambda: (project / "log.txt").read_text() != "log.txt", "the script's write", 300)
@@ -232,7 +304,7 @@ def test_a_correct_sharded_script_passes(project):
     code, report = check(project, "--replica-size", "2", SHARDED_SCRIPT, "register")
     assert (code, report["verdict"], report["global_batch"]) == (0, "same", 16), report
     assert report["compared_at_one_size"] == ["loss", "state"]
-    assert report["scenarios"][-1] == "kill and join"
+    assert report["resizes"] == [2, 1, 2]
     assert not [one for one in report["warnings"] if "joins are not checked" in one["text"]]
 
 

@@ -14,7 +14,7 @@ advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --l
   --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
   [-- ARGS]... --out --metric --max-steps --max-trainings --time-limit --link-workers --compare
   --max-workers
-check: TRAIN.PY [ARGS]... --steps --json --module/-m --replica-size
+check: TRAIN.PY [ARGS]... --steps --json --module/-m --replica-size --global-batch --batch-policy --scaling
 doctor: [RUN] --json
 recipes: [NAME] --variant --json
 release: RUN [DEVICE] --json

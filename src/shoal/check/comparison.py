@@ -1,4 +1,4 @@
-"""Find the first step at which a scenario's trace differs from the reference, and its likely cause."""
+"""Find where a scenario's trace differs from the reference."""
 
 from __future__ import annotations
 
@@ -18,16 +18,18 @@ ERROR = "error"
 _TOLERANCE = 1e-4
 _STATE_TOLERANCE = 2e-5
 _MAX_LISTED = 5
+_BESIDE_WEIGHTS = ("registered", RANK, FRAMEWORK, VARIABLE, FILE)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Difference:
-    """The first thing that a scenario did differently.
+    """Something that a scenario did differently.
 
     Attributes:
         step: counted from 1. State is compared at the start of a step.
         quantity: ``samples``, ``learning rate``, ``loss``, ``state`` or ``error``.
         name: for state, the entry that differs.
+        scenario: the first one that had the difference.
     """
 
     step: int
@@ -36,6 +38,21 @@ class Difference:
     name: str = ""
     detail: str
     cause: str = ""
+    scenario: str = ""
+
+    @property
+    def is_beside_weights(self) -> bool:
+        """Whether training may agree nevertheless: it is in a variable, a part or a file."""
+        return self.quantity == STATE and self.name.startswith(_BESIDE_WEIGHTS)
+
+    @property
+    def subject(self) -> str:
+        """The variable, part or file that differs. All entries of a part or a file have the same."""
+        if self.name.startswith(FILE):
+            return self.name.partition(": ")[0]
+        if self.name.startswith(("registered", RANK)):
+            return self.name.partition(".")[0]
+        return self.name or self.quantity
 
 
 def list_differences(
@@ -89,6 +106,8 @@ def _compare_samples(batches: dict[str, int], row: Row) -> Iterator[tuple[str, s
 
 
 def _compare_numbers(quantity: str, expected: Row, row: Row) -> Iterator[tuple[str, str]]:
+    if quantity == LOSS and row["first_step"] != expected["first_step"]:
+        return
     ours, theirs = ([r["loss"]] if quantity == LOSS else r["lr"] for r in (row, expected))
     for found, wanted in zip(ours, theirs, strict=False):
         if not _is_close(found, wanted, _TOLERANCE * abs(wanted)):
@@ -123,22 +142,52 @@ def _list_unequal_variables(expected: Row, row: Row) -> Iterator[tuple[str, str]
             yield name, f"{name}{entry and '.'}{entry} {text}"
 
 
-def name_unequal_variables(
-    reference: Sequence[Row], steps: Sequence[Row], *, only_lasting: bool = False
-) -> list[str]:
-    """Return the variables that differ from the same rank's in some step.
-
-    Args:
-        only_lasting: leave out those that the script sets again in the next step or epoch.
-    """
+def name_unequal_variables(reference: Sequence[Row], steps: Sequence[Row]) -> list[str]:
+    """Return the variables that differ from the same rank's in some step."""
     same_rank = {(row["step"], row["rank"]): row for row in reference}
     names = {
         name
         for row in steps
         for name, _ in _list_unequal_variables(same_rank.get((row["step"], row["rank"]), {}), row)
-        if not (only_lasting and _may_be_set_again(row, name))
     }
     return sorted(names)
+
+
+def list_restarts(steps: Sequence[Row]) -> list[Row]:
+    """Return the first step of each worker that joined or resumed, in order."""
+    first: dict[str, Row] = {}
+    for row in steps:
+        first.setdefault(row["worker"], row)
+    restarts = [row for row in first.values() if row["first_step"] > 1]
+    return sorted(restarts, key=lambda row: row["step"])
+
+
+def is_lost_at_restart(
+    difference: Difference, reference: Sequence[Row], restarts: Sequence[Row]
+) -> bool:
+    """Whether a new worker lacked a difference's variable or entry, rather than computing it wrongly."""
+    by_rank = {(row["step"], row["rank"]): row for row in reference}
+    for row in restarts:
+        expected = by_rank.get((row["step"], row["rank"]), {})
+        before = by_rank.get((row["step"] - 1, row["rank"]), {})
+        # After an epoch's last step, a new worker runs the code that follows the batches again.
+        is_recomputed = before.get("ends_epoch") and _differs(difference.name, before, expected)
+        is_carried = not difference.name.startswith(VARIABLE)
+        if _differs(difference.name, expected, row) and not (is_carried and is_recomputed):
+            return True
+    return False
+
+
+def _differs(name: str, first: Row, second: Row) -> bool:
+    """Whether a variable or a state entry differs between two steps."""
+
+    def select(row: Row) -> Row:
+        if name.startswith(VARIABLE):
+            return row.get("variables", {}).get(name.partition(" ")[2], {}).get("entries", {})
+        entries = row.get("state", {}) | row.get("rank_state", {})
+        return {name: entries[name]} if name in entries else {}
+
+    return any(_compare_sketches(select(first), select(second)))
 
 
 def compare_files(expected: Row, files: Row, step: int) -> Iterator[Difference]:
@@ -174,128 +223,21 @@ def _compare_sketches(expected: Row, sketches: Row) -> Iterator[tuple[str, str]]
             yield name, f"differs by about {share:.1g} of its norm"
 
 
-def is_split_by_rank(steps: Sequence[Row], difference: Difference) -> bool:
-    """Whether the quantity or state entry of a difference also differs between the workers of one run."""
+def list_split_entries(steps: Sequence[Row]) -> set[tuple[str, str]]:
+    """Return the quantity and the name of everything that differs between the workers of one run."""
     first = [row for row in steps if row["rank"] == row.get("shard", 0)]
-    return any(
-        (found.quantity, found.name) == (difference.quantity, difference.name)
-        for found in list_differences(first, steps, {SAMPLES})
-    )
+    split = {(found.quantity, found.name) for found in list_differences(first, steps, {SAMPLES})}
+    # One rank may have an object that is None on the others.
+    by_rank: dict[int, set[str]] = {}
+    for row in steps:
+        by_rank.setdefault(row["rank"], set()).update(row.get("variables", {}))
+    for names, others in itertools.permutations(by_rank.values(), 2):
+        split |= {(STATE, f"{VARIABLE} {name}") for name in names - others}
+    return split
 
 
 def _is_close(a: float, b: float, tolerance: float) -> bool:
     return a == b or abs(a - b) <= tolerance < math.inf or (math.isnan(a) and math.isnan(b))
-
-
-# The likely cause of a difference, by the first word of the entry's name, or else by the quantity.
-_CAUSES_BEFORE_RESTART = {
-    SAMPLES: (
-        "The data depends on the worker. Build the same data set on every worker, and let "
-        "fleet.batches divide it. Look for a shard by rank, an unsorted file list, and a split or "
-        "sampler that is seeded per process."
-    ),
-    LR: (
-        "A scheduler is stepped once per micro-batch, or follows a value that one worker computed. "
-        "Step it under `if fleet.step():`, and take such values from fleet.evaluate or "
-        "fleet.all_reduce."
-    ),
-    LOSS: (
-        "The forward pass uses something that differs between workers: a counter that the loop "
-        "keeps (use fleet.step_count), a generator of its own, or a tensor that is neither a "
-        "parameter nor a buffer."
-    ),
-    STATE: (
-        "The loop changes weights, gradients or the optimizer once per micro-batch, or differently "
-        "on each worker. Make the change on every worker, under `if fleet.step():` or, for "
-        "gradients, `if fleet.sync_gradients:`."
-    ),
-    "buffer": (
-        "A buffer is created or changed differently on each worker, or is missing from the "
-        "state_dict. Create it from a fixed seed, and make it persistent if it changes."
-    ),
-    "registered": (
-        "A registered object is updated from one worker's batches, on some workers only, or once "
-        "per micro-batch. Update it on every worker, under `if fleet.step():`, from values that "
-        "all workers share (fleet.all_reduce). If it belongs to one rank, register it with "
-        "per_rank=True."
-    ),
-}
-# The same after a worker has joined or resumed.
-_CAUSES_AFTER_RESTART = {
-    VARIABLE: (
-        "Nothing carries this variable to a new process, or its load function does not restore it. "
-        "Pass it to fleet.register. If it is not training state, name it in fleet.ignore_state."
-    ),
-    "registered": (
-        "The part does not load all that it saves, depends on a value that a new process lacks, or is "
-        "changed twice in a retried step. Register what it depends on, and change it under "
-        "`if fleet.step():`."
-    ),
-    RANK: (
-        "The part's save and load functions do not restore all of it, or it depends on a value that "
-        "a new process lacks. Register that value too."
-    ),
-    FRAMEWORK: (
-        "The object does not load all that it saves, or it depends on a value that a new process "
-        "lacks. Add that value to its state, or pass it to fleet.register with per_rank=True."
-    ),
-    FILE: (
-        "A value in the file depends on something that a new process lacks, such as a sum over the "
-        "epoch's earlier steps, or on code that it repeats. Register that value, or take it from "
-        "fleet.evaluate."
-    ),
-    SAMPLES: (
-        "A new process reads other data at this position. The data depends on the process (an "
-        "unsorted file list), or on what was read earlier (a generator, or a data set that changes "
-        "itself). Make it a function of the epoch, or give a stream state_dict() and "
-        "load_state_dict()."
-    ),
-    LR: (
-        "A new process lacks a value that the learning rate depends on. Give it "
-        "state_dict() and load_state_dict() and call fleet.register, or compute it from "
-        "fleet.step_count or the epoch."
-    ),
-    LOSS: (
-        "A new process lacks a value that the forward pass uses, such as a counter. Give it "
-        "state_dict() and load_state_dict() and call fleet.register, or compute it from "
-        "fleet.step_count or the epoch."
-    ),
-    STATE: (
-        "A new process lacks a value that the update uses, or repeats code whose effect is already "
-        "in the state. Look for state outside the model and the optimizer's state_dict. Give it "
-        "state_dict() and load_state_dict() and call fleet.register, or compute it from "
-        "fleet.step_count or the epoch."
-    ),
-}
-
-
-def likely_cause(difference: Difference, *, after_restart: bool, is_split: bool) -> str:
-    """Explain a difference.
-
-    Args:
-        after_restart: whether a worker has joined or resumed by that step.
-        is_split: whether the entry differs between the ranks of an undisturbed run.
-    """
-    kind = difference.name.partition(" ")[0]
-    if is_split and kind == VARIABLE:
-        return (
-            "Each rank has its own value of this variable, and a new process does not get it. Pass it "
-            "to fleet.register with per_rank=True. If it is not training state, name it in "
-            "fleet.ignore_state."
-        )
-    if after_restart and is_split and kind == "registered":
-        return (
-            "Each rank has its own value of this part, but a new process gets one rank's. Register it "
-            "with per_rank=True. If only a module's buffers differ, its weights must stay shared: keep "
-            "the module as it is, and also register dict(module.named_buffers()) with per_rank=True."
-        )
-    if after_restart and is_split and kind not in (RANK, FRAMEWORK, ""):
-        return (
-            "Each rank has its own part of this state, but a joiner or a resumed run gets one "
-            "rank's. Keep it whole and equal on all workers."
-        )
-    causes = _CAUSES_AFTER_RESTART if after_restart else _CAUSES_BEFORE_RESTART
-    return causes.get(kind) or causes[difference.quantity]
 
 
 def join_names(names: Sequence[str]) -> str:

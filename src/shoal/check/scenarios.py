@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import io
 import math
+import shutil
 import signal
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
@@ -127,10 +128,17 @@ class Outcome:
         """Whether shoal refused something that a worker did or was given."""
         return any(row.get("is_refusal") for row in self.of_kind("error"))
 
-    def find_error(self, *, is_kill_planned: bool = False) -> Difference | None:
-        """Return the first failure before the end of training, even if the run recovered from it."""
+    def find_error(
+        self, *, is_kill_planned: bool = False, after_training: bool = False
+    ) -> Difference | None:
+        """Return the first failure, even if the run recovered from it.
+
+        Args:
+            after_training: also count one that follows the last step.
+        """
         errors = [row for row in self.rows if row["kind"] == "error"]
-        failures = [(row["worker"], row["text"]) for row in errors if not row["after_training"]]
+        errors = [row for row in errors if after_training or not row["after_training"]]
+        failures = [(row["worker"], row["text"]) for row in errors]
         failures += [
             (row["worker"], f"a checkpoint could not be written: {row.get('error')}")
             for row in self.of_kind("checkpoint_failed")
@@ -145,25 +153,31 @@ class Outcome:
         if not failures:
             return None
         worker, text = failures[0]
-        own = [row["step"] for row in self.steps if row["worker"] == worker]
+        passed = (*self.steps, *self.of_kind("skip"))
+        own = [row["step"] for row in passed if row["worker"] == worker]
         step = 1 + max(own, default=self.last_step)
         return Difference(step=step, quantity=ERROR, worker=worker, detail=text or self.message)
 
 
-def run_scenario(
-    config: LaunchConfig, instructions: Instructions, stop_steps: Sequence[int | None]
-) -> Outcome:
-    """Launch the script once per stop step, resuming each time. Then undo its changes to files."""
-    directory = config.run_dir.parent
-    instructions.write(directory)
-    journal = config.run_dir / "events.jsonl"
+@dataclass(frozen=True)
+class Launch:
+    """One start of a scenario's run."""
+
+    config: LaunchConfig
+    instructions: Instructions
+
+
+def run_scenario(directory: Path, launches: Iterable[Launch], *, reads_files: bool) -> Outcome:
+    """Start a run, and resume it with each further launch. Then undo the script's changes to files."""
+    run_dir = directory / "run"
+    journal = run_dir / "events.jsonl"
     errors = io.StringIO()
     events: list[Row] = []
     try:
-        for index, stop_step in enumerate(stop_steps):
-            overrides = replace(config.overrides, stop_step=stop_step)
+        for index, launch in enumerate(launches):
+            launch.instructions.write(directory)
             with (directory / "launcher.log").open("a") as log, contextlib.redirect_stderr(errors):
-                run_node(replace(config, resume=index > 0, overrides=overrides), log)
+                run_node(replace(launch.config, run_dir=run_dir, resume=index > 0), log)
             events = read(journal) if journal.exists() else []
             kinds = [row["kind"] for row in events]
             if "drain" in kinds:
@@ -171,8 +185,9 @@ def run_scenario(
             if kinds.count("stop_step") <= index:  # the script has ended or failed
                 break
         rows = read_trace(directory)
-        files = _read_files(rows, directory.parent) if instructions.finish_step else {}
+        files = _read_files(rows, directory.parent) if reads_files else {}
     finally:
+        shutil.rmtree(run_dir / "checkpoints", ignore_errors=True)
         _undo_without_interruption(directory.parent / "originals")
     return Outcome(rows, events, errors.getvalue().strip(), files)
 

@@ -9,35 +9,33 @@ import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from shoal._support.limits import available_cpus
-from shoal.check import comparison, hazards
+from shoal.check import causes, comparison, hazards, resize
 from shoal.check.comparison import ERROR, LOSS, LR, SAMPLES, STATE, Difference, join_names
 from shoal.check.hazards import Hazard
 from shoal.check.scenarios import (
     CheckPlan,
+    Launch,
     Outcome,
     choose_fault_steps,
     choose_late_step,
     plan_check,
     run_scenario,
 )
-from shoal.check.trace import FRAMEWORK, RANK, TEXT, VARIABLE, Instructions, Row
-from shoal.distributed.control.overrides import RunOverrides
+from shoal.check.trace import FILE, FRAMEWORK, RANK, TEXT, VARIABLE, Instructions, Row
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import ForkServer
 
 WORKER_SCRIPT = Path(__file__).with_name("worker_script.py")
-_NOT_REPEATABLE = (
-    "Two identical runs differ too, so the script uses randomness that the start seed does not "
-    "fix, such as np.random.default_rng() without a seed, the time or the process id."
-)
 _MAY_HOLD_TIMERS = ("registered", RANK, FRAMEWORK, VARIABLE)
+_RUNNING_STATISTICS = (".running_mean", ".running_var")
 SURVEY_STEPS = 7
 EXIT_CODES = {"same": 0, "different": 1, "failed": 1, "inconclusive": 3}
 
@@ -52,7 +50,13 @@ class CheckReport:
         compared_at_one_size: the other quantities, if runs with equally many workers were compared in them.
         scenarios: those that were run.
         scenario: the one that has the ``difference``.
+        difference: the first of ``differences``.
         logs: the scenarios' directory, which is kept unless the verdict is ``same``.
+        differences: one for each variable, part and file that differs, and then the error or the difference
+            in training that ended the check, if there was one.
+        resizes: the numbers of workers that trained in the resize scenario, in order.
+        resize_warnings: what the run itself said about those changes.
+        not_checked: what that scenario could not cover, each with the reason.
     """
 
     verdict: str = "same"
@@ -66,6 +70,10 @@ class CheckReport:
     difference: Difference | None = None
     warnings: list[Hazard] = field(default_factory=list[Hazard])
     logs: str | None = None
+    differences: list[Difference] = field(default_factory=list[Difference])
+    resizes: list[int] = field(default_factory=list[int])
+    resize_warnings: list[str] = field(default_factory=list[str])
+    not_checked: list[str] = field(default_factory=list[str])
 
 
 def check_script(
@@ -74,7 +82,7 @@ def check_script(
     """Check a training script. Main thread only.
 
     Args:
-        config: gives the command to check, and its replica size.
+        config: gives the command to check, its replica size and the user's overrides.
         steps: how many steps to compare, or None to choose them from the script's epochs.
         announce: receives a line before each scenario.
 
@@ -99,6 +107,8 @@ def check_script(
         start=config.replica_size,
         replica_size=config.replica_size,
         is_replica_size_given=config.is_replica_size_given,
+        overrides=replace(config.overrides, is_trial=True),
+        max_restarts=0,
     )
     check = _ScriptCheck(traced, scratch, announce)
     # Reading the script's files needs torch, and the fork server's imports leave other cores idle.
@@ -120,12 +130,14 @@ class _Reference:
 
     Attributes:
         repeat: the same run again, once a difference has made that necessary.
+        unrepeatable: the first step at which each quantity and entry differs in that run.
     """
 
     workers: int
     steps: list[Row]
     files: dict[str, Row]
     repeat: Outcome | None = None
+    unrepeatable: dict[tuple[str, str], int] | None = None
 
 
 def _first_worker(steps: Sequence[Row]) -> list[Row]:
@@ -150,7 +162,9 @@ class _ScriptCheck:
 
     def __init__(self, config: LaunchConfig, scratch: Path, announce: Callable[[str], object]):
         self.report = CheckReport()
-        self._config = replace(config, overrides=RunOverrides(is_trial=True), max_restarts=0)
+        self._config = config
+        self._user_overrides = config.overrides
+        self._imposes_batch = False
         self._scratch = scratch
         self._unit = "workers" if config.replica_size == 1 else "replicas"
         self._announce = announce
@@ -158,7 +172,10 @@ class _ScriptCheck:
         self._setup: Row = {}
         self._reference = _Reference(1, [], {})
         self._two_workers: list[Row] = []
+        self._split_entries: set[tuple[str, str]] | None = None
         self._has_own_randomness = False
+        self._fails_after_training = False
+        self._statistics_follow_size = False
         # Quantities and state entries that cannot be compared at all, or across worker counts.
         self._skipped: set[str] = set()
         self._skipped_across_workers = {RANK}
@@ -177,6 +194,9 @@ class _ScriptCheck:
                 "optimizer), and train with fleet.batches, backward and step."
             )
         self._setup = setups[0]
+        self._user_overrides = resize.fit_to_two_workers(self._user_overrides, self._setup)
+        if self._user_overrides != self._config.overrides:
+            self._setup["global_batch"] = self._user_overrides.global_batch
         self._has_own_randomness = bool(survey.of_kind("own_randomness"))
 
         # A DDP or Accelerate script derives its rates from the world size, so all its runs start with
@@ -203,8 +223,8 @@ class _ScriptCheck:
         traces = map(_first_worker, (survey.steps, self._reference.steps))
         self._warn(*hazards.find_unfinished_schedules(self._setup, *traces))
         self._skip_expected_differences()
-        if self._follows_seed(survey, reference):
-            self._run_scenarios()
+        if self._follows_seed(survey, reference) and self._run_scenarios():
+            self._check_resize(plan)
         if self._temporaries and report.difference is None:
             text = (
                 f"After a restart, {join_names(sorted(self._temporaries))} had other values "
@@ -219,12 +239,19 @@ class _ScriptCheck:
     def _launch_reference(self, plan: CheckPlan, workers: int) -> Outcome:
         """Apply a plan to all further scenarios, and run the first of them."""
         self._instructions = Instructions(total_samples=plan.total_samples)
-        overrides = RunOverrides(
-            is_trial=True, global_batch=plan.global_batch, epoch_steps=plan.epoch_steps
-        )
-        self._config = replace(self._config, overrides=overrides)
+        self._set_overrides(plan.global_batch, plan.epoch_steps)
         name = f"reference on two {self._unit}" if workers == 2 else "one worker"
         return self._launch(name, workers, [None], finish_step=plan.steps)
+
+    def _set_overrides(self, global_batch: int | None, epoch_steps: int | None) -> None:
+        """Give all further scenarios the user's options, with the check's own batch unless that is None."""
+        overrides = replace(self._user_overrides, epoch_steps=epoch_steps)
+        self._imposes_batch = global_batch is not None
+        if self._imposes_batch:
+            overrides = replace(
+                overrides, global_batch=global_batch, batch_growth=None, batch_policy=None
+            )
+        self._config = replace(self._config, overrides=overrides)
 
     def _make_reference(self, outcome: Outcome, workers: int) -> _Reference:
         """Return an undisturbed run's steps, and have later runs record the variables that it changed."""
@@ -240,8 +267,7 @@ class _ScriptCheck:
 
     def _keep_own_batch(self) -> None:
         """Stop imposing a global batch. Runs of different sizes then take different steps."""
-        overrides = replace(self._config.overrides, global_batch=None)
-        self._config = replace(self._config, overrides=overrides)
+        self._set_overrides(None, self._config.overrides.epoch_steps)
         self._skipped_across_workers |= {SAMPLES, LR, LOSS, STATE}
         text = (
             "This script does not run with the check's constant global batch, so it kept its own. Runs "
@@ -270,22 +296,27 @@ class _ScriptCheck:
         self._warn(Hazard("seed", text))
         return True
 
-    def _run_scenarios(self) -> None:
+    def _run_scenarios(self) -> bool:
+        """Run those that are compared with a reference. Return whether training agrees in all of them."""
         last = self.report.steps
         boundary, middle = choose_fault_steps(_first_worker(self._reference.steps))
 
         outcome = self._launch(f"two {self._unit}", 2, [None], finish_step=last)
         self._two_workers = outcome.steps
+        self._fails_after_training = outcome.find_error(after_training=True) is not None
         self._warn(*hazards.find_worker_hazards(outcome))
         if self._reference.workers == 2:
             self._reference.repeat = outcome
-        if not self._agrees(self._reference, outcome, outcome.find_error(), None):
-            return
+        if not self._agrees(self._reference, outcome, outcome.find_error()):
+            return False
         two = self._make_reference(outcome, 2)
         if self._reference.workers == 2:
             two = self._reference
-        if self._survives_resume(boundary, middle) and self._survives_replacement(two, boundary):
-            self._check_resize(middle)
+        return (
+            self._survives_resume(boundary, middle)
+            and self._survives_replacement(two, boundary)
+            and self._survives_join(middle)
+        )
 
     def _survives_resume(self, boundary: int, middle: int) -> bool:
         last = self.report.steps
@@ -301,7 +332,7 @@ class _ScriptCheck:
         if error is None and starts > reference.workers and not self._setup["sync_rule"]:
             detail = "the resumed run started again from the first step"
             error = Difference(step=stops[0] + 1, quantity=ERROR, detail=detail)
-        return self._agrees(reference, resumed, error, min(stops, default=last) + 2)
+        return self._agrees(reference, resumed, error)
 
     def _survives_replacement(self, two: _Reference, boundary: int) -> bool:
         """Kill rank 0 after it has ended epochs. The other worker waits, so every rank has a counterpart."""
@@ -312,22 +343,65 @@ class _ScriptCheck:
         replaced = self._launch(
             "kill and replace rank 0", 2, [None], minimum=2, kill_step=kill, finish_step=last
         )
-        return self._agrees(two, replaced, replaced.find_error(is_kill_planned=True), kill)
+        return self._agrees(two, replaced, replaced.find_error(is_kill_planned=True))
 
-    def _check_resize(self, middle: int) -> None:
+    def _survives_join(self, middle: int) -> bool:
         last = self.report.steps
-        steps = {"kill_step": min(2, middle), "join_step": middle, "finish_step": last}
-        joined = self._launch("kill and join", 2, [None], **steps)
-        if joined.is_refused and self._config.overrides.global_batch:
+        size = self._config.replica_size
+        instructions = {
+            "kill_step": min(2, middle),
+            "join_step": middle,
+            "finish_step": last,
+            "survivor": f"w{size}",  # the other holder of w0's shard
+            "joiner": f"w{2 * size}",
+        }
+        joined = self._launch("kill and join", 2, [None], **instructions)
+        if joined.is_refused and self._imposes_batch:
             # A worker that trains alone has had two micro-batches per step only because of the check.
             self._keep_own_batch()
-            joined = self._launch("kill and join", 2, [None], **steps)
-        first = {f"w{number}" for number in range(2 * self._config.replica_size)}
-        joins = [row["step"] for row in joined.steps if row["worker"] not in first]
+            joined = self._launch("kill and join", 2, [None], **instructions)
         error = joined.find_error(is_kill_planned=True)
-        if self._agrees(self._reference, joined, error, min(joins, default=None)) and not joins:
+        if error and error.worker == instructions["survivor"] and not joined.is_refused:
+            # The same kill did no harm at a fixed size.
+            error = replace(error, cause=causes.explain_resize_error())
+        if not self._agrees(self._reference, joined, error):
+            return False
+        if not comparison.list_restarts(joined.steps):
             text = f"No worker joined within {last} steps, so joins are not checked. Raise --steps."
             self._warn(Hazard("note", text))
+        return True
+
+    def _check_resize(self, plan: CheckPlan) -> None:
+        report, setup = self.report, self._setup
+        if obstacle := resize.find_obstacle(setup):
+            report.not_checked.append(
+                f"a resume at another size, and the end of a whole epoch, because {obstacle}"
+            )
+            return
+        obstacle = resize.find_skip_obstacle(setup)
+        config = replace(self._config, overrides=self._user_overrides)
+        scenario = resize.ResizeScenario(config=config, plan=plan, skips_ahead=not obstacle)
+        outcome = self._run("resize", scenario.list_launches)
+        # The code after the last step counts too, unless it has failed at a fixed size.
+        find_error = partial(Outcome.find_error, after_training=not self._fails_after_training)
+        if find_error(outcome) and outcome.of_kind("skip"):
+            # A correct script may need what the skipped steps do, such as one list item per epoch.
+            control = replace(scenario, changes_size=False)
+            if error := find_error(self._run("skip without a resize", control.list_launches)):
+                obstacle = f"the script fails when steps are skipped, also without a resize: {error.detail}"
+                scenario = replace(scenario, skips_ahead=False)
+                outcome = self._run("resize without skipping", scenario.list_launches)
+        report.resizes = resize.list_sizes(outcome)
+        is_reported = any(hazard.kind == "schedule" for hazard in report.warnings)
+        report.resize_warnings = resize.list_warnings(
+            outcome, omits_schedules=is_reported or scenario.is_cut
+        )
+        if error := find_error(outcome):
+            self._conclude("different", resize.explain_error(error, outcome, setup), "resize")
+        else:
+            report.not_checked += resize.list_gaps(
+                outcome, setup, is_cut=scenario.is_cut, skip_obstacle=obstacle
+            )
 
     def _launch(
         self,
@@ -337,33 +411,51 @@ class _ScriptCheck:
         minimum: int = 1,
         **instructions: object,
     ) -> Outcome:
-        self._announce(name)
-        self.report.scenarios.append(name)
-        directory = self._scratch / f"{len(self.report.scenarios)}-{name.replace(' ', '-')}"
+        """Run a scenario that is started once for each stop step."""
         config = replace(
             self._config,
-            run_dir=directory / "run",
             start=workers * self._config.replica_size,
             minimum=minimum * self._config.replica_size,
             max_restarts=int("kill_step" in instructions),
         )
-        try:
-            return run_scenario(config, replace(self._instructions, **instructions), stop_steps)
-        finally:
-            shutil.rmtree(config.run_dir / "checkpoints", ignore_errors=True)
+        launches = [
+            Launch(
+                replace(config, overrides=replace(config.overrides, stop_step=step)),
+                replace(self._instructions, **instructions),
+            )
+            for step in stop_steps
+        ]
+        return self._run(name, lambda _: launches, reads_files="finish_step" in instructions)
+
+    def _run(
+        self,
+        name: str,
+        list_launches: Callable[[Path], Iterable[Launch]],
+        *,
+        reads_files: bool = False,
+    ) -> Outcome:
+        self._announce(name)
+        self.report.scenarios.append(name)
+        directory = self._scratch / f"{len(self.report.scenarios)}-{name.replace(' ', '-')}"
+        return run_scenario(directory, list_launches(directory), reads_files=reads_files)
 
     def _warn(self, *found: Hazard) -> None:
         self.report.warnings = list(dict.fromkeys([*self.report.warnings, *found]))
 
     def _conclude(self, verdict: str, difference: Difference, scenario: str | None = None) -> None:
-        self.report.verdict = verdict
-        self.report.scenario = scenario or self.report.scenarios[-1]
-        self.report.difference = difference
+        report = self.report
+        report.verdict = verdict
+        report.differences.append(replace(difference, scenario=scenario or report.scenarios[-1]))
+        report.difference = report.differences[0]
+        report.scenario = report.difference.scenario
+
+    def _is_listed(self, difference: Difference) -> bool:
+        return any(difference.subject == other.subject for other in self.report.differences)
 
     def _skip(self, names: set[str], reason: str, *, is_inconclusive: bool = False) -> None:
         self._skipped |= names
         self._warn(Hazard("note", reason))
-        if is_inconclusive:
+        if is_inconclusive and not self.report.differences:
             self.report.verdict = "inconclusive"
 
     def _skip_expected_differences(self) -> None:
@@ -384,34 +476,30 @@ class _ScriptCheck:
         for row in self._reference.steps:
             self._skipped_across_workers.update(row.get("changed_buffers", ()))
 
-    def _agrees(
-        self,
-        reference: _Reference,
-        outcome: Outcome,
-        error: Difference | None,
-        restart_step: int | None,
-    ) -> bool:
-        """Compare the latest scenario with a reference, and conclude if it differs.
+    def _agrees(self, reference: _Reference, outcome: Outcome, error: Difference | None) -> bool:
+        """Compare the latest scenario with a reference, and list its new differences.
 
-        Args:
-            restart_step: the first step of a worker that joined or resumed.
+        Returns:
+            Whether training agrees. If it does not, all later differences may be consequences.
         """
         scenario = self.report.scenarios[-1]
         has_other_size = any(row["workers"] != reference.workers for row in outcome.steps)
-        while difference := self._find_difference(reference, outcome, has_other_size):
+        restarts = comparison.list_restarts(outcome.steps)
+        for difference in self._list_differences(reference, outcome, has_other_size):
             if error is not None and error.step <= difference.step:
                 break
-            after_restart = restart_step is not None and difference.step >= restart_step
+            if self._is_listed(difference):
+                continue
+            earlier = [row for row in restarts if row["step"] <= difference.step]
             if self._is_excused(difference, reference, has_other_size=has_other_size):
                 continue
-            if has_other_size and not after_restart and self._is_imposed(difference, outcome):
+            if has_other_size and not earlier and self._is_imposed(difference, outcome):
                 continue
-            cause = self._explain(difference, reference, outcome, after_restart=after_restart)
+            cause = self._explain(difference, reference, outcome, earlier)
             self._conclude("different", replace(difference, cause=cause), scenario)
-            return False
-        has_other_steps = self._setup["sync_rule"] or (
-            has_other_size and not self._config.overrides.global_batch
-        )
+            if not difference.is_beside_weights:
+                return False
+        has_other_steps = self._setup["sync_rule"] or (has_other_size and not self._imposes_batch)
         if error is None and outcome.last_step < self.report.steps and not has_other_steps:
             error = Difference(
                 step=outcome.last_step + 1,
@@ -423,24 +511,28 @@ class _ScriptCheck:
             self._conclude("different", error, scenario)
             return False
         # Variables and files may depend on the workers, but not on a restart.
-        if has_other_size or restart_step is None or STATE in self._skipped:
-            return True
-        self._temporaries.update(self._name_unequal_variables(reference, outcome.steps))
-        return self._files_agree(reference, outcome, scenario)
+        if restarts and not has_other_size and STATE not in self._skipped:
+            self._temporaries.update(self._name_unequal_variables(reference, outcome.steps))
+            self._compare_files(reference, outcome, scenario)
+        return True
 
-    def _find_difference(
+    def _list_differences(
         self, reference: _Reference, outcome: Outcome, has_other_size: bool
-    ) -> Difference | None:
-        skipped = self._skipped | (self._skipped_across_workers if has_other_size else set())
-        return next(comparison.list_differences(reference.steps, outcome.steps, skipped), None)
+    ) -> Iterator[Difference]:
+        """Yield the differences in order, except in what the caller has stopped comparing meanwhile."""
 
-    def _name_unequal_variables(
-        self, reference: _Reference, steps: Sequence[Row], *, only_lasting: bool = False
-    ) -> list[str]:
+        def list_skipped() -> set[str]:
+            return self._skipped | (self._skipped_across_workers if has_other_size else set())
+
+        for found in comparison.list_differences(reference.steps, outcome.steps, list_skipped()):
+            if list_skipped().isdisjoint((found.quantity, found.name)):
+                yield found
+
+    def _name_unequal_variables(self, reference: _Reference, steps: Sequence[Row]) -> list[str]:
         """Return the variables that differ in some steps, other than those known to differ in any run."""
         repeated = reference.repeat.steps if reference.repeat else []
         unrepeatable = comparison.name_unequal_variables(reference.steps, repeated)
-        names = comparison.name_unequal_variables(reference.steps, steps, only_lasting=only_lasting)
+        names = comparison.name_unequal_variables(reference.steps, steps)
         return [name for name in names if name not in unrepeatable]
 
     def _explain(
@@ -448,38 +540,41 @@ class _ScriptCheck:
         difference: Difference,
         reference: _Reference,
         outcome: Outcome,
-        *,
-        after_restart: bool,
+        restarts: Sequence[Row],
     ) -> str:
+        """Return the likely cause. ``restarts`` has the first steps of the new workers up to then."""
         if self._repeat_differs(difference, reference):
-            return _NOT_REPEATABLE
-        is_split = comparison.is_split_by_rank(self._two_workers, difference)
-        cause = comparison.likely_cause(difference, after_restart=after_restart, is_split=is_split)
-        if not after_restart or any(row["workers"] != reference.workers for row in outcome.steps):
+            return causes.NOT_REPEATABLE
+        if self._split_entries is None:
+            self._split_entries = comparison.list_split_entries(self._two_workers)
+        is_split = (difference.quantity, difference.name) in self._split_entries
+        cause = causes.likely_cause(difference, after_restart=bool(restarts), is_split=is_split)
+        if not restarts or any(row["workers"] != reference.workers for row in outcome.steps):
             return cause
-        if difference.name.startswith(VARIABLE):
-            names = self._name_unequal_variables(reference, outcome.steps, only_lasting=True)
-            others = [name for name in names if f"{VARIABLE} {name}" != difference.name]
-            return f"{cause} Also different: {join_names(others)}." if others else cause
+        is_entry = difference.is_beside_weights and not difference.name.startswith(FILE)
+        if is_entry and comparison.is_lost_at_restart(difference, reference.steps, restarts):
+            return cause
         steps = [row for row in outcome.steps if row["step"] <= difference.step]
-        if names := self._name_unequal_variables(reference, steps):
-            return f"{cause} Variables that differ by then: {join_names(names)}."
-        return cause
+        names = self._name_unequal_variables(reference, steps)
+        names = [name for name in names if f"{VARIABLE} {name}" != difference.name]
+        if is_entry:
+            return causes.explain_later_change(difference, names)
+        return causes.add_variables(cause, names)
 
-    def _files_agree(self, reference: _Reference, outcome: Outcome, scenario: str) -> bool:
-        """Compare what the script wrote."""
-        last = self.report.steps
-        for difference in comparison.compare_files(reference.files, outcome.files, last):
-            if self._repeat_differs(difference, reference):
+    def _compare_files(self, reference: _Reference, outcome: Outcome, scenario: str) -> None:
+        """List the differences in what the script wrote."""
+        restarts = comparison.list_restarts(outcome.steps)
+        for difference in comparison.compare_files(
+            reference.files, outcome.files, self.report.steps
+        ):
+            if self._is_listed(difference) or self._repeat_differs(difference, reference):
                 continue
             if difference.name.endswith(TEXT):  # Rounded times cannot be told from results.
                 path = difference.name.removesuffix(f": {TEXT}").partition(" ")[2]
                 self._warn(Hazard("file", f"After a resume or a join, {path} has other numbers."))
                 continue
-            cause = self._explain(difference, reference, outcome, after_restart=True)
+            cause = self._explain(difference, reference, outcome, restarts)
             self._conclude("different", replace(difference, cause=cause), scenario)
-            return False
-        return True
 
     def _is_imposed(self, difference: Difference, outcome: Outcome) -> bool:
         """If the check's own batch can explain a difference between sizes, warn and return True.
@@ -488,7 +583,7 @@ class _ScriptCheck:
         """
         if self._setup["accumulates"] or difference.quantity == SAMPLES:
             return False
-        if comparison.is_split_by_rank(outcome.steps, difference):
+        if (difference.quantity, difference.name) in comparison.list_split_entries(outcome.steps):
             return False
         is_part = difference.name.startswith("registered")
         self._skipped_across_workers |= {difference.name} if is_part else {LR, LOSS, STATE}
@@ -516,6 +611,8 @@ class _ScriptCheck:
             return True
         if difference.quantity not in (LOSS, STATE):
             return False
+        if has_other_size and self._follows_statistics(difference, reference):
+            return True
         if self._repeat_differs(difference, reference):
             if difference.name.startswith(_MAY_HOLD_TIMERS):
                 text = (
@@ -523,7 +620,7 @@ class _ScriptCheck:
                 )
                 self._skip({difference.name}, text)
             else:
-                text = f"{_NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
+                text = f"{causes.NOT_REPEATABLE} Losses and state could not be compared. Give it a seed."
                 self._skip({LOSS, STATE}, text, is_inconclusive=True)
             return True
         reasons = sorted(name for name in self._skipped_across_workers if name.startswith("buffer"))
@@ -542,6 +639,17 @@ class _ScriptCheck:
         self._warn(Hazard("note", text))
         return True
 
+    def _follows_statistics(self, difference: Difference, reference: _Reference) -> bool:
+        """Whether BatchNorm's running statistics explain a difference between sizes.
+
+        As under DDP, they are rank 0's if each worker has its rank's batch. A worker that has both batches
+        pools them. That leaves training as it is, but changes averaged models and validation scores.
+        """
+        if difference.name.endswith(_RUNNING_STATISTICS) and reference.steps[0]["has_ddp_batches"]:
+            self._statistics_follow_size = True
+            return True
+        return self._statistics_follow_size and difference.is_beside_weights
+
     def _list_changing_rank_state(self, step: int) -> list[str]:
         """Return the entries of per-rank parts that differ between ranks, and that ``step`` changes."""
         states = {(r["step"], r["rank"]): r.get("rank_state", {}) for r in self._two_workers}
@@ -559,15 +667,15 @@ class _ScriptCheck:
             reference.repeat = self._launch(
                 "reference again", reference.workers, [None], finish_step=last
             )
-        others = itertools.chain(
-            comparison.list_differences(reference.steps, reference.repeat.steps, self._skipped),
-            comparison.compare_files(reference.files, reference.repeat.files, last),
-        )
-        return any(
-            (other.quantity, other.name) == (difference.quantity, difference.name)
-            and other.step <= difference.step
-            for other in others
-        )
+        if reference.unrepeatable is None:
+            reference.unrepeatable = {}
+            for other in itertools.chain(
+                comparison.list_differences(reference.steps, reference.repeat.steps, self._skipped),
+                comparison.compare_files(reference.files, reference.repeat.files, last),
+            ):
+                reference.unrepeatable.setdefault((other.quantity, other.name), other.step)
+        first = reference.unrepeatable.get((difference.quantity, difference.name))
+        return first is not None and first <= difference.step
 
 
 def _is_running(pid: object) -> bool:

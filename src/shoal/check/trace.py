@@ -2,7 +2,8 @@
 
 A scenario's directory holds ``instructions.json``, the run directory ``run``, and one journal per worker
 in ``trace``. A row's ``kind`` is ``setup``, ``step``, ``waiting``, ``joining``, ``file``, ``guard``,
-``note``, ``own_randomness``, ``error`` or ``exit``.
+``early_read``, ``note``, ``own_randomness``, ``skip``, ``resize_warning``, ``cut_short``, ``error``
+or ``exit``.
 """
 
 from __future__ import annotations
@@ -28,13 +29,18 @@ FILE = "file"
 
 @dataclass(frozen=True, kw_only=True)
 class Instructions:
-    """What the workers of a scenario do besides training. Steps are counted from 1.
+    """What the workers of a launch do besides training. Steps are counted from 1.
 
     Attributes:
         is_survey: add 1 to the start seed and to those that the script gives torch, and find out whether
             the data set has its own randomness.
         kill_step: w0 is killed in this step.
-        join_step: before this step, the survivor waits for the replacement.
+        join_step: before this step, the worker named ``survivor`` waits for the one named ``joiner``.
+        leave_step: the second worker leaves after this step.
+        is_resize: record the run's warnings about its size, instead of its state.
+        skips_ahead: skip to the end of an epoch and of the run; see :mod:`shoal.check.fast_forward`.
+        stop_step: stop resumably shortly before the run's end, or after this step if skipping
+            cannot reach that.
         finish_step: call ``fleet.stop()`` after this step, so that the rest of the script runs.
         total_samples: the real run's length, which schedules keep although epochs are cut short.
         variables: those that an undisturbed run changed, each with the name of its holder. One that is
@@ -44,6 +50,12 @@ class Instructions:
     is_survey: bool = False
     kill_step: int | None = None
     join_step: int | None = None
+    survivor: str = ""
+    joiner: str = ""
+    leave_step: int | None = None
+    is_resize: bool = False
+    skips_ahead: bool = False
+    stop_step: int | None = None
     finish_step: int | None = None
     total_samples: int | None = None
     variables: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -63,6 +75,7 @@ class TraceWriter:
         self.instructions = Instructions(**json.loads(text))
         self.has_started = False
         self.is_training_over: Callable[[], bool] = lambda: False
+        self.has_skipped_to_end: Callable[[], bool] = lambda: False
         self._file = (self.directory / "trace" / f"{self.worker}.jsonl").open("ab", buffering=0)
 
     def write(self, kind: str, **fields: Any) -> None:

@@ -12,13 +12,15 @@ import torch
 
 from shoal._support.patches import Patch
 from shoal.check import digests
+from shoal.check.resize_worker import ResizeWorker
 from shoal.check.trace import Row, TraceWriter, read_trace
-from shoal.fleet.batch_source import BatchSource
+from shoal.data.epoch_readers import NoDataReader
+from shoal.fleet.batch_source import BatchSource, ShardSource
 from shoal.fleet.default_group.registration import list_early_reads
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.overrides.scheduler_length import find_decay_steps
+from shoal.fleet.script.caller import list_frames
 from shoal.fleet.session import Lifecycle, WorkerSession
-from shoal.fleet.step.batch_policy import Proportional
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.training_step import TrainingStep
 
@@ -39,8 +41,8 @@ class FleetTracer:
         self._trace = trace
         self._instructions = trace.instructions
         self._replica_size = int(os.environ.get("SHOAL_REPLICA_SIZE", "1"))
-        self._survivor = f"w{self._replica_size}"  # the other holder of w0's shard
-        self._replacement = f"w{2 * self._replica_size}"
+        self._survivor = trace.instructions.survivor
+        self._joiner = trace.instructions.joiner
         self._fleet: Fleet | None = None
         self._schedulers: list[Any] = []
         self._pauses = iter(_JOIN_PAUSES_SECONDS)
@@ -63,7 +65,7 @@ class FleetTracer:
             if fleet is not self._fleet:
                 return begin_step(fleet, source)
             self._attempt = {}
-            self._await_replacement(fleet._session)
+            self._await_joiner(fleet._session)
             if (step := begin_step(fleet, source)) is not None:
                 self._open(fleet)
             return step
@@ -100,7 +102,9 @@ class FleetTracer:
         self._trace.has_started = True
         self._trace.is_training_over = lambda: session.lifecycle is Lifecycle.FINISHED
         session.on_step.append(self._commit)
-        for what, place in list_early_reads():
+        if self._instructions.is_resize:
+            ResizeWorker(self._trace, session, self._replica_size).install()
+        for what, place in list_early_reads(source.reader.settings):
             self._trace.write("early_read", what=what, place=place)
         if session.device.type == "cuda":
             os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
@@ -113,9 +117,11 @@ class FleetTracer:
             "setup",
             micro_batch=batching.micro_batch,
             global_batch=batching.policy.global_batch(batching.local_batch, 2 * self._replica_size),
+            local_batch=batching.local_batch,
+            batch_policy=batching.policy.name,
             replica_size=self._replica_size,
-            accumulates=batching.micro_batch < batching.local_batch
-            or not isinstance(batching.policy, Proportional),
+            accumulates=batching.policy.global_batch(batching.local_batch, self._replica_size)
+            > batching.micro_batch * self._replica_size,
             epoch_samples=source.length,
             limit_steps=source.limit_steps,
             max_epochs=session.max_epochs,
@@ -131,6 +137,9 @@ class FleetTracer:
             and "shards='fixed'" not in session.replica.settings["sync"],
             batch_norm=session.settings["batch_norm"],
             is_stream=settings.is_stream,
+            has_own_data=isinstance(source, ShardSource) or isinstance(source.reader, NoDataReader),
+            # Unlike an adapter, fleet.batches and fleet.steps take their position from the run alone.
+            has_adapter=not any(frame.f_code is Fleet._batches.__code__ for frame in list_frames()),
             given_seed=session.replica.given_seed,
             script_seed=torch.initial_seed(),
         )
@@ -138,21 +147,21 @@ class FleetTracer:
             session.fix_schedule_length(total)
 
     def _await_survivor(self, session: WorkerSession) -> None:
-        """Keep the replacement from joining before the planned step."""
+        """Keep the joiner from joining before the planned step."""
         join = self._instructions.join_step
-        if join is not None and self._trace.worker == self._replacement:
+        if join is not None and self._trace.worker == self._joiner:
             self._await_row(session, self._survivor, {"waiting", "exit"})
             self._trace.write("joining")
 
-    def _await_replacement(self, session: WorkerSession) -> None:
-        """Slow down until the replacement has joined, since the check's few steps end sooner."""
+    def _await_joiner(self, session: WorkerSession) -> None:
+        """Slow down until the new worker has joined, since the check's few steps end sooner."""
         join = self._instructions.join_step
         is_due = join is not None and session.executor.progress.step + 1 >= join
         # The survivor must get past the kill, or the replacement is never started.
         is_due = is_due and session.executor.progress.step >= (self._instructions.kill_step or 0)
         if is_due and self._trace.worker == self._survivor:
             self._trace.write("waiting")
-            if not self._await_row(session, self._replacement, {"joining", "exit"}) & {
+            if not self._await_row(session, self._joiner, {"joining", "exit"}) & {
                 "step",
                 "exit",
             }:
@@ -182,7 +191,7 @@ class FleetTracer:
                 "schedulers": self._read_schedulers(session),
             }
             self._has_just_committed = False
-            if fleet._rounds is None:
+            if fleet._rounds is None and not self._instructions.is_resize:
                 names = self._instructions.variables
                 self._attempt |= {
                     "state": digests.sketch_state(session),
@@ -217,6 +226,10 @@ class FleetTracer:
         rates = [step.lr, *session.executor.rates.unscaled()[1:]]
         attempt |= {
             "workers": self._fleet.workers // self._replica_size,
+            # Under no_sync(), one commit covers several steps, and has their mean loss.
+            "first_step": number - len(step.deferred),
+            "has_ddp_batches": session.executor.has_ddp_batches,
+            "ends_epoch": step.plan.ends_epoch or not session.progress.offset,
             "rank": self._fleet.rank,
             "shard": self._fleet.rank % self._replica_size,
         }
@@ -230,6 +243,7 @@ class FleetTracer:
                     self._trace.write("own_randomness")
         finish = self._instructions.finish_step
         if finish is not None and number >= finish:
+            self._trace.write("cut_short")
             self._fleet.stop()
 
 

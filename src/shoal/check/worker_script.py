@@ -12,6 +12,7 @@ import functools
 import ipaddress
 import os
 import sys
+import sysconfig
 import traceback
 from typing import Any
 
@@ -78,7 +79,7 @@ def exit_before_uploads(trace: TraceWriter, event: str, arguments: tuple[Any, ..
         is_risky = isinstance(arguments[1], tuple) and not _is_loopback(arguments[1][0])
     else:
         is_risky = event in ("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn")
-    if is_risky and trace.is_training_over():
+    if is_risky and (trace.is_training_over() or trace.has_skipped_to_end()):
         action = "open a connection" if event == "socket.connect" else "start a program"
         trace.end_process(f"The script was ended after training, when it tried to {action}.")
 
@@ -95,6 +96,20 @@ def skip_native_destructors() -> None:
     libc = ctypes.CDLL(None)
     if hasattr(libc, "on_exit"):  # glibc passes the exit code, and calls the newest handler first
         libc.on_exit(libc._exit, None)
+
+
+def describe_error(error: Exception) -> dict[str, str]:
+    """Return an exception's ``text``, with the script's line, and the file that it was ``raised_in``."""
+    frames = traceback.extract_tb(error.__traceback__)
+    shoal = os.path.dirname(os.path.dirname(__file__))
+    libraries = (shoal, *map(sysconfig.get_path, ("stdlib", "purelib", "platlib")))
+    prefixes = ("<", *(directory + os.sep for directory in libraries))
+    own = [frame for frame in frames if not frame.filename.startswith(prefixes)]
+    frame = (own or frames)[-1]
+    text = str(error)
+    if not isinstance(error, ShoalError):
+        text = f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
+    return {"text": text, "raised_in": frames[-1].filename}
 
 
 def _trace_fleets(trace: TraceWriter, _: object) -> None:
@@ -129,13 +144,11 @@ def main() -> None:
     except PlannedRestart:
         raise
     except Exception as error:
-        text = str(error)
-        if not isinstance(error, ShoalError):
-            frame = traceback.extract_tb(error.__traceback__)[-1]
-            text = f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
-        is_over = trace.is_training_over()
         trace.write(
-            "error", text=text, after_training=is_over, is_refusal=isinstance(error, UsageError)
+            "error",
+            **describe_error(error),
+            after_training=trace.is_training_over(),
+            is_refusal=isinstance(error, UsageError),
         )
         raise
 

@@ -4,18 +4,30 @@ from __future__ import annotations
 
 import dataclasses
 import json
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from shoal._support.console import echo
-from shoal.cli.options import ModuleFlag
+from shoal.cli.options import (
+    TRAINING_SETTINGS,
+    BatchPolicyOption,
+    ModuleFlag,
+    ScalingOption,
+    add_batch_policy,
+)
 from shoal.cli.run import find_program
+from shoal.distributed.control.overrides import RunOverrides
 from shoal.launcher.config import LaunchConfig
 
 if TYPE_CHECKING:
+    from shoal.check.comparison import Difference
     from shoal.check.script_check import CheckReport
+
+# An unregistered model has one variable for each tensor.
+_MAX_LINES_PER_CAUSE = 10
 
 
 def check(
@@ -44,13 +56,28 @@ def check(
             help="Check a model that K workers share. This starts 2 K workers.",
         ),
     ] = None,
+    global_batch: Annotated[
+        int | None,
+        typer.Option(
+            "--global-batch",
+            metavar="SAMPLES",
+            help="Resize at this global batch instead of under the script's batch policy.",
+            rich_help_panel=TRAINING_SETTINGS,
+        ),
+    ] = None,
+    batch_policy: BatchPolicyOption = None,
+    scaling: ScalingOption = None,
 ) -> None:
     """Run a script's first steps on one worker, on two, through a resume, kills of rank 0 and a join.
 
-    Compares samples, learning rates, losses and state. Exits with 1 on a difference, and with 3 if the
-    script's randomness prevents the comparison.
+    Compares samples, learning rates, losses and state. Then resizes the script as `shoal run` would with
+    the same options. Exits with 1 on a difference or an error, and with 3 if the script's randomness
+    prevents the comparison.
     """
     from shoal.check.script_check import EXIT_CODES, check_script
+
+    overrides = RunOverrides(global_batch=global_batch, scaling=scaling)
+    overrides = add_batch_policy(overrides, batch_policy)
 
     def announce(scenario: str) -> None:
         if scenario == "survey":
@@ -71,6 +98,7 @@ def check(
         start=replica_size or 1,
         replica_size=replica_size or 1,
         is_replica_size_given=replica_size is not None,
+        overrides=overrides,
     )
     report = check_script(config, steps=steps, announce=announce)
     echo(json.dumps(dataclasses.asdict(report), indent=2) if as_json else _describe(report))
@@ -82,10 +110,11 @@ def _describe(report: CheckReport) -> str:
         f"{'Note' if hazard.kind == 'note' else 'Warning'}: {hazard.text}"
         for hazard in report.warnings
     ]
-    if difference := report.difference:
-        place = f"{report.scenario}, step {difference.step}"
-        lines.append(f"{report.verdict.upper()} ({place}): {difference.detail}")
-        lines += [f"Likely cause: {difference.cause}"] if difference.cause else []
+    lines += [f"Warning (resize): {text}" for text in report.resize_warnings]
+    if report.differences:
+        lines += _describe_differences(report.verdict, report.differences)
+        if all(difference.is_beside_weights for difference in report.differences):
+            lines.append(f"Nothing else differs in the {report.steps} steps that were compared.")
     else:
         batch = f" at a global batch of {report.global_batch}" if report.global_batch else ""
         compared = ", ".join(report.compared)
@@ -96,8 +125,26 @@ def _describe(report: CheckReport) -> str:
             f"{report.verdict.upper()}: {report.steps} steps in {report.epochs} epoch(s){batch} agree "
             f"in every run. Compared: {compared or 'only that training continues'}."
         )
+    has_error = any(difference.scenario == "resize" for difference in report.differences)
+    if len(report.resizes) > 1 and not has_error:
+        lines.append(f"Resized without an error: {' → '.join(map(str, report.resizes))} workers.")
+    lines += [f"Not checked: {text}." for text in report.not_checked]
     lines += [f"Logs: {report.logs}"] if report.logs else []
     return "\n".join(lines)
+
+
+def _describe_differences(verdict: str, differences: Sequence[Difference]) -> Iterator[str]:
+    """Yield a line for each difference, and each cause once, after all that have it."""
+    by_cause: dict[str, list[Difference]] = {}
+    for difference in differences:
+        by_cause.setdefault(difference.cause, []).append(difference)
+    for cause, group in by_cause.items():
+        for each in group[:_MAX_LINES_PER_CAUSE]:
+            yield f"{verdict.upper()} ({each.scenario}, step {each.step}): {each.detail}"
+        if (more := len(group) - _MAX_LINES_PER_CAUSE) > 0:
+            yield f"And {more} more, which --json lists."
+        if cause:
+            yield f"Likely cause: {cause}"
 
 
 def register(app: typer.Typer) -> None:
