@@ -47,6 +47,10 @@ for epoch in fleet.epochs(EPOCHS):
             scheduler.step()
     slots = workers if "stored_size" in faults else dist.get_world_size()
     dist.all_gather([torch.zeros(1) for _ in range(slots)], torch.ones(1))
+    for name, buffer in model.named_buffers():
+        if "running" in name:
+            dist.all_reduce(buffer)
+            buffer /= slots
     if "history" in faults:
         history.append(epoch)
         print(history[epoch])

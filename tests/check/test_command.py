@@ -235,15 +235,23 @@ def test_the_remedies_pass_without_a_warning(project, options, faults):
     ("fault", "words"),
     [
         ("one_cycle", [find_line("scheduler.step()"), "Tried to step", "scheduler_steps="]),
-        ("stored_size", [find_line("all_gather"), "a growth to two", "get_world_size()"]),
         ("samples_above_one", ["a resume on one worker", "DistributedSampler on one worker"]),
     ],
 )
 def test_what_breaks_at_another_size_is_found(project, fault, words):
     code, report = check_resized(project, "--scaling auto", fault)
-    found = report["difference"]
-    assert (code, report["scenario"]) == (1, "resize"), report
+    found = report["differences"][-1]
+    assert (code, found["scenario"]) == (1, "resize"), report
     assert [word for word in words if word not in found["detail"] + found["cause"]] == []
+
+
+@pytest.mark.nightly
+def test_a_mean_and_a_gather_over_a_stored_size_are_both_found(project):
+    code, report = check(project, "--global-batch", "4", RESIZED_SCRIPT, "stored_size")
+    mean, gather = report["differences"]
+    assert (code, mean["scenario"], gather["scenario"]) == (1, "kill and join", "resize")
+    assert "running statistics only after a resize" in mean["cause"]
+    assert f"a growth to two: {find_line('all_gather')}: the gather has room" in gather["detail"]
 
 
 @pytest.mark.nightly

@@ -215,6 +215,20 @@ def test_rank_0s_running_statistics_may_differ_at_another_size(script):
     assert (code, len(lines)) == (0, 2)
 
 
+def test_statistics_that_the_script_changes_only_after_a_resize_are_a_difference(script):
+    def edit(row, first, scenario):
+        is_pooled = scenario == "kill-and-join" and row["step"] > 2
+        row["has_edited_statistics"] = is_pooled and row["step"] == 9
+        for name in ("buffer norm.running_mean", "buffer norm.running_var"):
+            row["state"][name] = number(1 + is_pooled)
+
+    script.edit = edit
+    code, (difference, cause, _, resized) = script.check()
+    assert (code, difference[:34]) == (1, "DIFFERENT (kill and join, step 9):")
+    assert "stored world size" in cause
+    assert resized.startswith("Resized")
+
+
 @pytest.mark.parametrize(
     ("rows", "situation", "remedy"),
     [

@@ -11,6 +11,10 @@ NOT_REPEATABLE = (
     "Two identical runs differ too, so the script uses randomness that the start seed does not "
     "fix, such as np.random.default_rng() without a seed, the time or the process id."
 )
+STATISTICS_FOLLOW_SIZE = (
+    "The code between two epochs changes BatchNorm's running statistics only after a resize, as a mean "
+    "over a stored world size does. Call torch.distributed.get_world_size() at each use."
+)
 SAMPLER_FOLLOWS_SIZE = (
     "The script chooses its sampler by the number of workers. Use the DistributedSampler on one worker "
     "too, which works after shoal.init_process_group()."

@@ -7,7 +7,7 @@ import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
-from shoal.check.trace import FILE, FRAMEWORK, RANK, VARIABLE, Row
+from shoal.check.trace import FILE, FRAMEWORK, RANK, RUNNING_STATISTICS, VARIABLE, Row
 
 SAMPLES = "samples"
 LR = "learning rate"
@@ -42,12 +42,21 @@ class Difference:
 
     @property
     def is_beside_weights(self) -> bool:
-        """Whether training may agree nevertheless: it is in a variable, a part or a file."""
-        return self.quantity == STATE and self.name.startswith(_BESIDE_WEIGHTS)
+        """Whether training may agree nevertheless: it is in a variable, a part, a file or statistics."""
+        return self.is_statistic or (
+            self.quantity == STATE and self.name.startswith(_BESIDE_WEIGHTS)
+        )
+
+    @property
+    def is_statistic(self) -> bool:
+        """Whether it is in the running statistics of the model's BatchNorm layers."""
+        return self.name.startswith("buffer") and self.name.endswith(RUNNING_STATISTICS)
 
     @property
     def subject(self) -> str:
         """The variable, part or file that differs. All entries of a part or a file have the same."""
+        if self.is_statistic:
+            return "running statistics"
         if self.name.startswith(FILE):
             return self.name.partition(": ")[0]
         if self.name.startswith(("registered", RANK)):
@@ -151,6 +160,11 @@ def name_unequal_variables(reference: Sequence[Row], steps: Sequence[Row]) -> li
         for name, _ in _list_unequal_variables(same_rank.get((row["step"], row["rank"]), {}), row)
     }
     return sorted(names)
+
+
+def has_edited_statistics(steps: Sequence[Row], step: int) -> bool:
+    """Whether the script has changed BatchNorm's statistics between the epoch before ``step`` and its own."""
+    return any(row.get("has_edited_statistics") for row in steps if row["step"] == step)
 
 
 def list_restarts(steps: Sequence[Row]) -> list[Row]:

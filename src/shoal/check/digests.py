@@ -24,7 +24,7 @@ from torch.utils.data import DataLoader
 
 from shoal._support.dtensors import local_part
 from shoal._support.trees import Children, attributes_of, checksum, list_children, walk
-from shoal.check.trace import FRAMEWORK, RANK, TEXT, Row
+from shoal.check.trace import FRAMEWORK, RANK, RUNNING_STATISTICS, TEXT, Row
 from shoal.data.randomness import GlobalRandomState
 from shoal.fleet.replica import PLAIN_LOOP
 from shoal.fleet.session import WorkerSession
@@ -129,6 +129,11 @@ def sketch_buffers(model: nn.Module) -> dict[str, Any]:
         if not hasattr(module, "track_running_stats")
         for name, buffer in module.named_buffers(prefix, recurse=False)
     }
+
+
+def sketch_statistics(model: nn.Module) -> dict[str, Any]:
+    buffers = unwrap_compiled(model).named_buffers()
+    return {name: sketch(buffer) for name, buffer in buffers if name.endswith(RUNNING_STATISTICS)}
 
 
 def sketch_state(session: WorkerSession) -> dict[str, Any]:

@@ -35,7 +35,6 @@ from shoal.launcher.forking.client import ForkServer
 
 WORKER_SCRIPT = Path(__file__).with_name("worker_script.py")
 _MAY_HOLD_TIMERS = ("registered", RANK, FRAMEWORK, VARIABLE)
-_RUNNING_STATISTICS = (".running_mean", ".running_var")
 SURVEY_STEPS = 7
 EXIT_CODES = {"same": 0, "different": 1, "failed": 1, "inconclusive": 3}
 
@@ -142,6 +141,16 @@ class _Reference:
 
 def _first_worker(steps: Sequence[Row]) -> list[Row]:
     return [row for row in steps if row["worker"] == "w0"]
+
+
+def _is_edited_after_resize(
+    difference: Difference, reference: _Reference, outcome: Outcome
+) -> bool:
+    return (
+        difference.is_statistic
+        and comparison.has_edited_statistics(outcome.steps, difference.step)
+        and not comparison.has_edited_statistics(reference.steps, difference.step)
+    )
 
 
 @contextlib.contextmanager
@@ -490,6 +499,11 @@ class _ScriptCheck:
                 break
             if self._is_listed(difference):
                 continue
+            if has_other_size and _is_edited_after_resize(difference, reference, outcome):
+                cause = causes.STATISTICS_FOLLOW_SIZE
+                self._conclude("different", replace(difference, cause=cause), scenario)
+                self._statistics_follow_size = True
+                continue
             earlier = [row for row in restarts if row["step"] <= difference.step]
             if self._is_excused(difference, reference, has_other_size=has_other_size):
                 continue
@@ -551,7 +565,7 @@ class _ScriptCheck:
         cause = causes.likely_cause(difference, after_restart=bool(restarts), is_split=is_split)
         if not restarts or any(row["workers"] != reference.workers for row in outcome.steps):
             return cause
-        is_entry = difference.is_beside_weights and not difference.name.startswith(FILE)
+        is_entry = difference.is_beside_weights and not difference.name.startswith((FILE, "buffer"))
         if is_entry and comparison.is_lost_at_restart(difference, reference.steps, restarts):
             return cause
         steps = [row for row in outcome.steps if row["step"] <= difference.step]
@@ -645,7 +659,7 @@ class _ScriptCheck:
         As under DDP, they are rank 0's if each worker has its rank's batch. A worker that has both batches
         pools them. That leaves training as it is, but changes averaged models and validation scores.
         """
-        if difference.name.endswith(_RUNNING_STATISTICS) and reference.steps[0]["has_ddp_batches"]:
+        if difference.is_statistic and reference.steps[0]["has_ddp_batches"]:
             self._statistics_follow_size = True
             return True
         return self._statistics_follow_size and difference.is_beside_weights

@@ -25,6 +25,8 @@ VARIABLE = "variable"
 RANK = "per-rank"
 FRAMEWORK = "framework"
 FILE = "file"
+RUNNING_STATISTICS = (".running_mean", ".running_var")
+"""The endings of the names of BatchNorm's buffers."""
 
 
 @dataclass(frozen=True, kw_only=True)

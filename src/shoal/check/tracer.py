@@ -49,6 +49,7 @@ class FleetTracer:
         # What this worker saw of the open step. It is written only if the step is committed.
         self._attempt: Row = {}
         self._has_just_committed = False
+        self._statistics_at_epoch_end: Row = {}
 
     def install(self) -> None:
         begin_step = Fleet.begin_step
@@ -191,6 +192,9 @@ class FleetTracer:
                 "schedulers": self._read_schedulers(session),
             }
             self._has_just_committed = False
+            if earlier := self._statistics_at_epoch_end:
+                now = digests.sketch_statistics(session.executor.model)
+                self._attempt["has_edited_statistics"] = now != earlier
             if fleet._rounds is None and not self._instructions.is_resize:
                 names = self._instructions.variables
                 self._attempt |= {
@@ -223,13 +227,16 @@ class FleetTracer:
             ]
         if (collectives := session.executor.collectives) is not None:
             attempt["has_collectives"] = collectives.calls > 0
+        ends_epoch = step.plan.ends_epoch or not session.progress.offset
+        model = session.executor.model
+        self._statistics_at_epoch_end = digests.sketch_statistics(model) if ends_epoch else {}
         rates = [step.lr, *session.executor.rates.unscaled()[1:]]
         attempt |= {
             "workers": self._fleet.workers // self._replica_size,
             # Under no_sync(), one commit covers several steps, and has their mean loss.
             "first_step": number - len(step.deferred),
             "has_ddp_batches": session.executor.has_ddp_batches,
-            "ends_epoch": step.plan.ends_epoch or not session.progress.offset,
+            "ends_epoch": ends_epoch,
             "rank": self._fleet.rank,
             "shard": self._fleet.rank % self._replica_size,
         }
