@@ -19,6 +19,9 @@ def test_script_gives_the_plain_result(seed):
 
 
 RARE_CASES = {
+    "one process accumulates a DistributedSampler's batches": Case(
+        samples=36, sampler="distributed", drop_last=True
+    ),
     "only the killed worker has samples": Case(
         samples=36, sampler="global_subset", fault="replace", fault_step=4, workers=2
     ),

@@ -263,13 +263,18 @@ class BatchSource:
         done = self._progress.step - self._progress.epoch_start_step
         return max(0, (self.limit_steps or MAX_SAMPLES) - done)
 
-    def require_whole_steps(self) -> None:
-        """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step."""
+    def require_whole_steps(self, *, is_ddp_script: bool) -> None:
+        """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step.
+
+        Args:
+            is_ddp_script: whether a constant global batch stands for ranks, not for accumulation.
+        """
         settings, policy = self.reader.settings, self.batching.policy
         if not settings.drop_last:
             return
         samples = self.batching.local_batch
-        if isinstance(policy, Constant) and settings.is_split_by_rank and self._can_resize:
+        stands_for_ranks = is_ddp_script and settings.is_split_by_rank and self._can_resize
+        if isinstance(policy, Constant) and stands_for_ranks:
             # The ranks that this batch stands for would drop that step, and len(loader) omits it.
             samples = policy.samples if policy.samples % samples == 0 else samples
         self._batches_per_step = max(1, samples // self.multiple)
