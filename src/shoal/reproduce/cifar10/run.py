@@ -323,6 +323,8 @@ def tabulate(context: ExperimentContext, runs: Runs, hours: float, seed_count: i
 
 
 def _summarize(runs: Sequence[JobResult], key: str) -> Any:
+    if key == "steps" and key not in runs[0]:  # The last evaluation follows the last step.
+        return max((step for run in runs for step, _ in run["curves"]["val"]), default=None)
     return runs[0][key] if len(runs) == 1 or key == "lr" else collect(runs, key)
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, TypeAlias
 from unittest import mock
@@ -32,6 +33,7 @@ from shoal._support.journal import read
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
 from shoal.engines.eager import seed_step
 from shoal.errors import DivergedError, ResumableStop, ShoalError
+from shoal.fleet.step.batch_policy import BatchPolicy, Capped, Proportional
 from shoal.recipes.config import Recipe
 from shoal.recipes.training import open_workload, train
 from shoal.report.run import load_run
@@ -174,32 +176,46 @@ def _summarize_scores(run: Path, metric: str) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class _OnePass:
-    """A proportional global batch that fits in one forward pass of the fleet's ``local_batch``.
+    """A policy's global batch, in one forward pass of the fleet's larger ``local_batch``.
 
     Virtual workers compute in turn and cannot synchronize BatchNorm. One pass does the same.
     """
 
+    policy: BatchPolicy
     samples_per_worker: int
-    name: str = "proportional"
+
+    @property
+    def name(self) -> str:
+        return self.policy.name
 
     def global_batch(self, local_batch: int, workers: int) -> int:
-        return self.samples_per_worker * workers
+        return self.policy.global_batch(self.samples_per_worker, workers)
+
+
+def list_resizes(experiment: Settings, local_batch: int, ramp_steps: int) -> list[VirtualEvent]:
+    """Return an experiment's joins and leaves. New workers join evenly over ``ramp_steps`` steps."""
+    before, after = experiment["workers"]
+    sizes = [before + (after - before) * step // ramp_steps for step in range(ramp_steps)]
+    events = []
+    for samples in np.atleast_1d(experiment["grow_at_samples"]).tolist():
+        for old, new in pairwise([before, *sizes, after]):
+            if new > old:
+                events.append(VirtualEvent(kind="join", workers=new - old, at_samples=samples))
+            samples += new * local_batch
+    for samples in experiment.get("shrink_at_samples", []):
+        events.append(VirtualEvent(kind="leave", workers=after - before, at_samples=samples))
+    return events
 
 
 def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[str, Any]:
     """Train a recipe on a fleet of virtual workers, which is resized if the settings say ``grows``."""
     before, after = experiment["workers"]
-    values = {key: value for key, value in settings.items() if key != "grows"}
+    values = dict(settings)
+    grows = values.pop("grows")
+    cap = values.pop("max_global_batch", None)
+    policy = Proportional() if cap is None else Capped(cap)
+    events = list_resizes(experiment, settings["local_batch"], values.pop("batch_ramp_steps", 0))
     recipe = Recipe().with_settings(values | {"local_batch": after * settings["local_batch"]})
-    marks = {
-        "join": experiment["grow_at_samples"],
-        "leave": experiment.get("shrink_at_samples", []),
-    }
-    events = [
-        VirtualEvent(kind=kind, workers=after - before, at_samples=int(samples))
-        for kind, own in marks.items()
-        for samples in np.atleast_1d(own)
-    ]
     run = work / "run"
     is_resumed = _resume_or_clear(run)
     with open_workload(recipe) as workload, ExitStack() as stack:
@@ -213,8 +229,8 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
                 recipe,
                 workload,
                 workload.build(settings["seed"]),
-                world=VirtualWorld(before, events if settings["grows"] else []),
-                batch_policy=_OnePass(settings["local_batch"]),
+                world=VirtualWorld(before, events if grows else []),
+                batch_policy=_OnePass(policy, settings["local_batch"]),
                 device="cpu",
                 run_dir=run,
                 resume=is_resumed,
@@ -222,7 +238,8 @@ def train_growing(experiment: Settings, settings: Settings, work: Path) -> dict[
         except DivergedError:
             return {"curves": {"val": []}, "error": 100.0, "test_error": 100.0, "spike": None}
     steps = load_run(run).steps
-    spike = spikes(np.array(steps.loss, float)[:, None], np.array(steps.workers, np.int64))
+    sizes = np.where(np.array(steps.workers) > before, after, before)  # A ramp is one growth.
+    spike = spikes(np.array(steps.loss, float)[:, None], sizes)
     return _summarize_scores(run, experiment["metric"]) | {"spike": float(spike[0])}
 
 
