@@ -234,6 +234,15 @@ def test_a_script_that_saves_on_sigterm_does_not_wait(start):
     assert run.starts[1:] == [(1, "30")] and "discards no step" in run.out
 
 
+def test_a_join_does_not_rely_on_a_handler_for_sigterm(start):
+    run = start(2)
+    run.train(30, 10.0, handles_sigterm=True)
+    run.join("a", 1)
+    assert run.sizes == [2] and run.stop is None
+    train_past_checkpoint(run, 40)
+    assert run.starts[1:] == [(3, "40")]
+
+
 def test_without_a_pattern_there_is_nothing_to_wait_for(start):
     run = start(2, resume_arguments="", resume_pattern=None)
     run.train(30, 10.0)
@@ -300,6 +309,16 @@ def test_a_checkpoint_from_a_size_that_took_no_step_is_not_resumed(start):
     run.save(99)
     run.end(0)
     assert run.starts[1:] == [(2, "10"), (1, "10")]
+
+
+def test_the_run_stops_if_such_a_checkpoint_is_the_only_one(start):
+    run = start(1)
+    train_past_checkpoint(run)
+    run.resize(2)
+    run.save(10)
+    run.end(0)
+    assert run.sizes == [1, 2] and run.stop[0] == 75
+    assert "step_10, which may say that training is over" in run.stop[1]
 
 
 def test_another_machine_is_dismissed_once_the_smaller_size_has_stepped(start):
@@ -412,3 +431,15 @@ def test_the_refusal_of_a_ported_scripts_option_names_the_placeholders(tmp_path,
     )
     assert config.restart_refusal.startswith(f"--{next(iter(option)).replace('_', '-')} needs")
     assert "{accumulation}" in config.restart_refusal and "{workers}" in config.restart_refusal
+
+
+@pytest.mark.parametrize("local_batch", [None, 4])
+def test_a_resume_does_not_inherit_a_refused_option(local_batch, tmp_path):
+    (tmp_path / "train.py").touch()
+    options = {"train_script": tmp_path / "train.py", "run_dir": tmp_path, "start": 1}
+    overrides = RunOverrides(scaling="auto", seed=3, global_batch=8)
+    refused = LaunchConfig(**options, overrides=overrides, local_batch=local_batch)
+    store_events(tmp_path, refused.shared_fields, {"kind": "mode", "mode": mode.Mode.RESTART})
+    resumed = LaunchConfig(**options, resume=True).with_stored_fields()
+    assert refused.restart_refusal and not resumed.restart_refusal
+    assert resumed.overrides == RunOverrides(seed=3, global_batch=8 if local_batch else None)

@@ -57,11 +57,13 @@ class CheckpointWait:
         pattern: ``--resume-from``.
 
     Attributes:
+        is_requested: The resize is that of ``shoal resize``, and not of a join.
         is_urgent: Any checkpoint will do.
         complete: The checkpoint that has ended the wait, if one has.
     """
 
     def __init__(self, pattern: str | None, checkpoints: ScriptCheckpoints) -> None:
+        self.is_requested = False
         self.is_urgent = False
         self.complete: Checkpoint | None = None
         self._pattern = pattern
@@ -70,8 +72,14 @@ class CheckpointWait:
         self._earliest: Checkpoint | None = None  # of those seen that are still recent
 
     def can_save_steps(self, attempt: Attempt) -> bool:
-        """Return whether there is a reason to wait. A script may save only when it gets SIGTERM."""
-        return self._pattern is not None and attempt.has_stepped and not attempt.handles_sigterm
+        """Return whether there is a reason to wait."""
+        return (
+            self._pattern is not None and attempt.has_stepped and not self._trusts_handler(attempt)
+        )
+
+    def _trusts_handler(self, attempt: Attempt) -> bool:
+        """A script may save only on SIGTERM. Its handler may also save nothing, so a join still waits."""
+        return self.is_requested and attempt.handles_sigterm
 
     def is_over(self, attempt: Attempt, now: float) -> bool:
         if not self.can_save_steps(attempt):
@@ -92,16 +100,15 @@ class CheckpointWait:
         if is_quiet or has_trained_on(attempt, newest.modified_at):
             self.complete = newest
         elif has_trained_on(attempt, self._earliest.modified_at):
-            self.complete = (
-                self._earliest
-            )  # A script that saves at every step is never past its newest.
+            # A script that saves at every step is never past its newest.
+            self.complete = self._earliest
         return self.complete is not None
 
     def describe(self, attempt: Attempt) -> str:
         """Say when the ranks will restart, and what that discards."""
         if not attempt.has_stepped:
             return ""
-        if attempt.handles_sigterm:
+        if self._trusts_handler(attempt):
             return "The ranks restart now. The script handles SIGTERM, and can save its steps then."
         if self._pattern is None:
             return (

@@ -21,6 +21,7 @@ from shoal.launcher.membership.mode import Attempt, ModeService
 from shoal.launcher.membership.registry import NO_LIMIT, WorkerRecord, WorkerRegistry
 from shoal.launcher.membership.restart_policy import USER_ERROR
 from shoal.launcher.outputs.display import count_workers
+from shoal.launcher.resume_arguments import Checkpoint
 from shoal.launcher.supervisor import resize_policy
 from shoal.launcher.supervisor.checkpoint_wait import CheckpointWait, describe_unsaved
 from shoal.launcher.supervisor.resize_policy import Ending, Trial, Verdict
@@ -86,6 +87,8 @@ class ResizeCoordinator:
         self._kept = NO_LIMIT  # the size to which the run has returned, until the next request
         self._added_local = 0  # to the local target, since the last attempt began
         self._trial: Trial | None = None
+        # Written by the last attempt without a step, so it may say that training is over.
+        self._untrained: Checkpoint | None = None
         self._wait = self._create_wait()
         self._attempt = Attempt()  # the last one that has begun
         self._named_idle: set[str] = set()
@@ -134,6 +137,7 @@ class ResizeCoordinator:
             self._kept = NO_LIMIT
             self._requested = workers if workers < present else NO_LIMIT
             self._add_local(max(0, workers - present))
+            self._wait.is_requested = workers != before
             self._wait.is_urgent = is_urgent and workers != before
             notes = [self._wait.describe(attempt)] if workers != before else []
             if self._trained is not None and workers not in (before, self._trained.workers):
@@ -153,7 +157,8 @@ class ResizeCoordinator:
             raise UsageError(
                 f"Cannot resize to {count_workers(workers)}: {split.describe_sizes()}."
             )
-        has_unsaved_steps = self._wait.can_save_steps(self._modes.attempt)
+        attempt = self._modes.attempt
+        has_unsaved_steps = attempt.has_stepped and not attempt.handles_sigterm
         if is_urgent and has_unsaved_steps and self._checkpoints.is_missing():
             raise UsageError(
                 f"No checkpoint of this run matches {self._config.resume_pattern}, so the script would "
@@ -316,12 +321,12 @@ class ResizeCoordinator:
             self._record_size(attempt)
             newest = self._checkpoints.find_newest()
             has_saved = newest != self._checkpoints.resumed or self._config.resume_pattern is None
+            self._untrained = None
             if has_saved and attempt.has_stepped:
                 self._trial = None
             elif has_saved and newest and attempt.is_trial:
-                self._checkpoints.skip(
-                    newest
-                )  # It has no new step, and may say that training is over.
+                self._untrained = newest
+                self._checkpoints.skip(newest)
             awaited = self._wait.complete
             if awaited and newest and newest.path != awaited.path:
                 self._checkpoints.skip(newest)  # SIGTERM may have interrupted it.
@@ -345,6 +350,13 @@ class ResizeCoordinator:
             verdict = resize_policy.judge_trial(trial, ending, can_return=can_return)
             if not can_return and culprit is not None and culprit.code == USER_ERROR:
                 verdict = Verdict.ORDINARY_FAILURE  # The command of a resume may be wrong.
+            untrained = self._untrained if ending is Ending.FINISHED_WITHOUT_STEP else None
+            if untrained and (not can_return or untrained == self._checkpoints.find_newest()):
+                return Verdict.STOP, (
+                    f"On {count_workers(trial.size)}, the script ended before its first step, and wrote "
+                    f"{untrained.path}, which may say that training is over. Correct or move that "
+                    f"checkpoint, and resume on {count_workers(trial.old_size)}."
+                )
             self._trial = replace(trial, failures=trial.failures + 1)
             if verdict is Verdict.RETURN:
                 self._registry.grow(-added_local)
