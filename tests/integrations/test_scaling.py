@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 from torch.nn.functional import mse_loss
-from torch.optim.lr_scheduler import ExponentialLR
+from torch.optim.lr_scheduler import ExponentialLR, LambdaLR
 from torch.testing import assert_close
 
 from shoal.testing.threads import Ended, ThreadScript, run_workers
@@ -107,6 +107,8 @@ def fit_accelerate(world, schedule, policy, max_steps, directory=None, breaks=Fa
     decays = {
         "exponential": lambda: ExponentialLR(optimizer.optimizer, 0.95),
         "planned by size": lambda: make_decay(optimizer.optimizer, planned),
+        "constant": lambda: LambdaLR(optimizer.optimizer, lambda step: 1),
+        "late drop": lambda: LambdaLR(optimizer.optimizer, lambda step: 1 if step < 40 else 0.1),
         "fixed plan": lambda: make_decay(optimizer.optimizer, 48),
     }
     decay = accelerator.prepare(decays[schedule]())
@@ -153,3 +155,19 @@ def test_accelerate_says_if_the_scripts_own_limit_ends_those_epochs(tmp_path, ca
     run_resized(partial(fit_accelerate, **options, breaks=True, directory=tmp_path))
     assert caplog.text.count("Remove the `break`, and resume") == 1
     assert fit_accelerate(None, **options, directory=tmp_path)[1] == 192
+
+
+def test_accelerate_reads_a_literal_step_limit_alike_after_a_resume(tmp_path, monkeypatch):
+    fit = partial(fit_accelerate, schedule="fixed plan", policy="proportional", max_steps=24)
+    assert stop_and_resume_alone(partial(fit, directory=tmp_path), monkeypatch)[1] == 192
+
+
+@pytest.mark.parametrize(
+    ("schedule", "count"), [("late drop", 1), ("constant", 0), ("fixed plan", 0)]
+)
+def test_accelerate_says_if_the_loaded_rate_fits_two_schedules(
+    schedule, count, tmp_path, monkeypatch, caplog
+):
+    fit = partial(fit_accelerate, schedule=schedule, policy="constant:8", max_steps=None)
+    stop_and_resume_alone(partial(fit, directory=tmp_path), monkeypatch)
+    assert caplog.text.count("resume on 2 worker(s)") == count

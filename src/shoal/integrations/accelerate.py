@@ -4,7 +4,7 @@
 from __future__ import annotations
 
 from shoal.fleet.state.parts import Stateful
-from shoal.integrations.accelerate_schedules import convert_lambdas
+from shoal.integrations.accelerate_schedules import convert_lambdas, is_ambiguous
 from shoal.integrations.base import (
     TrainerRun,
     close_unless_sharded,
@@ -345,7 +345,7 @@ class Accelerator(FleetAccelerator):
         if self._equals_epochs(run, total, max_steps):
             max_steps = None
         if self._epochs is None:
-            self._keep_schedules(run, counts_steps=max_steps is not None)
+            self._keep_schedules(run, total, max_steps)
         self.workers = run.workers
         self.workers.shares = True
         self.has_read_whole = False
@@ -373,9 +373,11 @@ class Accelerator(FleetAccelerator):
                 )
 
     def _equals_epochs(self, run: TrainerRun, total: int | None, max_steps: int | None) -> bool:
-        """Whether the step limit is that of all epochs at this launch's size, and so false at any other."""
+        """Whether the step limit is that of all epochs, at the run's first size or at this launch's."""
         if not (total and max_steps) or run.epoch_batches == math.inf or run.growth is not None:
             return False
+        if max_steps == total * run.epoch_steps:
+            return True
         with patching(run, planned_workers=self.processes):
             return max_steps == total * run.epoch_steps
 
@@ -388,16 +390,27 @@ class Accelerator(FleetAccelerator):
                 "size. Remove the `break`, and resume to train the rest."
             )
 
-    def _keep_schedules(self, run: TrainerRun, *, counts_steps: bool) -> None:
+    def _keep_schedules(self, run: TrainerRun, total: int | None, max_steps: int | None) -> None:
         """Convert what the script has planned for this launch's size to the run's own plan."""
         ratio = Fraction(self.processes, run.planned_workers)
-        if not counts_steps:
+        if max_steps is None:
             ratio *= run.reference_batches
             with patching(run, planned_workers=self.processes):
                 ratio /= run.reference_batches
+        steps = max_steps or 0
+        if max_steps is None and total and run.epoch_batches != math.inf:
+            steps = total * run.epoch_steps
         for wrapper in self._prepared.schedulers:
-            if wrapper.step_with_optimizer:
-                convert_lambdas(wrapper.scheduler, float(ratio))
+            if not wrapper.step_with_optimizer:
+                continue
+            length = steps * run.planned_workers
+            if is_ambiguous(wrapper.scheduler, float(ratio), length) and self.is_main_process:
+                self._warn_once(
+                    "The run resumes at another size while its rate is constant. shoal assumes that the "
+                    "script multiplies its schedule's lengths by accelerator.num_processes. If they are "
+                    f"fixed, resume on {run.planned_workers} worker(s), and then use `shoal resize`."
+                )
+            convert_lambdas(wrapper.scheduler, float(ratio))
 
     def _stop_after_break(self) -> None:
         """End the run after a ``break``. Only a later call shows that no exception caused it."""

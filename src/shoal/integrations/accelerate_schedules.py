@@ -24,6 +24,19 @@ def convert_lambdas(scheduler: object, ratio: float) -> None:
         scheduler.lr_lambdas = [_stretch(function, ratio) for function in scheduler.lr_lambdas]
 
 
+def is_ambiguous(scheduler: object, ratio: float, length: float) -> bool:
+    """Whether the loaded rates fit with and without the conversion, but the last of ``length`` would differ."""
+    if ratio == 1 or not length or not isinstance(scheduler, LambdaLR):
+        return False
+    if not (_gives_loaded_rates(scheduler, ratio) and _gives_loaded_rates(scheduler, 1)):
+        return False
+    last = int(length) - 1
+    try:
+        return any(factor(last) != _stretch(factor, ratio)(last) for factor in scheduler.lr_lambdas)
+    except IndexError:  # a table of rates
+        return True
+
+
 def _stretch(function: Callable[[int], float], ratio: float) -> Callable[[int], float]:
     return lambda step: function(round(step * ratio))
 
