@@ -42,10 +42,12 @@ spec:
                 *) until [ "$JOB_COMPLETION_INDEX" = 0 ] || [ -s "$RUN_DIR/events.jsonl" ]; do sleep 1; done ;;
               esac
               exec shoal run --auto-resume --sigterm-is-notice --bind "$POD_IP" --run-dir "$RUN_DIR" \
-                --workers 4 --scaling auto train.py
+                --workers 4 --scaling "auto:$REFERENCE_BATCH" train.py
           env:
             - name: RUN_DIR
               value: /runs/train-1
+            - name: REFERENCE_BATCH # the global batch that the script's learning rate is tuned for
+              value: "512"
             - name: POD_IP
               valueFrom:
                 fieldRef: { fieldPath: status.podIP }

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Run one fleet on all nodes of a Slurm job. Submit it from a shared directory:
-#     sbatch --nodes=4 --gpus-per-node=8 --cpus-per-task=32 examples/slurm.sh --scaling auto train.py --its-options
+#     sbatch --nodes=4 --gpus-per-node=8 --cpus-per-task=32 examples/slurm.sh --scaling auto:512 train.py --its-options
 # Each node starts WORKERS workers: by default one per GPU, or one per CPU if it has no GPU.
 # Two minutes before the time limit, the workers write a checkpoint and the job is requeued to resume.
 # On preemption they have only the cluster's grace time, by default 30 s.

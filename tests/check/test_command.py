@@ -210,7 +210,7 @@ def test_a_batch_index_that_passes_a_stored_length_is_found(project):
     assert found["step"] > 100_000
     assert found["detail"].endswith(f"of 100000 ({find_line('assert index')})")
     assert "Call len() inside the loop" in found["cause"]
-    assert found["cause"].endswith("--global-batch 4.")
+    assert found["cause"].endswith("--global-batch 4 (for a start on two workers).")
     (warning,) = report["resize_warnings"]
     assert find_line("length = len(batches)") in warning
 

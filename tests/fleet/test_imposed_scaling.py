@@ -14,6 +14,7 @@ import shoal
 from shoal.cli.options import add_batch_policy
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.distributed.virtual import VirtualEvent, VirtualWorld
+from shoal.fleet.step.scaling import RateScaling
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.growth_oracle import X, Y, make_loader, make_model, read_weights
 from tests.fleet.scaling_oracle import (
@@ -171,6 +172,31 @@ def test_a_resume_keeps_the_first_batch_and_may_add_the_option(started_with, mon
     batches = [8] * 3 + [4] * 42
     expected = train_plain("sgd", batches=batches, multipliers=list_multipliers("sgd", batches))
     assert_close(train(None, run_dir=tmp_path, resume=True), expected)
+
+
+def test_an_earlier_releases_last_size_is_not_taken_for_the_reference():
+    scaling = RateScaling(shoal.scaling.Dynamic(reference_batch=1))
+    scaling.load_state_dict({"name": "unscaled", "settings": {}, "state": None}, workers=1)
+    scaling.begin_step(4)
+    scaling.commit_step(4, 1)
+    scaling.takes_first_batch = True  # A later resume adds the option.
+    scaling.load_state_dict(scaling.state_dict(), workers=1)
+    with pytest.raises(shoal.UsageError, match="--scaling auto:BATCH"):
+        scaling.begin_step(32)
+
+
+def test_a_growing_batch_has_its_final_size_as_the_reference(monkeypatch):
+    growing = partial(train, None, "adamw", batch_policy="growing:16:0.25,0.5")
+    scaled = growing()
+    impose(monkeypatch)  # The default of a growing batch is the square root too.
+    assert_close(scaled, growing())
+
+
+def test_the_run_names_its_reference_batch_once(monkeypatch, tmp_path):
+    impose(monkeypatch, scaling="auto:16")
+    train(None, run_dir=tmp_path)
+    events = (tmp_path / "events.jsonl").read_text()
+    assert events.count("reference batch of 16. The first step's batch is 4.") == 1
 
 
 def test_unscaled_replaces_the_scripts_rule(monkeypatch):

@@ -13,6 +13,7 @@ Its steps differ from those of any other run, so it is checked for errors and wa
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
@@ -143,7 +144,12 @@ def list_warnings(outcome: Outcome, *, omits_schedules: bool) -> list[str]:
         is_doubtful = omits_schedules or row["step"] >= first_skip
         if not (row["source"] == SCHEDULE_LENGTH and is_doubtful):
             texts.setdefault((row["source"], row["function"]), row["text"])
-    return list(texts.values())
+    return list(map(_qualify_batch, texts.values()))
+
+
+def _qualify_batch(advice: str) -> str:
+    """The user's run may start on more workers than the check's, and then has a larger batch to hold."""
+    return re.sub(r"--global-batch \d+", r"\g<0> (for a start on two workers)", advice)
 
 
 def explain_error(error: Difference, outcome: Outcome, setup: Row) -> Difference:
@@ -171,7 +177,7 @@ def explain_error(error: Difference, outcome: Outcome, setup: Row) -> Difference
         has_stale_length=STALE_LENGTH in sources,
         global_batch=None if is_held or setup["has_own_data"] else setup["global_batch"],
     )
-    return replace(error, cause=cause)
+    return replace(error, cause=_qualify_batch(cause))
 
 
 def list_gaps(outcome: Outcome, setup: Row, *, is_cut: bool, skip_obstacle: str) -> Sequence[str]:

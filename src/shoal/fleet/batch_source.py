@@ -26,7 +26,7 @@ from shoal.fleet.arguments import check_batch_sizes, check_count
 from shoal.fleet.data_check import DataCheck
 from shoal.fleet.growth import BatchGrowth
 from shoal.fleet.state.progress import TrainingProgress
-from shoal.fleet.step.batch_policy import BatchPolicy, Constant, count_full_batches
+from shoal.fleet.step.batch_policy import BatchPolicy, count_full_batches
 from shoal.fleet.step.plan import Batching, StepPlan
 from shoal.sync.conflicts import Feature, check_features
 
@@ -67,6 +67,7 @@ class BatchSource:
         self.multiple = (settings.batch_size or local) if settings.drop_last else 1
         self._drops_last = settings.drop_last or settings.drops_uneven_samples
         self._batches_per_step = 1
+        self._follows_ddp = False
         self._groups = 1
         self._epoch_size: int | None = None  # if `batching` describes one group's part
         self.check = check
@@ -263,27 +264,27 @@ class BatchSource:
         done = self._progress.step - self._progress.epoch_start_step
         return max(0, (self.limit_steps or MAX_SAMPLES) - done)
 
-    def require_whole_steps(self, *, is_ddp_script: bool) -> None:
+    def require_whole_steps(self, *, follows_ddp: bool) -> None:
         """Make ``drop_last`` drop a last step that accumulates too few batches. Trainers keep that step.
 
         Args:
-            is_ddp_script: whether a constant global batch stands for ranks, not for accumulation.
+            follows_ddp: whether each local batch of a constant or capped global batch stands for a rank.
+                Those ranks would drop a step that lacks one, and ``len(loader)`` omits it.
         """
-        settings, policy = self.reader.settings, self.batching.policy
-        if not settings.drop_last:
-            return
-        samples = self.batching.local_batch
-        stands_for_ranks = is_ddp_script and settings.is_split_by_rank and self._can_resize
-        if isinstance(policy, Constant) and stands_for_ranks:
-            # The ranks that this batch stands for would drop that step, and len(loader) omits it.
-            samples = policy.samples if policy.samples % samples == 0 else samples
-        self._batches_per_step = max(1, samples // self.multiple)
+        settings = self.reader.settings
+        if settings.drop_last:
+            self._batches_per_step = max(1, self.batching.local_batch // self.multiple)
+            self._follows_ddp = follows_ddp and settings.is_split_by_rank and self._can_resize
 
     def _last_step_multiple(self, workers: int) -> int:
         if self._growth is not None:  # Its steps need not end where the loader's batches do.
             return math.gcd(self.multiple, self._growth.policy.batches[0])
-        batches = count_full_batches(self.batching.policy, workers) if self._drops_last else 1
-        return self.multiple * batches * (self._batches_per_step if self._drops_last else 1)
+        if not self._drops_last:
+            return self.multiple
+        batches, rest = divmod(self.batching.global_batch(workers), self.batching.local_batch)
+        if rest or not self._follows_ddp:
+            batches = count_full_batches(self.batching.policy, workers)
+        return self.multiple * batches * self._batches_per_step
 
     def _trim(self, samples: int, workers: int) -> int:
         # After a join, the remaining whole batches may be fewer than the workers.

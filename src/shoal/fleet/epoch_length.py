@@ -173,10 +173,9 @@ class EpochLength:
     def _plans_schedule(self, read: _Read) -> bool:
         """Whether a read has a per-step scheduler, which shoal steps or ``ScheduleLengthCheck`` judges."""
         rates = self._session.executor.rates
-        lengths = (find_decay_steps(scheduler) or 0 for scheduler in rates.finder.list_all())
-        # One that counts updates of several batches may be shorter than an epoch's batches.
-        shortest = min(read.batches, (self._session.max_epochs or read.batches) + 1)
-        has_scheduler = rates.clock is not None or max(lengths, default=0) >= shortest
+        decays = filter(find_decay_steps, rates.finder.list_all())
+        is_per_step = any(decay.last_epoch > self._session.progress.epoch for decay in decays)
+        has_scheduler = rates.clock is not None or is_per_step
         return read.is_before_training and has_scheduler
 
     def _advise_on_batch(self, step: _OpenStep) -> str:
@@ -184,7 +183,10 @@ class EpochLength:
         batching = step.source.batching
         if not self._counts_steps() or batching.policy.name == "constant":
             return ""
-        return f", or hold the batch with --global-batch {batching.global_batch(self._start_workers())}"
+        batch = batching.global_batch(self._start_workers())
+        if batch != self._session.executor.scaling.first_batch:
+            return ""  # The script was resumed at another size than its rate is for.
+        return f", or hold the batch with --global-batch {batch}"
 
 
 def watch_loader_lengths() -> Undo:

@@ -343,6 +343,38 @@ def test_a_held_batch_drops_the_last_step_that_ddp_drops(monkeypatch, caplog):
     assert "len()" not in caplog.text
 
 
+@pytest.mark.parametrize("cap", [8, 256])
+def test_a_capped_batch_drops_that_step_too(cap, monkeypatch):
+    start_with(2)
+    expected = run_workers(2, list_batch_numbers)
+    impose(monkeypatch, batch_policy=f"capped:{cap}")
+    assert_close(run_workers(2, list_batch_numbers), expected)
+
+
+def test_the_scripts_own_constant_batch_keeps_that_step():
+    start_with(2)
+    numbers, _ = run_workers(2, partial(list_batch_numbers, batch_policy="constant:8"))[0]
+    assert [last for _, last in numbers] == [7, 7]
+
+
+def test_a_scheduler_per_epoch_does_not_hide_a_stored_length(caplog):
+    def worker(world):
+        model, loader = make_model(), make_split_loader(world)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        cosine = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 200)
+        stored = len(loader)
+        with shoal.init(model, optimizer, world=world) as fleet:
+            for _ in fleet.epochs(2):
+                for x, y in fleet.batches(loader):
+                    fleet.backward(mse_loss(model(x), y) / stored)
+                    fleet.step()
+                cosine.step()
+
+    start_with(2)
+    run_workers(2, worker, ThreadScript(kills={1: 10}))
+    assert f"len() gave 8 at {find_line(worker, 'stored =')}" in caplog.text
+
+
 def test_a_held_batch_keeps_the_length_of_the_batches_through_a_resume(monkeypatch, tmp_path):
     impose(monkeypatch, global_batch=8)
     stop_on_two_workers(partial(list_batch_numbers, directory=tmp_path))

@@ -91,7 +91,10 @@ class BatchChangeCheck:
         return f"changes with the workers, between {smallest} and {largest}"
 
     def _advise(self, first_batch: int) -> str:
-        if self._is_launched:
+        if self._is_launched and self._session.executor.scaling.is_first_step_assumed:
+            hold = "--global-batch BATCH"
+            scale = "--scaling auto:BATCH (BATCH is the one that the rate is tuned for)"
+        elif self._is_launched:
             hold, scale = f"--global-batch {first_batch}", "--scaling auto"
         else:
             hold, scale = f'batch_policy="constant:{first_batch}"', "a rule as scaling="

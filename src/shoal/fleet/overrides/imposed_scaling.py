@@ -19,6 +19,7 @@ from shoal.errors import UsageError
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.parts import Part
 from shoal.fleet.step.combined import list_wrapped, unwrap_optimizer
+from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.optimizer import has_step_hooks
 from shoal.fleet.step.rates import write_rate
 from shoal.scaling import Dynamic, Linear, Rule, SquareRoot, Unscaled, by_name
@@ -61,6 +62,12 @@ class ImposedScaling:
     def is_off(self) -> bool:
         return isinstance(self.rule, Unscaled)
 
+    def set_default_reference(self, global_batch: int) -> None:
+        """Use this reference batch instead of the first step's, unless the user has given one."""
+        if self.reference_batch is None and not self.is_off:
+            self.reference_batch = global_batch
+            self.rule = by_name(self.rule.name, reference_batch=global_batch)
+
     def _suits(self, optimizer: Optimizer) -> bool:
         return is_sgd(optimizer) or not isinstance(self.rule, Dynamic | Linear)
 
@@ -88,6 +95,18 @@ class ImposedScaling:
         for optimizer in self._optimizers:
             self._scale_updates(session, optimizer)
         session.replica.parts.on_added.append(partial(self._note_part, session))
+        session.on_step.append(partial(self._announce, session))
+
+    def _announce(self, session: WorkerSession, step: CommittedStep) -> None:
+        """Show the reference batch, since the workers of the first step may be fewer than expected."""
+        if step.start or session.steps_alone or 0 not in step.plan.membership.ranks:
+            return
+        rule = session.executor.rule
+        text = (
+            f"The rate follows the global batch by the rule {rule.name}, from a reference batch of "
+            f"{rule.reference_batch}. The first step's batch is {step.plan.global_batch}."
+        )
+        session.recorder.event({"kind": "note", "text": text})
 
     def _note_part(self, session: WorkerSession, part: Part) -> None:
         optimizer = unwrap_optimizer(part.source)

@@ -6,15 +6,22 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from typing import Any
 
+from shoal.errors import UsageError
 from shoal.scaling.base import Rule
 
 
 @dataclass(frozen=True)
 class FirstStep:
-    """The size of a run's first step. A checkpoint of 0.5 or earlier has no ``global_batch``."""
+    """The size of a run's first step.
+
+    Attributes:
+        is_assumed: The run began with 0.5 or earlier, whose checkpoints have only their own workers. Those
+            stand for the first step's, and ``global_batch`` is None until the next step.
+    """
 
     workers: int
     global_batch: int | None
+    is_assumed: bool = False
 
 
 class RateScaling:
@@ -41,13 +48,22 @@ class RateScaling:
     def first_batch(self) -> int | None:
         return None if self.first_step is None else self.first_step.global_batch
 
+    @property
+    def is_first_step_assumed(self) -> bool:
+        return self.first_step is not None and self.first_step.is_assumed
+
     def begin_step(self, global_batch: int) -> None:
         """Prepare an attempt. If the first one fails, the next may have another batch."""
+        if self.takes_first_batch and self.is_first_step_assumed:
+            raise UsageError(
+                "This run began with shoal 0.5 or earlier, whose checkpoints lack the first step's batch. "
+                "Give the global batch that the script's rate is tuned for, as in --scaling auto:BATCH."
+            )
         self._set_reference(self.first_batch or global_batch)
 
     def commit_step(self, global_batch: int, workers: int) -> None:
         if self.first_batch is None:
-            self.first_step = FirstStep(workers, global_batch)
+            self.first_step = FirstStep(workers, global_batch, self.is_first_step_assumed)
 
     def _set_reference(self, global_batch: int | None) -> None:
         rule: Any = self.rule
@@ -72,7 +88,7 @@ class RateScaling:
         if "first_step" in saved:
             self.first_step = saved["first_step"] and FirstStep(**saved["first_step"])
         elif workers:
-            self.first_step = FirstStep(workers, None)
+            self.first_step = FirstStep(workers, None, is_assumed=True)
         self.has_reported_change = saved.get("has_reported_change", False)
         self._set_reference(self.first_batch)
         is_same = (self.rule.name, read_settings(self.rule)) == (saved["name"], saved["settings"])
