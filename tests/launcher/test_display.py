@@ -5,6 +5,7 @@ import io
 from shoal.launcher.membership.registry import WorkerRecord
 from shoal.launcher.outputs.display import (
     RunStatusTracker,
+    ThroughputMeter,
     describe_event,
     label_workers,
     progress_line,
@@ -83,6 +84,23 @@ def test_rank_0_is_shown_once_it_is_about_to_train():
     ]
     replacement.row = {"commits": 6}
     assert list(label_workers([survivor, replacement])) == ["w2", "w1"]
+
+
+def test_throughput_is_steady_with_long_steps():
+    progress = RunStatusTracker()
+    views = [a_view(progress, float(now), 100 + 4 * (now // 16)) for now in range(600)][16:]
+    assert {view.rate for view in views} == {0.25}
+    left = [view.eta_seconds for view in views]
+    assert left == sorted(left, reverse=True)
+    assert "· 0.25 samples/s ·" in progress_line(views[-1])
+
+
+def test_throughput_falls_in_a_pause_and_begins_again_at_another_size():
+    meter = ThroughputMeter()
+    for step in range(1, 12):
+        meter.update(8 * step, 2, 4.0 * step)
+    assert meter.update(88, 2, 88.0) == 1.0
+    assert [meter.update(92, 1, 90.0), meter.update(96, 1, 98.0)] == [None, 0.5]
 
 
 def test_throughput_uses_a_sliding_window():

@@ -16,6 +16,7 @@ from shoal.launcher.membership.registry import WorkerRecord, get_number, group_s
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
 
 RATE_SECONDS = 10.0
+RATE_STEPS = 20
 Row = Mapping[str, Any]
 _CHANGES = {"join": "joined", "leave": "left", "kill": "failed"}
 # The sentences of the events that need no logic. Braces name an event's fields.
@@ -73,12 +74,41 @@ class RunStatus:
         return max(0.0, self.total_samples - self.samples) / self.rate
 
 
+class ThroughputMeter:
+    """Measures over whole steps: the last ``RATE_STEPS``, or those of ``RATE_SECONDS`` if they are more."""
+
+    def __init__(self) -> None:
+        self._history: deque[tuple[float, float]] = deque()  # when the samples changed, and to what
+        self._workers = 0
+
+    def update(self, samples: float, workers: int, now: float) -> float | None:
+        """Return the samples per second, once two steps of the present workers have ended."""
+        history = self._history
+        if workers != self._workers or (history and samples < history[-1][1]):
+            self._workers = workers
+            history.clear()
+        if samples > 0 and (not history or samples != history[-1][1]):
+            history.append((now, samples))
+            while len(history) > RATE_STEPS + 1 and now - history[1][0] > RATE_SECONDS:
+                history.popleft()
+        if len(history) < 2 or history[0][0] == history[-1][0]:
+            return None
+        (first, before), (last, after) = history[0], history[-1]
+        # The open step counts only for the time by which it is late.
+        late_seconds = max(0.0, now - last - (last - first) / (len(history) - 1))
+        return (after - before) / (last - first + late_seconds)
+
+
+def format_throughput(rate: float) -> str:
+    return f"{rate:,.0f} samples/s" if rate >= 10 else f"{rate:.2g} samples/s"
+
+
 class RunStatusTracker:
     """Builds snapshots from worker reports and measures recent throughput."""
 
     def __init__(self, groups: int | None = None) -> None:
         self._groups = groups or 0
-        self._history: deque[tuple[float, float]] = deque()
+        self._throughput = ThroughputMeter()
         self.latest = self.update([], 0.0)
 
     def update(self, members: Sequence[WorkerRecord], now: float) -> RunStatus:
@@ -88,14 +118,6 @@ class RunStatusTracker:
         # Under a sync rule, `samples` moves only at sync points, which can be an epoch apart.
         estimates = (get_number(m.row, "estimated_samples", 0) for m in members)
         samples = max([samples, *estimates])
-        if samples > 0 and (not self._history or samples != self._history[-1][1]):
-            self._history.append((now, samples))
-        while len(self._history) > 2 and now - self._history[1][0] > RATE_SECONDS:
-            self._history.popleft()
-        rate = None
-        if len(self._history) > 1:
-            (first, before), (_, after) = self._history[0], self._history[-1]
-            rate = (after - before) / (now - first) if after > before and now > first else None
         workers = int(get_number(row, "workers", 0)) if get_number(row, "commits", 0) > 0 else 0
         trained = [m for m in members if m.commits > 0]
         groups = group_sizes(trained, self._groups) if self._groups else []
@@ -112,7 +134,7 @@ class RunStatusTracker:
             step=get_number(row, "step", 0),
             samples=samples,
             total_samples=get_number(row, "total_samples", None),
-            rate=rate,
+            rate=self._throughput.update(samples, workers, now),
         )
         return self.latest
 
@@ -146,7 +168,7 @@ def progress_line(status: RunStatus) -> str:
     if (loss := get_number(status.row, "loss", None)) is not None:
         parts.append(f"loss {loss:.4g}")
     if status.rate is not None:
-        parts.append(f"{status.rate:,.0f} samples/s")
+        parts.append(format_throughput(status.rate))
     if status.eta_seconds:
         parts.append(f"{format_duration(status.eta_seconds)} left")
     return " · ".join(parts)

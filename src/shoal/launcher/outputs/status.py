@@ -16,6 +16,7 @@ from shoal.distributed.control.client import ControlClient, RequestRejected
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
+from shoal.launcher.outputs.display import format_throughput
 from shoal.launcher.outputs.summary import build_summary
 
 STRAGGLER_FACTOR = 1.5
@@ -130,7 +131,7 @@ def format_status(status: dict[str, Any]) -> str:
     else:
         parts.append(f"{status['samples']:,.0f}{total} samples")
     if status["samples_per_second"]:
-        parts.append(f"{status['samples_per_second']:,.0f} samples/s")
+        parts.append(format_throughput(status["samples_per_second"]))
     if status["remaining_seconds"] is not None:
         parts.append(f"{format_duration(status['remaining_seconds'])} left")
     if status["goodput"] is not None:
