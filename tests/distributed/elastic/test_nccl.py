@@ -188,7 +188,7 @@ def test_nccl_uses_the_advertised_interface(monkeypatch, host, given, expected) 
     monkeypatch.setattr(os, "environ", {"NCCL_SOCKET_IFNAME": given} if given else {})
     nccl.configure(host)
     assert os.environ.get("NCCL_SOCKET_IFNAME") == expected
-    assert os.environ["NCCL_RUNTIME_CONNECT"] == "0"
+    assert os.environ["NCCL_RUNTIME_CONNECT"] == os.environ["NCCL_NVLS_ENABLE"] == "0"
 
 
 @pytest.mark.parametrize("place", ["system", "user"])
@@ -311,3 +311,32 @@ def test_another_thread_aborts_failed_kernels(
     clock.pass_seconds(seconds)
     group.abort_failed_kernels()
     assert backend.message == ["aborted"] * is_aborted
+
+
+def test_a_kernel_counts_as_running_only_until_its_deadline(clock: Clock) -> None:
+    stuck = NcclReduction(Work(float("inf")), lambda: False, clock.now + 10)
+    assert stuck.is_running()
+    assert not NcclReduction(Work(), lambda: False, clock.now + 10).is_running()
+    assert not NcclReduction(stuck.work, lambda: True, clock.now + 10).is_running()
+    clock.pass_seconds(10)
+    assert not stuck.is_running()
+
+
+def test_an_abort_waits_for_a_launch_and_refuses_the_next(monkeypatch) -> None:
+    monkeypatch.setattr(nccl, "_LAUNCH_SECONDS", 60.0)
+    backend = mock.Mock()
+    communicator = NcclCommunicator(backend, GPU)
+    aborting = threading.Thread(target=communicator.abort)
+
+    def launch(*_):
+        aborting.start()
+        aborting.join(0.05)
+        backend.abort.assert_not_called()
+        return Work()
+
+    backend.allreduce.side_effect = launch
+    communicator.all_reduce(torch.ones(1), 10)
+    aborting.join()
+    backend.abort.assert_called_once()
+    with pytest.raises(RuntimeError, match="aborted"):
+        communicator.all_reduce(torch.ones(1), 10)

@@ -48,6 +48,7 @@ _LONGEST_PAUSE_SECONDS = 1e-3
 _CONNECT_SECONDS = 120.0
 # Below the timeout after which torch gives up an abort, and leaves the kernels running.
 _ABORT_SECONDS = 100.0
+_LAUNCH_SECONDS = 1.0
 _POLL_SECONDS = 0.01
 _SYSTEM_SETTINGS = "/etc/nccl.conf"
 _ADVICE = "Run with NCCL_DEBUG=WARN for the cause, and check the driver and NCCL_SOCKET_IFNAME."
@@ -62,6 +63,9 @@ def configure(host: str) -> None:
     """Set NCCL's variables for a worker that advertises ``host``, unless the user has set them."""
     # By default each algorithm connects at its first use, where a dead peer would block backward.
     defaults = {"NCCL_RUNTIME_CONNECT": "0"}
+    # NVIDIA's own library for continuing after an abort requires NVLink SHARP to be off
+    # (nvidia-resiliency-ext, the in-process guide's "Known issues").
+    defaults["NCCL_NVLS_ENABLE"] = "0"
     if interface := interface_of(host):
         defaults["NCCL_SOCKET_IFNAME"] = f"={interface}"
     # NCCL prefers a variable to its files, so setting one would override them.
@@ -216,6 +220,31 @@ def _check_gpus(store: dist.Store, names: Sequence[str], rank: int, device: torc
         raise RuntimeError("two members share a GPU")
 
 
+class LaunchGuard:
+    """Keeps launches and an abort apart, as "Fault Tolerance" in NCCL's user guide requires.
+
+    A launch returns within microseconds, unless it is blocked behind a kernel that waits for a lost peer.
+    Only the abort can end such a launch, so it then goes ahead.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self.is_closed = False
+
+    @contextlib.contextmanager
+    def launching(self) -> Iterator[None]:
+        with self._lock:
+            if self.is_closed:  # torch would try to connect again.
+                raise RuntimeError("the communicator was aborted")
+            yield
+
+    def close(self) -> None:
+        """Refuse further launches, and wait for the current one."""
+        self.is_closed = True
+        if self._lock.acquire(timeout=_LAUNCH_SECONDS):
+            self._lock.release()
+
+
 class NcclCommunicator:
     """Wraps torch's NCCL backend so that it can be polled and aborted.
 
@@ -231,7 +260,11 @@ class NcclCommunicator:
         self._abort_lock = threading.Lock()
         self._destroyed = False
         self._limit_seconds = 0.0
-        self.aborted = False
+        self._guard = LaunchGuard()
+
+    @property
+    def aborted(self) -> bool:
+        return self._guard.is_closed
 
     def initialize(self, size: int) -> None:
         """Connect and run a test reduction, so that problems surface before training."""
@@ -239,8 +272,6 @@ class NcclCommunicator:
         # (meta-pytorch/torchft#320).
         if _is_blocking():
             self.backend.eager_connect_single_device(self.device)
-        if self.aborted:
-            raise RuntimeError("the communicator was aborted")
         count = torch.ones(1, device=self.device)
         self._reduce(count).wait()
         if float(count) != size:
@@ -257,11 +288,12 @@ class NcclCommunicator:
     def _reduce(self, tensor: Tensor) -> dist.Work:
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp.SUM  # pyright: ignore - stubs lack it
-        return self.backend.allreduce([tensor], options)
+        with self._guard.launching():
+            return self.backend.allreduce([tensor], options)
 
     def abort(self) -> None:
         """Fail all reductions and wait for their kernels to stop. Thread-safe and idempotent."""
-        self.aborted = True
+        self._guard.close()
         with self._abort_lock:
             if self._destroyed:
                 return
@@ -292,6 +324,9 @@ class NcclReduction:
     work: dist.Work
     is_aborted: Callable[[], bool]
     deadline: float
+
+    def is_running(self) -> bool:
+        return monotonic() < self.deadline and not (self.is_aborted() or self.work.is_completed())
 
     def is_overdue(self) -> bool:
         return monotonic() >= self.deadline and not (self.is_aborted() or self.work.is_completed())

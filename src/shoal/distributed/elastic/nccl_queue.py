@@ -25,7 +25,12 @@ from torch import Tensor
 from shoal._support.torch_internals import all_gather_of, reduce_scatter_of
 from shoal._support.torch_internals import c10d as dist
 from shoal.distributed.elastic import threads
-from shoal.distributed.elastic.nccl import NcclCommunicator, NcclReduction, exit_if_stuck
+from shoal.distributed.elastic.nccl import (
+    LaunchGuard,
+    NcclCommunicator,
+    NcclReduction,
+    exit_if_stuck,
+)
 
 
 @dataclass(slots=True)
@@ -53,7 +58,7 @@ class KernelQueue:
         self._communicators: list[NcclCommunicator] = []
         self._limit_seconds = 0.0
         self._abort_lock = threading.Lock()
-        self._is_aborted = False
+        self._guard = LaunchGuard()
 
     def add(self, communicator: NcclCommunicator) -> QueuedCommunicator:
         self._communicators.append(communicator)
@@ -72,17 +77,15 @@ class KernelQueue:
             kept: The collective's tensor, if the current stream goes on without it. Otherwise that stream
                 waits, so the caller can free the tensors as after a kernel of its own.
         """
-        if self._is_aborted:  # torch would try to connect again.
-            raise RuntimeError("the communicator was aborted")
         self._limit_seconds = limit_seconds
         options.asyncOp = False  # torch then uses the current stream, and keeps no tensor alive.
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
-        with torch.cuda.stream(self._stream):
+        with self._guard.launching(), torch.cuda.stream(self._stream):
             start(options)
         kernel: Any = _QueuedKernel(self._stream.record_event(), self._device, kept)
         if kept is None:
             kernel.wait()
-        return NcclReduction(kernel, lambda: self._is_aborted, monotonic() + limit_seconds)
+        return NcclReduction(kernel, lambda: self._guard.is_closed, monotonic() + limit_seconds)
 
     def abort(self) -> None:
         """Fail all collectives and wait for their kernels to stop. Thread-safe and idempotent.
@@ -90,7 +93,7 @@ class KernelQueue:
         An abort can wait for the whole device, and so for another communicator's kernel
         (pytorch/pytorch#119797). Each one therefore has a thread.
         """
-        self._is_aborted = True
+        self._guard.close()
         with self._abort_lock:
             communicators, self._communicators = self._communicators, []
             if not communicators:
