@@ -15,6 +15,7 @@ from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE, linked_hosts
 
 WORKER = Path(__file__).with_name("step_worker.py")
 PORT = 7000
+BITS_PER_SECOND = 1_000_000_000
 
 
 def machines_rows(out: Path, *, pairs: int) -> list[Row]:
@@ -34,6 +35,7 @@ def machines_rows(out: Path, *, pairs: int) -> list[Row]:
         f"--master-port={PORT}",
     ]
     with linked_hosts(2) as hosts, ExitStack() as stack:
+        hosts.limit(BITS_PER_SECOND)
         launchers = []
         for rank, prefix in enumerate(hosts.prefixes):
             own = [f"--node-rank={rank}", f"--run-dir={out / f'run-{rank}'}", "--no-report"]
@@ -45,6 +47,6 @@ def machines_rows(out: Path, *, pairs: int) -> list[Row]:
         raise RuntimeError(f"The step workers failed:\n{log.read_text()}")
     result = json.loads(path.read_text())
     ours, theirs = zip(*result["pairs"], strict=True)
-    note = f"{result['workers']} workers in two network namespaces, one thread each"
+    note = f"{result['workers']} workers in two network namespaces at 1 Gbit/s, one thread each"
     peer = "torch DDP, gloo, same bucket size"
     return [paired("step_3m_machines", "seconds per step", ours, theirs, peer=peer, note=note)]
