@@ -61,6 +61,11 @@ def inject_fault(scenario: str, fleet: shoal.Fleet) -> None:
     QueuedCommunicator.reduce_scatter = fail
 
 
+def hang_in_fault_step(fleet: shoal.Fleet) -> None:
+    while fleet.step_count == FAULT_STEP:
+        signal.pause()
+
+
 def main(scenario: str, directory: Path) -> None:
     worker = os.environ["SHOAL_WORKER"]
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
@@ -74,7 +79,9 @@ def main(scenario: str, directory: Path) -> None:
     for name in ("all_gather", "reduce_scatter", "all_reduce"):
         record_calls(QueuedCommunicator, name)
     record_calls(NcclReduction, "wait")
-    if worker == "w1":
+    if worker == "w1" and scenario == "hang":
+        model[0].register_forward_hook(lambda *_: hang_in_fault_step(fleet))
+    elif worker == "w1":
         inject_fault(scenario, fleet)
     attempts = []
     for _ in fleet.epochs(EPOCHS):

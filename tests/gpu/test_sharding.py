@@ -29,15 +29,18 @@ def train_plainly() -> dict[str, torch.Tensor]:
         pytest.param("garbage", 2, marks=needs_two),
         pytest.param("garbage", 4, marks=needs_four),
         pytest.param("kill", 4, marks=needs_four),
+        pytest.param("hang", 4, marks=needs_four),
     ],
 )
 def test_a_step_with_an_aborted_kernel_is_repeated(
     tmp_path: Path, scenario: str, workers: int
 ) -> None:
     options = ["--replica-size", "2", "--workers", f"{workers}:{workers}"]
+    if scenario == "hang":
+        options += ["--hang-seconds", "12"]
     results = run_job(tmp_path, scenario, workers, *options, script=job.__file__)
     assert len(results) == workers
-    assert list_exits(tmp_path) == ["killed"] * (scenario == "kill")
+    assert list_exits(tmp_path) == {"garbage": [], "kill": ["killed"], "hang": ["hang"]}[scenario]
     weights = train_plainly()
     for result in results.values():
         expected = {name: whole.chunk(2)[result["rank"] % 2] for name, whole in weights.items()}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -18,16 +18,20 @@ _current = SimpleNamespace(index=0)
 
 
 class Stream:
-    """A stream whose kernels have always run."""
+    """A stream whose kernels run at their launch, which blocks for the collectives that it waits for."""
 
-    def __init__(self, *_: Any, priority: int = 0) -> None: ...
+    def __init__(self, *_: Any, priority: int = 0) -> None:
+        self.has_collectives = False
 
     def wait_stream(self, stream: Stream) -> None: ...
 
-    def wait_event(self, event: Event) -> None: ...
+    def wait_event(self, event: Event) -> None:
+        state.awaited = [*state.awaited, *event.collectives]
 
     def record_event(self) -> Event:
-        return Event()
+        event = Event()
+        event.collectives = state.queued if self.has_collectives else []
+        return event
 
     def synchronize(self) -> None:
         device.wait_for_device()
@@ -36,18 +40,27 @@ class Stream:
 class Event:
     """Waiting for an event leaves later kernels queued, so it is not a wait for the whole device."""
 
-    def __init__(self, *, enable_timing: bool = False) -> None: ...
+    def __init__(self, *, enable_timing: bool = False) -> None:
+        self.collectives: list[Any] = []
 
     def record(self, stream: Stream | None = None) -> None: ...
 
     def query(self) -> bool:
-        return True
+        return all(work.is_completed() for work in self.collectives)
 
     def elapsed_time(self, end: Event) -> float:
         return 0.0
 
     def synchronize(self) -> None:
         device.finish_downloads()
+
+
+@contextlib.contextmanager
+def _use_stream(stream: Stream | None) -> Iterator[None]:
+    before = state.queued
+    yield
+    if stream is not None and state.queued is not before:
+        stream.has_collectives = True
 
 
 def _set_device(wanted: Any) -> None:
@@ -119,7 +132,7 @@ def install(count: int) -> None:
         "get_sync_debug_mode": lambda: state.sync_debug_mode,
         "set_sync_debug_mode": _set_sync_debug_mode,
         "current_stream": Stream,
-        "stream": lambda _: contextlib.nullcontext(),
+        "stream": _use_stream,
         "Stream": Stream,
         "Event": Event,
     }

@@ -43,6 +43,8 @@ class DeviceState:
     Attributes:
         sync_debug_mode: As in ``torch.cuda.set_sync_debug_mode``: 1 warns at each wait, 2 raises.
         downloads: Non-blocking copies to the host, as target and value. They arrive at a wait.
+        queued: The unfinished collectives that were launched on a stream, in its order.
+        awaited: Those that the next kernel or copy has to wait for.
         error: A lasting error, which every later allocation raises.
     """
 
@@ -50,6 +52,8 @@ class DeviceState:
     generator_lock: threading.Lock = field(default_factory=threading.Lock)
     sync_debug_mode: int = 0
     downloads: list[tuple[Tensor, Tensor]] = field(default_factory=list)
+    queued: list[Any] = field(default_factory=list)
+    awaited: list[Any] = field(default_factory=list)
     is_initialized: bool = False
     error: str = ""
 
@@ -73,10 +77,22 @@ def wait_for_device() -> None:
         raise RuntimeError("called a synchronizing CUDA operation")
     if state.sync_debug_mode == 1:
         warnings.warn("called a synchronizing CUDA operation", stacklevel=3)
+    for work in state.awaited:
+        work.wait()
     finish_downloads()
 
 
 def host_view(tensor: Tensor) -> Tensor:
+    """Return a tensor's memory for a kernel or a copy, once its stream has reached that."""
+    awaited = state.awaited
+    for work in awaited:
+        work.wait()
+    if state.awaited is awaited:
+        state.awaited = []
+    return view_memory(tensor)
+
+
+def view_memory(tensor: Tensor) -> Tensor:
     """Return the same memory as a CPU tensor. The caller must keep ``tensor`` alive."""
     own = tensor.untyped_storage()
     storage = torch._C._construct_storage_from_data_pointer(own.data_ptr(), CPU, own.nbytes())

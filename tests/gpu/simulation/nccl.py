@@ -3,8 +3,8 @@
 It never reports a dead peer: the reduction stays incomplete. Connecting blocks until all members have
 arrived. An abort leaves garbage in the tensors of unfinished reductions.
 
-A collective with ``asyncOp=False`` belongs to the current stream, whose later kernels run at once here. The
-call therefore returns only when it is complete or aborted. An abort waits for all such kernels of the process.
+A collective with ``asyncOp=False`` is only queued on the current stream, after the earlier ones. The host
+blocks later, at the first kernel that has to wait for it. An abort waits for all such collectives.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 from torch._C import _distributed_c10d as dist
 
-from tests.gpu.simulation.device import NAME, host_view, is_on_device, state
+from tests.gpu.simulation.device import NAME, host_view, is_on_device, state, view_memory
 
 
 class Work:
@@ -29,18 +29,20 @@ class Work:
         self._tensor = tensor
         self._result = result
         self._work = work
+        self._lock = threading.Lock()
         self.is_done = False
 
     def is_completed(self) -> bool:
         if state.error:
             raise RuntimeError(state.error)
-        if not self.is_done and self._work.is_completed():
-            try:
-                self._work.wait()
-            except RuntimeError:
-                return False
-            host_view(self._tensor).copy_(self._result.view(self._tensor.shape))
-            self.is_done = True
+        with self._lock:
+            if not self.is_done and self._work.is_completed():
+                try:
+                    self._work.wait()
+                except RuntimeError:
+                    return False
+                view_memory(self._tensor).copy_(self._result.view(self._tensor.shape))
+                self.is_done = True
         return self.is_done
 
     def wait(self) -> None:
@@ -48,9 +50,10 @@ class Work:
             time.sleep(0.001)
 
     def abort(self) -> None:
-        if not self.is_done:
-            host_view(self._tensor).fill_(113)
-            self.is_done = True
+        with self._lock:
+            if not self.is_done:
+                view_memory(self._tensor).fill_(113)
+                self.is_done = True
 
 
 class ProcessGroupNCCL:
@@ -58,7 +61,6 @@ class ProcessGroupNCCL:
 
     # Gloo's destructor would wait for the reductions of dead peers.
     _kept: ClassVar[list[Any]] = []
-    _running = threading.Lock()
 
     class Options:
         def __init__(self) -> None:
@@ -100,16 +102,15 @@ class ProcessGroupNCCL:
             work.abort()
         if options.asyncOp:
             return work
-        with self._running:
-            work.wait()
+        state.queued = [*(other for other in state.queued if not other.is_done), work]
         return None
 
     def abort(self) -> None:
         self._is_aborted = True
         for work in self._works:
             work.abort()
-        with self._running:
-            pass
+        for work in state.queued:
+            work.wait()
 
 
 def _read(tensor: Tensor) -> Tensor:
