@@ -23,6 +23,7 @@ from benchmarks import (
     study,
     sync,
     variables,
+    whole_job,
 )
 from benchmarks.pairing import format_row
 from benchmarks.storage import suite as storage
@@ -31,6 +32,7 @@ from benchmarks.storage import suite as storage
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     known = {
+        "whole-job": whole_job,
         "adapters": adapters,
         "data": data,
         "elastic": elastic,
@@ -47,7 +49,7 @@ def main() -> None:
         "advice": advice,
         "variables": variables,
     }
-    paired_suites = ("goodput", "slow-link", "plain-loop")
+    paired_suites = ("whole-job", "goodput", "slow-link", "plain-loop")
     with_pairs = ", ".join(paired_suites)
     parser.add_argument("name", choices=sorted([*known, "order"]))
     listed = "; ".join(f"{name}: {','.join(module.GROUPS)}" for name, module in known.items())

@@ -66,11 +66,17 @@ def stop_process(process: subprocess.Popen[bytes], timeout_seconds: float = 30) 
 
 @contextmanager
 def running(
-    command: Sequence[str], log: Path, variables: Mapping[str, str] | None = None
+    command: Sequence[str],
+    log: Path,
+    variables: Mapping[str, str] | None = None,
+    *,
+    directory: Path | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run a command until the block ends, and append its output to ``log``."""
     with log.open("a") as file:
-        process = subprocess.Popen(command, env=environment(variables), stdout=file, stderr=file)
+        process = subprocess.Popen(
+            command, cwd=directory, env=environment(variables), stdout=file, stderr=file
+        )
     try:
         yield process
     finally:
