@@ -340,8 +340,9 @@ class DatasetReader(EpochReader):
                 raise UsageError(
                     f"The sampler's order for epoch {epoch} differs from the one that the run has "
                     "partly trained, so samples would be skipped or repeated. Use the run's sampler "
-                    "and seed, or a new run directory. Do not register what the sampler changes as it "
-                    "draws, because a new worker repeats its earlier epochs."
+                    "and seed, or a new run directory. If the script has a DistributedSampler only above "
+                    "one worker, resume at the earlier size. Do not register what the sampler changes "
+                    "as it draws, because a new worker repeats its earlier epochs."
                 )
             progress.data = {"epoch": epoch, "checksum": checksum, "since": last.get("since", 0)}
             progress.data |= self._generator_states

@@ -157,17 +157,20 @@ class EpochLength:
         if not stale:
             return
         self._has_warned = True
+        old_length = next(iter(stale.values())).batches
         assert self._session.plan is not None
         if 0 in self._session.plan.membership.ranks:
             _log.warning(
                 "With %d worker(s) this epoch has %d batches, but len() gave %d at %s. A batch number, "
                 "a mean or a schedule that is computed from that is wrong. Call len() inside the loop "
-                "over the batches, where it follows the workers%s.",
+                "over the batches, where it follows the workers%s. Give a schedule that was planned from the "
+                "old length the position (epoch + batches.index / len(loader)) * %d, in batches.",
                 step.workers,
                 count,
-                next(iter(stale.values())).batches,
+                old_length,
                 ", ".join(stale),
                 self._advise_on_batch(step),
+                old_length,
             )
 
     def _plans_schedule(self, read: _Read) -> bool:

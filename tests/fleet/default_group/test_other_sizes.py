@@ -375,6 +375,33 @@ def test_a_scheduler_per_epoch_does_not_hide_a_stored_length(caplog):
     assert f"len() gave 8 at {find_line(worker, 'stored =')}" in caplog.text
 
 
+def test_the_advised_position_keeps_a_schedule_of_the_scripts_own(caplog):
+    def list_positions(world, formula):
+        model, loader = make_model(), make_split_loader(world)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        planned = 3 * len(loader)
+        positions = []
+        with shoal.init(model, optimizer, world=world) as fleet:
+            for epoch in fleet.epochs(3):
+                batches = fleet.batches(loader)
+                for x, y in batches:
+                    names = {"epoch": epoch, "batches": batches, "loader": loader}
+                    positions.append(eval(formula, names) / planned)
+                    fleet.backward(mse_loss(model(x), y))
+                    fleet.step()
+        return positions
+
+    def find_end(formula):
+        return run_workers(2, partial(list_positions, formula=formula), ThreadScript(kills={1: 3}))[
+            0
+        ][-1]
+
+    start_with(2)
+    assert find_end("epoch * len(loader) + batches.index") > 1.5
+    advised = re.search(r"the position (.*), in batches", caplog.text)[1]
+    assert find_end(advised) == pytest.approx(1 - 1 / 45)
+
+
 def test_a_held_batch_keeps_the_length_of_the_batches_through_a_resume(monkeypatch, tmp_path):
     impose(monkeypatch, global_batch=8)
     stop_on_two_workers(partial(list_batch_numbers, directory=tmp_path))
