@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from shoal._support.fs import atomic_path
+from shoal._support.parallel import map_in_threads
+from shoal._support.progress import note_progress
 from shoal.errors import ResumableStop, UsageError
 
 URL_VARIABLE = "SHOAL_BUCKET_URL"
@@ -29,6 +31,7 @@ UPLOAD_SECONDS = 300.0
 """The first time limit for a request that uploads. It doubles whenever it is reached."""
 _CHUNK_BYTES = 16 << 20
 _MAX_CHUNKS = 10_000
+_STREAMS = 4  # for one object
 _VARIABLE_PREFIXES = {"s3": "AWS", "gs": "GOOGLE", "az": "AZURE"}
 _CLIENT_OPTIONS = re.compile(
     r"allow_(http|invalid_certificates)|proxy_(url|ca_certificate|excludes)|http[12]_\w+|pool_\w+"
@@ -153,11 +156,29 @@ class Bucket:
             for chunk in self._downloads.get(key).stream():
                 yield bytes(chunk)
 
+    def download_in_parallel(self, key: str, expected_bytes: int) -> Iterator[bytes]:
+        """As :meth:`download`, over several connections. The object must not change meanwhile."""
+        if expected_bytes <= _CHUNK_BYTES:
+            yield from self.download(key)
+            return
+        with _translating_errors():
+            size = self._prompt.head(key)["size"]
+
+            def read_chunk(start: int) -> bytes:
+                end = min(size, start + _CHUNK_BYTES)
+                return bytes(self._downloads.get_range(key, start=start, end=end))
+
+            starts = range(0, size, _CHUNK_BYTES)
+            for first in range(0, len(starts), _STREAMS):
+                yield from map_in_threads(read_chunk, starts[first : first + _STREAMS], _STREAMS)
+
     def download_to(self, key: str, path: Path) -> None:
         """Download an object atomically, unless the file exists."""
         if not path.exists():
             with atomic_path(path) as temporary, temporary.open("wb") as file:
-                file.writelines(self.download(key))
+                for chunk in self.download(key):
+                    file.write(chunk)
+                    note_progress()
 
     def upload(self, key: str, content: bytes | BinaryIO) -> None:
         """Write an object atomically, no sooner than the store allows after its last upload."""
@@ -166,7 +187,7 @@ class Bucket:
 
         def put() -> None:
             file.seek(0)
-            self._uploads.put(key, file, chunk_size=chunk_bytes, max_concurrency=4)
+            self._uploads.put(key, file, chunk_size=chunk_bytes, max_concurrency=_STREAMS)
 
         allowed = self._uploaded_at.get(key, -math.inf) + WRITE_INTERVAL_SECONDS
         time.sleep(max(0.0, allowed - time.monotonic()))

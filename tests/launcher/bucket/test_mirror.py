@@ -465,3 +465,19 @@ def test_a_checkpoint_of_many_shards_is_uploaded_although_it_is_pruned(url, tmp_
     monkeypatch.setattr(Bucket, "upload", upload_slowly)
     assert uploader.flush(0) == ""
     assert download(bucket, tmp_path / "copy") == shards
+
+
+def test_a_checkpoints_files_move_at_the_same_time(url, tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal._support.bucket._CHUNK_BYTES", 7)
+    bucket, barrier = Bucket(url), threading.Barrier(2, timeout=30)
+
+    def meeting(transfer):
+        return lambda *arguments: (barrier.wait(), transfer(*arguments))[1]
+
+    bucket.upload = meeting(bucket.upload)
+    bucket.download_in_parallel = meeting(bucket.download_in_parallel)
+    files = {name: os.urandom(100) for name in ("a", "b", "frozen-a", "frozen-b")}
+    uploader = create_uploader(bucket, tmp_path / "run")
+    write_checkpoint(tmp_path / "run", 1, **files)
+    assert uploader.flush(0) == ""
+    assert download(bucket, tmp_path / "copy") == files

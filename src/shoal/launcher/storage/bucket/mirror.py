@@ -35,6 +35,7 @@ from shoal._support.bucket import EXTERNAL_FILES, OBSOLETE_KEYS, Bucket, BucketO
 from shoal._support.fs import atomic_path, write_json
 from shoal._support.history import read_generation
 from shoal._support.journal import has_writer
+from shoal._support.parallel import map_in_threads
 from shoal.errors import UsageError
 from shoal.launcher.rundir import CONTROL_FILE, MANIFEST, UPLOADS_FILE, is_complete
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
@@ -43,6 +44,7 @@ from shoal.launcher.worker.kept_files import KeptFiles
 
 PART_BYTES = 1 << 20
 KEPT_CHECKPOINTS = 3
+PARALLEL_FILES = 4  # of a checkpoint
 POLL_SECONDS = 0.5
 FILES_SECONDS = 10.0
 """How often files other than checkpoints are uploaded."""
@@ -209,16 +211,21 @@ def _download_checkpoint(bucket: Bucket, key: str, target: Path, damaged: set[st
     part = target.with_name(".download.part")
     shutil.rmtree(part, ignore_errors=True)
     part.mkdir(parents=True)
-    for name, entry in json.loads(manifest)["files"].items():
+    files = json.loads(manifest)["files"]
+
+    def download(name: str) -> None:
+        entry = files[name]
         digest = hashlib.sha256()
         file_key = _file_key(PurePosixPath(key).parents[1], entry["sha256"])
         with (part / PurePosixPath(name).name).open("wb") as file:
-            for chunk in bucket.download(file_key):
+            for chunk in bucket.download_in_parallel(file_key, entry["bytes"]):
                 digest.update(chunk)
                 file.write(chunk)
         if digest.hexdigest() != entry["sha256"]:
             damaged.add(file_key)
             raise ValueError(f"{name} has the wrong checksum")
+
+    map_in_threads(download, files.keys(), PARALLEL_FILES)
     (part / MANIFEST).write_bytes(manifest)
     shutil.rmtree(target, ignore_errors=True)
     part.rename(target)
@@ -529,12 +536,16 @@ class RunUploader:
         files = json.loads(manifest)["files"]
         keys_by_name = {name: _file_key(parent, entry["sha256"]) for name, entry in files.items()}
         new = {n: k for n, k in keys_by_name.items() if sizes.get(k) != files[n]["bytes"]}
+        frozen = {name: new.pop(name) for name in list(new) if name.startswith("frozen-")}
+
+        def upload_frozen(name: str) -> None:
+            self._upload_together({local / name: frozen[name]})
+            self._sent_frozen.add(frozen[name])
+
         # The local checkpoint may be pruned meanwhile, but an open file stays readable. Frozen weights
         # are too many to keep open, and count for the next checkpoint too.
         try:
-            for name in [name for name in new if name.startswith("frozen-")]:
-                self._upload_together({local / name: new[name]})
-                self._sent_frozen.add(new.pop(name))
+            map_in_threads(upload_frozen, frozen, PARALLEL_FILES)
             self._upload_together({local / name: file_key for name, file_key in new.items()})
         except _Pruned:
             return
@@ -557,9 +568,12 @@ class RunUploader:
                 opened = {key: stack.enter_context(path.open("rb")) for path, key in keys.items()}
             except FileNotFoundError:
                 raise _Pruned from None
-            for key, file in opened.items():
-                self.bucket.upload(key, file)
+
+            def upload(key: str) -> None:
+                self.bucket.upload(key, opened[key])
                 self.damaged.discard(key)
+
+            map_in_threads(upload, opened, PARALLEL_FILES)
 
     def _prune(self, parent: PurePosixPath, manifests: Mapping[str, bytes], *, newest: str) -> None:
         """Delete old checkpoints, manifest first, and the files of uploads that died long ago."""
