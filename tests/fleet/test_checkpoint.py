@@ -21,7 +21,7 @@ from torch.utils.data import Subset, TensorDataset
 import shoal
 from shoal import VirtualEvent, VirtualWorld
 from shoal.fleet.state import checkpoint as module
-from shoal.fleet.state import weights
+from shoal.fleet.state import dcp_files, weights
 from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.fleet.state.weights import write_final_weights, write_weights
 from shoal.testing.threads import run_workers
@@ -62,9 +62,9 @@ def test_a_survivor_checkpoints_if_the_first_writer_stalls(tmp_path, monkeypatch
 
 def test_a_survivor_waits_for_a_slow_writer_that_makes_progress(tmp_path, monkeypatch) -> None:
     first, second = (Checkpointer(tmp_path, every_seconds=60) for _ in range(2))
-    now, save = [0.0], module._save
+    now, save = [0.0], module.write_checkpoint
 
-    def slow_save(state, part, on_progress):
+    def slow_save(state, part, on_progress, threads):
         def sleep(_seconds):
             now[0] += 10
             if now[0] > 100:
@@ -75,9 +75,9 @@ def test_a_survivor_waits_for_a_slow_writer_that_makes_progress(tmp_path, monkey
             patch.setattr(module, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: now[0]))
             patch.setattr(os, "utime", lambda path, utime=os.utime: utime(path, (now[0], now[0])))
             second.write_once(tree, 7)
-        save(state, part, on_progress)
+        save(state, part, on_progress, threads)
 
-    monkeypatch.setattr(module, "_save", slow_save)
+    monkeypatch.setattr(module, "write_checkpoint", slow_save)
     first.write_once(tree, 7)
     assert first.newest_step() == 7
 
@@ -95,13 +95,13 @@ def test_round_trip(tmp_path: Path) -> None:
 
 
 def test_writing_does_not_block_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    go, save = threading.Event(), module._save
+    go, save = threading.Event(), module.write_checkpoint
 
-    def slow(*args: Any) -> None:
+    def slow(*args: Any, **named: Any) -> None:
         assert go.wait(30)
-        save(*args)
+        save(*args, **named)
 
-    monkeypatch.setattr(module, "_save", slow)
+    monkeypatch.setattr(module, "write_checkpoint", slow)
     store = Checkpointer(tmp_path, every_seconds=1e-9)
     assert store.is_due
     store.write(tree, 1, wait=False)
@@ -238,12 +238,12 @@ def test_a_kill_while_writing_keeps_the_previous_checkpoint(
     store = Checkpointer(tmp_path, every_seconds=60)
     store.write(tree, 1, wait=True)
     target = {
-        "split": "flatten_state",
-        "save": "file_sha256",
+        "split": "split_state",
+        "save": "_write_file",
         "manifest": "sync_path",
         "rename": "os.replace",
     }[stage]
-    where = module.os if "." in target else module
+    where = module.os if "." in target else dcp_files
     monkeypatch.setattr(where, target.rpartition(".")[2], die)
     with pytest.raises(Kill):
         store._write(tree(2), 2)

@@ -112,7 +112,7 @@ def test_a_periodic_write_is_due_after_the_interval_and_the_last_write(
     monkeypatch.setattr(module, "check_lease", take_long)
     worker.write(snapshot(), 7, wait=False)
     worker.close()
-    worker.on_event.assert_called_once_with({"kind": "checkpoint", "step": 7})
+    worker.on_event.assert_called_once_with({"kind": "checkpoint", "step": 7, "write_seconds": 10})
 
 
 def test_old_checkpoints_and_the_remains_of_earlier_writes_are_removed(directory):
@@ -226,3 +226,70 @@ def test_masks_and_the_scripts_own_values_need_not_be_finite(directory):
     worker = open_worker(directory)
     worker.write(lambda: tree, 1, wait=True)
     assert worker.has_step(1)
+
+
+def list_notes(worker):
+    worker.close()
+    events = [call.args[0] for call in worker.on_event.call_args_list]
+    return [event["text"] for event in events if event["kind"] == "note"]
+
+
+def check_interval(worker, clock, seconds):
+    clock.now = seconds - 0.1
+    assert not worker.is_due
+    clock.now = seconds + 0.1
+    assert worker.is_due
+
+
+@pytest.mark.parametrize(
+    ("given", "cost", "expected"), [(None, 1, 60), (None, 8, 400), (None, 1000, 3600), (10, 8, 10)]
+)
+def test_the_default_interval_follows_the_cost(
+    directory, clock, monkeypatch, given, cost, expected
+):
+    def spend_half():
+        clock.now += cost / 2
+        return snapshot()()
+
+    monkeypatch.setattr(module, "LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr(module, "check_lease", spend_half)
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: False)
+    worker = Checkpointer(directory, every_seconds=given)
+    worker.on_event = Mock()
+    worker.write(spend_half, 1, wait=False)
+    assert [f"{expected} s apart" in text for text in list_notes(worker)] == [True] * (
+        expected > 60
+    )
+    check_interval(worker, clock, expected)
+
+
+@pytest.mark.parametrize(("gigabytes", "seconds"), [(0.1, 60), (1, 200), (84, 600)])
+def test_the_size_decides_the_first_interval_and_a_warning(
+    directory, clock, monkeypatch, gigabytes, seconds
+):
+    monkeypatch.setattr(module, "free_disk_bytes", lambda _: 300e9)
+    worker = Checkpointer(directory, every_seconds=None)
+    worker.on_event = Mock()
+    worker.plan([torch.ones(1).expand(int(gigabytes * 1e9 / 4))], [])
+    check_interval(worker, clock, seconds)
+    assert ("need 336.0 GB" in str(list_notes(worker))) == (gigabytes == 84)
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is .* in a single process")
+def test_torch_opens_the_checkpoint_and_tied_weights_are_stored_once(directory):
+    import torch.distributed.checkpoint as dcp
+
+    large = torch.rand(2_500_000)  # several blocks
+    model = {
+        "a": large,
+        "tied": large,
+        "view": large[:6].view(2, 3).T,
+        "none": large[:0],
+        "one": large[1],
+    }
+    open_worker(directory).write(lambda: {"model": model}, 1, wait=True)
+    loaded = {name: torch.zeros(value.shape) for name, value in model.items()}
+    dcp.load({"model": loaded}, checkpoint_id=directory / name_step(1), no_dist=True)
+    torch.testing.assert_close(loaded, model, rtol=0, atol=0)
+    torch.testing.assert_close(open_worker(directory).load_newest()["model"], model, rtol=0, atol=0)
+    assert sum(path.stat().st_size for path in directory.glob("*/*")) < 1.1 * large.nbytes

@@ -109,13 +109,13 @@ def test_an_invalid_interval_exits_with_one_line(tmp_path: Path) -> None:
     assert line.startswith("shoal: SHOAL_CHECKPOINT_SECONDS") and "'abc'" in line
 
 
-def test_a_write_that_fails_inside_dcp_is_reported_and_removed(
+def test_a_write_that_fails_midway_is_reported_and_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*args: Any, **kwargs: Any) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("torch.distributed.checkpoint.FileSystemWriter.finish", fail)
+    monkeypatch.setattr("shoal.fleet.state.dcp_files._write_file", fail)
     run = train(run_dir=tmp_path, checkpoint_seconds=1e-9, epochs=1)
     assert run.fleet.samples_seen == 100 and not list((tmp_path / "checkpoints").iterdir())
     events = [e for e in journal.read(tmp_path / "events.jsonl") if "checkpoint" in e["kind"]]

@@ -9,6 +9,7 @@ from torch import nn
 import shoal
 from shoal.errors import UsageError
 from shoal.fleet.state.checkpoint import Checkpointer
+from shoal.fleet.state.frozen import fingerprint
 from tests.fleet.small_fleet import same_bits
 
 DATA = torch.linspace(-1, 1, 4096).view(8, 512)
@@ -130,3 +131,34 @@ def test_a_registered_teacher_is_stored_once(tmp_path):
     assert same_bits(distill(0, 2), distill(1, 4))
     sizes = {p.stat().st_ino: p.stat().st_size for p in tmp_path.glob("checkpoints/*/*")}
     assert BASE_BYTES < sum(sizes.values()) < 1.2 * BASE_BYTES
+
+
+def test_a_later_checkpoint_neither_copies_nor_hashes_the_base(tmp_path, monkeypatch):
+    def forbid(fleet, base):
+        if fleet.step_count == 3:
+            monkeypatch.delattr("shoal.fleet.state.frozen.tensor_sha256")
+            monkeypatch.delattr("shoal.fleet.state.staging.Staging._copy_large")
+            monkeypatch.delattr("shoal.distributed.control.checkpoint_store._check_sum")
+
+    train(tmp_path, after_step=forbid)
+    assert frozen_file(tmp_path).stat().st_nlink == 3
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda w: w.neg_(),
+        lambda w: w.mul_(2),
+        lambda w: w[:, 3].neg_(),
+        lambda w: w[:2, 3].neg_(),
+        lambda w: w.copy_(w.flip(0)),
+        lambda w: w[-1, -1].add_(1),
+    ],
+)
+def test_a_fingerprint_sees_changes_that_cancel_in_a_sum(dtype, change):
+    weight = torch.linspace(1, 2, 2**18 + 1, dtype=dtype)[1:].view(512, 512)
+    before = fingerprint(weight)
+    assert fingerprint(weight.clone()) == before
+    change(weight)
+    assert fingerprint(weight) != before

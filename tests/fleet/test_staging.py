@@ -8,16 +8,19 @@ import os
 import threading
 import weakref
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import shoal
 from shoal._support.limits import available_memory_bytes
 from shoal._support.staged_pages import release_staged_pages
-from shoal.fleet.state import checkpoint, staging
+from shoal.fleet.state import checkpoint, staging, weights
 from shoal.fleet.state.checkpoint import Checkpointer, is_finite
-from shoal.fleet.state.staging import StagingBuffers, StagingFile
+from shoal.fleet.state.staging import Staging, StagingBuffers, StagingFile, stage, unstage
 from tests.fleet.small_fleet import classes, classifier, digest, same_bits, train
 
 
@@ -36,10 +39,11 @@ def endless_pauses(monkeypatch):
 @pytest.fixture(params=[False, True], ids=["in memory", "in a file"])
 def staged_in_files(request, monkeypatch):
     """Set the available memory, and check at the end whether a file was used."""
+    monkeypatch.setattr(staging, "free_disk_bytes", lambda _: 0)
     appended = []
-    append = StagingFile._append
+    append = StagingFile.copy
     monkeypatch.setattr(staging, "available_memory_bytes", lambda: 0 if request.param else 2**30)
-    monkeypatch.setattr(StagingFile, "_append", lambda *a: appended.append(1) or append(*a))
+    monkeypatch.setattr(StagingFile, "copy", lambda *a: appended.append(1) or append(*a))
     yield
     assert bool(appended) == request.param
 
@@ -55,7 +59,7 @@ def test_copies_are_contiguous_and_independent(dtype, endless_pauses, staged_in_
     live = torch.arange(16).view(4, 4).to(dtype)
     tensors = [live, live.T, live[0], live[1], live[0].expand(4, 4), live[1, 1], live[:0]]
     expected = [t.clone() for t in tensors]
-    buffers = staging.open_staging_file(tensors[1:], tmp_path) or StagingBuffers(tensors[1:])
+    buffers = Staging(tensors[1:], tmp_path)
     copies = [buffers.copy(t) for t in tensors]
     assert buffers.copy(live.detach()) is copies[0]
     live.zero_()
@@ -115,8 +119,10 @@ def test_the_final_checkpoint_does_not_wait_for_pauses(tmp_path, endless_pauses)
     assert same_bits(train(run_dir=tmp_path, resume=True).model, train().model)
 
 
-def test_a_run_resumes_from_its_final_checkpoint(tmp_path, staged_in_files):
-    train(run_dir=tmp_path, until=5)
+def test_a_run_resumes_from_a_final_checkpoint_that_took_no_copy(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delattr(Staging, "_copy_large")
+        train(run_dir=tmp_path, epochs=1)
     assert same_bits(train(run_dir=tmp_path, resume=True).model, train().model)
 
 
@@ -127,9 +133,9 @@ def test_a_full_or_unusable_disk_falls_back_to_memory(tmp_path, monkeypatch, cap
     monkeypatch.setattr(staging, "available_memory_bytes", lambda: 0)
     monkeypatch.setattr(os, "pwrite", refuse)
     live = torch.arange(4)
-    assert torch.equal(staging.open_staging_file([live], tmp_path).copy(live), live)
+    assert torch.equal(stage(live, tmp_path), live)
     (tmp_path / "file").touch()
-    assert staging.open_staging_file([live], tmp_path / "file") is None
+    assert torch.equal(stage(live, tmp_path / "file"), live)
     assert "Memory is short" in caplog.text
 
 
@@ -194,3 +200,61 @@ def test_a_sum_that_overflows_is_not_divergence():
     assert is_finite(torch.full((4,), 3e38))
     infinities = torch.tensor([torch.inf, -torch.inf])
     assert is_finite(infinities, allow_inf=True) and not is_finite(infinities)
+
+
+@pytest.mark.parametrize(("workers", "seconds", "in_file"), [(1, 0, 4), (1, 1, 1), (8, 1, 4)])
+def test_a_copy_waits_for_a_slow_disk_only_if_the_machine_lacks_memory(
+    tmp_path, monkeypatch, workers, seconds, in_file
+):
+    writes, pwrite = [], os.pwrite
+    clock = SimpleNamespace(monotonic=lambda: seconds * len(writes), thread_time=lambda: 0)
+    monkeypatch.setattr(staging, "time", clock)
+    monkeypatch.setattr(os, "pwrite", lambda *a: writes.append(1) or pwrite(*a))
+    monkeypatch.setattr(staging, "available_memory_bytes", lambda: 2**20)
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", str(workers))
+    state = list(torch.rand(4, 2**14))
+    copies = unstage(stage(state, tmp_path))
+    assert len(writes) == in_file and all(map(torch.equal, copies, state))
+    assert str(tmp_path) not in Path("/proc/self/maps").read_text()
+
+
+@pytest.mark.parametrize("changes_moments", [False, True])
+def test_an_undo_leaves_no_tensor_in_its_staging(tmp_path, staged_in_files, changes_moments):
+    model = classifier()
+    optimizer = torch.optim.AdamW(model.parameters())
+    with shoal.init(model, optimizer, run_dir=tmp_path) as fleet:
+        for x, y in fleet.batches(classes(), local_batch=50):
+            fleet.backward(torch.nn.functional.cross_entropy(model(x), y))
+            fleet.step()
+        before = digest([model.state_dict(), optimizer.state_dict()])
+        fleet._session.rollback.copy_all()
+        weight = next(model.parameters())
+        weight.data.zero_()
+        optimizer.state[weight]["exp_avg"].add_(int(changes_moments))
+        fleet._session.rollback.undo_repeat()
+        assert digest([model.state_dict(), optimizer.state_dict()]) == before
+        assert str(tmp_path) not in Path("/proc/self/maps").read_text()
+
+
+def test_an_interrupted_wait_publishes_no_live_tensors(tmp_path, monkeypatch, endless_pauses):
+    store, live = Checkpointer(tmp_path, every_seconds=60), torch.ones(4)
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(store, "close", Mock(side_effect=[None, KeyboardInterrupt]))
+        store.write(lambda: {"weight": live}, 1, wait=True)
+    store.close()
+    assert not os.listdir(tmp_path)
+
+
+def test_a_large_model_file_is_written_in_pieces(tmp_path, monkeypatch):
+    monkeypatch.setattr(weights, "LARGE_STATE_BYTES", 40)
+    a = torch.rand(3, 5)
+    state = {
+        "a": a,
+        "tied": a.T,
+        "mask": a > 0.5,
+        "half": a.bfloat16(),
+        "one": a[0, 0],
+        "none": a[:0],
+    }
+    weights.write_weights(state, tmp_path / "model")
+    torch.testing.assert_close(load_file(tmp_path / "model"), state, rtol=0, atol=0)

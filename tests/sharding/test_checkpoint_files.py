@@ -6,6 +6,7 @@ import json
 import sys
 import threading
 from functools import partial
+from unittest.mock import ANY
 
 import pytest
 import torch
@@ -95,7 +96,9 @@ def write_part(directory, step, shard, shards, *, wait=False, change=lambda stat
 
 def write(directory, step, shards, **options):
     events = [write_part(directory, step, shard, shards, **options) for shard in range(shards)]
-    assert events == [[]] * (shards - 1) + [[{"kind": "checkpoint", "step": step}]]
+    assert events == [[]] * (shards - 1) + [
+        [{"kind": "checkpoint", "step": step, "write_seconds": ANY}]
+    ]
     return directory / f"step-{step:012d}"
 
 

@@ -33,6 +33,7 @@ from shoal._support.torch_internals import non_persistent_names, own_buffers, ve
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.replica import Replica
 from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
+from shoal.fleet.state.staging import stage, unstage
 
 _log = logging.getLogger(__name__)
 
@@ -367,7 +368,9 @@ class Rollback:
             parts = [part for part in parts if part.name not in self._not_loaded]
         with self._long_operation():
             state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
-            self._keep_whole(copy_to_host(state), with_numbers=not is_loaded)
+            self._keep_whole(
+                stage(state, self._replica.staging_directory), with_numbers=not is_loaded
+            )
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)
 
@@ -405,7 +408,11 @@ class Rollback:
             return
         with self._long_operation():
             self._replica.restore_model_and_moments(whole[1])
-            self._replica.load_changed_parts(whole[1]["parts"])
+            # A module copies what it loads, and any other part may keep it.
+            modules = {p.name for p in self._replica.parts if isinstance(p.source, nn.Module)}
+            parts = whole[1]["parts"]
+            others = {name: state for name, state in parts.items() if name not in modules}
+            self._replica.load_changed_parts(parts | unstage(others))
         self._replica.attributes.restore_numbers(whole[1]["numbers"])
 
     def discard(self) -> None:

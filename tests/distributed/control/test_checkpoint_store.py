@@ -140,8 +140,9 @@ def test_others_see_a_draft_grow_and_fail(store):
 
 def test_a_long_file_is_synced_as_it_grows_and_read_in_blocks(store):
     store.claim(DRAFT)
-    for start, syncs in (0, 0), (16 * BLOCK_BYTES - 1, 1), (16 * BLOCK_BYTES + 1, 1):
-        store.write(f"{DRAFT}/sparse", start, b"ab")
+    whole = bytes(BLOCK_BYTES)
+    for block, data, syncs in (0, b"ab", 0), (15, whole, 1), (16, whole, 1), (17, b"the end", 2):
+        store.write(f"{DRAFT}/sparse", block * BLOCK_BYTES, data)
         assert os.fsync.call_count == syncs
     assert len(store.read(f"{DRAFT}/sparse", 0, 2 * BLOCK_BYTES)) == BLOCK_BYTES
 

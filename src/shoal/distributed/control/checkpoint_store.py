@@ -28,6 +28,8 @@ from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
 from shoal._support.fs import atomic_write, sync_path
+from shoal._support.parallel import map_in_threads
+from shoal._support.progress import note_progress
 from shoal.errors import UsageError
 
 _log = logging.getLogger(__name__)
@@ -43,6 +45,9 @@ DAMAGE = (OSError, ValueError, KeyError, TypeError, AttributeError)
 _SKIPPED = ".skipped"
 """An empty file in a checkpoint that the last resume could not read. It saves every writer the checksums."""
 _SYNC_BYTES = 16 * BLOCK_BYTES
+_CHECKING_THREADS = 4
+_MAX_KNOWN_FILES = 2**16
+_known_sums: dict[tuple[int, ...], str] = {}  # by _identify
 _NAME = re.compile(r"\.?\w[\w.-]*")
 
 
@@ -173,7 +178,8 @@ class CheckpointDirectory(CheckpointStore):
             file.seek(start)
             file.write(data)
             # One sync at the end would look like a stall to the workers that wait.
-            if start // _SYNC_BYTES < file.tell() // _SYNC_BYTES:
+            is_large_end = start > 0 and len(data) < BLOCK_BYTES
+            if is_large_end or start // _SYNC_BYTES < file.tell() // _SYNC_BYTES:
                 os.fsync(file.fileno())
 
     def inspect(self, pending: str) -> PendingStatus:
@@ -208,8 +214,7 @@ class CheckpointDirectory(CheckpointStore):
         for checkpoint in reversed(list_checkpoints(self.directory)):
             with suppress(*DAMAGE):  # Some file systems have no hard links.
                 entry = read_manifest(checkpoint)["files"][name]
-                _check_file(checkpoint / name, entry)
-                os.link(checkpoint / name, target)
+                link_intact(checkpoint / name, target, entry)
                 return entry
         return None
 
@@ -307,8 +312,33 @@ def check_files(checkpoint: Path) -> None:
     manifest = read_manifest(checkpoint)
     if manifest.get("format", 1) > SHARDED_FORMAT:
         raise ValueError(f"format {manifest['format']} needs a newer version of shoal")
-    for name, entry in manifest["files"].items():
-        _check_file(checkpoint / name, entry)
+    files = {checkpoint / name: entry for name, entry in manifest["files"].items()}
+    for file, entry in files.items():
+        _check_size(file, entry)
+    map_in_threads(lambda file: _check_sum(file, files[file]), files, _CHECKING_THREADS)
+
+
+def link_intact(file: Path, target: Path, entry: dict[str, Any]) -> None:
+    """Link a file if it matches a manifest's ``entry``, and otherwise raise one of ``DAMAGE``.
+
+    It is read only if this process does not know its checksum, or it has been modified since.
+    """
+    _check_size(file, entry)
+    if _known_sums.get(_identify(file)) != entry["sha256"]:
+        _check_sum(file, entry)
+    os.link(file, target)
+
+
+def remember_sum(file: Path, sha256: str) -> None:
+    """Record the checksum of a file that was written or read just now, for :func:`link_intact`."""
+    if len(_known_sums) >= _MAX_KNOWN_FILES:
+        _known_sums.clear()
+    _known_sums[_identify(file)] = sha256
+
+
+def _identify(file: Path) -> tuple[int, ...]:
+    status = file.stat()
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _check_size(file: Path, entry: dict[str, Any]) -> None:
@@ -316,11 +346,15 @@ def _check_size(file: Path, entry: dict[str, Any]) -> None:
         raise ValueError(f"{file.name} is missing or truncated")
 
 
-def _check_file(file: Path, entry: dict[str, Any]) -> None:
-    _check_size(file, entry)
+def _check_sum(file: Path, entry: dict[str, Any]) -> None:
+    digest = hashlib.sha256()
     with file.open("rb") as stream:
-        if hashlib.file_digest(stream, "sha256").hexdigest() != entry["sha256"]:
-            raise ValueError(f"{file.name} has the wrong checksum")
+        while block := stream.read(BLOCK_BYTES):
+            digest.update(block)
+            note_progress()
+    remember_sum(file, digest.hexdigest())
+    if digest.hexdigest() != entry["sha256"]:
+        raise ValueError(f"{file.name} has the wrong checksum")
 
 
 def _link_or_move(file: Path, target: Path) -> None:
@@ -350,3 +384,4 @@ def _step_of(pending: Path) -> str:
 def _sync_files(directory: Path) -> None:
     for file in directory.iterdir():
         sync_path(file)
+        note_progress()

@@ -1,8 +1,9 @@
-"""Write one shard's files of a DCP checkpoint, and read any rows of a checkpoint's tensors.
+"""Write a DCP checkpoint or one shard's files of it, and read any rows of a checkpoint's tensors.
 
 A DCP checkpoint is a set of *chunks*, each the ``torch.save`` of a block of one tensor, and a ``.metadata``
 file that says where they are. ``dcp.save`` gathers that in a collective, which a failure would break. Here
 each shard describes its own chunks in a JSON *index*, and ``.metadata`` is derived from the indexes.
+A file is hashed while it is written, so it is not read again.
 """
 
 from __future__ import annotations
@@ -11,28 +12,41 @@ import enum
 import hashlib
 import io
 import json
+import operator
 import pickle
 from collections.abc import Callable, Hashable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from shoal._support.dtensors import is_packed, is_sharded, pack, span_of
+from shoal._support.fs import sync_path
+from shoal._support.parallel import map_in_threads
+from shoal._support.progress import note_progress
 from shoal._support.staged_pages import release_staged_pages
+from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import describe_dcp_chunk
 from shoal._support.trees import map_children, read_bytes, tensor_sha256
 from shoal.distributed.control.checkpoint_store import (
     BLOCK_BYTES,
+    DAMAGE,
     MANIFEST,
     SHARDED_FORMAT,
+    CheckpointDirectory,
     CheckpointStore,
+    link_intact,
+    list_checkpoints,
+    remember_sum,
 )
 from shoal.distributed.transfer.serialization import build_state, split_state
-from shoal.fleet.state.frozen import PREFIX, FrozenTensor, replace_frozen
+from shoal.fleet.state.frozen import PREFIX, FrozenTensor, read_frozen, replace_frozen
 
+_FROZEN_FORMAT = 2
 _METADATA = ".metadata"
 _PART_MANIFEST = "files.json"
 
@@ -49,9 +63,25 @@ def _name_index(shard: int) -> str:
 
 
 class _StoreFile:
-    """A new file of a draft, which ``torch.save`` can write to."""
+    """A new file of a draft, which ``torch.save`` can write to.
 
-    def __init__(self, store: CheckpointStore, path: str, pause: Callable[[], None]) -> None:
+    Args:
+        sha256: that of the content, if it is known.
+        threads: with 2, a block is hashed while it is written.
+    """
+
+    def __init__(
+        self,
+        store: CheckpointStore,
+        path: str,
+        pause: Callable[[], None],
+        *,
+        sha256: str = "",
+        threads: int = 1,
+    ) -> None:
+        self._sha256 = sha256
+        self._threads = threads
+        self._places: dict[Hashable, dict[str, int]] = {}
         self._store = store
         self._path = path
         self._pause = pause
@@ -61,7 +91,15 @@ class _StoreFile:
         self.length_bytes = 0
 
     def append(self, tensor: Tensor) -> dict[str, int]:
-        """Write a chunk, and return its place."""
+        """Write a chunk, and return its place. Tied weights share one, so the tensors must stay alive."""
+        if not is_dense(tensor):  # It has no address.
+            return self._write_chunk(tensor)
+        key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+        if key not in self._places:
+            self._places[key] = self._write_chunk(tensor)
+        return self._places[key]
+
+    def _write_chunk(self, tensor: Tensor) -> dict[str, int]:
         tensor = tensor.detach().cpu().resolve_conj().contiguous()
         if tensor.untyped_storage().nbytes() != tensor.nbytes:  # torch.save would write all of it.
             tensor = tensor.clone()
@@ -78,11 +116,13 @@ class _StoreFile:
         while rest and self._error is None:
             piece = rest[: BLOCK_BYTES - len(self._block)]
             rest = rest[len(piece) :]
-            self._block += piece
             self.length_bytes += len(piece)
-            if len(self._block) == BLOCK_BYTES:
+            if len(piece) < BLOCK_BYTES:
+                self._block += piece
+                piece = self._block
+            if len(piece) == BLOCK_BYTES:
                 try:
-                    self._send_block()
+                    self._send_block(memoryview(piece))
                 except Exception as error:  # torch.save would replace it with one of its own.
                     self._error = error
         return len(data)
@@ -94,14 +134,16 @@ class _StoreFile:
         """Write the rest, and return the file's entry in the manifest."""
         if self._error is not None:
             raise self._error
-        self._send_block()
-        return {"bytes": self.length_bytes, "sha256": self._digest.hexdigest()}
+        self._send_block(memoryview(self._block))
+        return {"bytes": self.length_bytes, "sha256": self._sha256 or self._digest.hexdigest()}
 
-    def _send_block(self) -> None:
-        block = memoryview(self._block)
+    def _send_block(self, block: memoryview) -> None:
         self._block = bytearray()
-        self._store.write(self._path, self.length_bytes - len(block), block)
-        self._digest.update(block)
+        tasks = [partial(self._store.write, self._path, self.length_bytes - len(block), block)]
+        if not self._sha256:
+            tasks.append(partial(self._digest.update, block))
+        map_in_threads(operator.call, tasks, self._threads if len(block) == BLOCK_BYTES else 1)
+        note_progress()
         self._pause()
 
 
@@ -109,6 +151,88 @@ def _write_file(store: CheckpointStore, path: str, content: bytes) -> dict[str, 
     file = _StoreFile(store, path, lambda: None)
     file.write(content)
     return file.close()
+
+
+def write_checkpoint(
+    tree: Mapping[str, Any], draft: Path, pause: Callable[[], None], threads: int
+) -> None:
+    """Write and sync all files of an unsharded checkpoint. ``pause`` is called between blocks."""
+    from torch.distributed.checkpoint import metadata as dcp
+
+    store = CheckpointDirectory(draft.parent)
+    earlier = list_checkpoints(draft.parent)
+    files: dict[str, Any] = {}
+    frozen: dict[str, Any] = {}
+    for name, value in read_frozen(tree).items():
+        if isinstance(value, FrozenTensor):
+            file = PREFIX + value.sha256
+            if file not in files:
+                files[file] = _store_raw(value, draft / file, earlier, pause)
+            dtype = str(value.tensor.dtype).removeprefix("torch.")
+            frozen[name] = {"tensor": file, "dtype": dtype, "shape": list(value.tensor.shape)}
+            pause()
+    skeleton, tensors = split_state(replace_frozen(tree, dict.fromkeys(frozen)))
+    data_name = "__0_0.distcp"
+    data = _StoreFile(store, f"{draft.name}/{data_name}", pause, threads=threads)
+    metadata = dcp.Metadata({}, planner_data={}, storage_data={}, version="1.0.0")
+    for name, tensor in tensors.items():
+        chunk = {"file": data_name, **data.append(tensor)}
+        _describe_tensor(metadata, name, tensor.dtype, tensor.shape, [chunk])
+    files[data_name] = data.close()
+    index = json.dumps({"tree": skeleton, "frozen": frozen}).encode()
+    for name, content in (_METADATA, pickle.dumps(metadata)), (_name_index(0), index):
+        files[name] = _write_file(store, f"{draft.name}/{name}", content)
+    manifest = {"format": _FROZEN_FORMAT if frozen else 1, "files": dict(sorted(files.items()))}
+    (draft / MANIFEST).write_text(json.dumps(manifest, indent=1))
+    for path in *draft.iterdir(), draft:
+        sync_path(path)
+        note_progress()
+        pause()
+
+
+def _store_raw(
+    frozen: FrozenTensor, path: Path, earlier: Sequence[Path], pause: Callable[[], None]
+) -> dict[str, Any]:
+    """Link an intact file of an ``earlier`` checkpoint or write a new one. Return the manifest's entry."""
+    entry = {"bytes": frozen.tensor.nbytes, "sha256": frozen.sha256}
+    for checkpoint in reversed(earlier):
+        with suppress(*DAMAGE):  # Some file systems have no hard links.
+            link_intact(checkpoint / path.name, path, entry)
+            break
+    else:
+        store = CheckpointDirectory(path.parents[1])
+        file = _StoreFile(store, f"{path.parent.name}/{path.name}", pause, sha256=frozen.sha256)
+        file.write(read_bytes(frozen.read()))
+        file.close()
+        remember_sum(path, frozen.sha256)
+    release_staged_pages()
+    note_progress()
+    return entry
+
+
+def _describe_tensor(
+    metadata: Any,
+    name: str,
+    dtype: torch.dtype,
+    shape: Sequence[int],
+    chunks: Sequence[Mapping[str, Any]],
+) -> None:
+    """Add a tensor to DCP's metadata."""
+    from torch.distributed.checkpoint import metadata as dcp
+
+    blocks = []
+    for number, chunk in enumerate(chunks):
+        block = _find_block(shape, chunk.get("dim"), number, len(chunks))
+        if number and not all(block):
+            continue
+        offsets = torch.Size(span.start for span in block)
+        blocks.append(dcp.ChunkStorageMetadata(offsets, torch.Size(map(len, block))))
+        place = describe_dcp_chunk(chunk["file"], chunk["start"], chunk["bytes"])
+        metadata.storage_data[dcp.MetadataIndex(name, offsets)] = place
+    metadata.planner_data[name] = (name,)
+    metadata.state_dict_metadata[name] = dcp.TensorStorageMetadata(
+        dcp.TensorProperties(dtype), torch.Size(shape), blocks
+    )
 
 
 class PartWriter:
@@ -124,7 +248,6 @@ class PartWriter:
         self._data_name = f"__{shard}_0.distcp"
         self._data = _StoreFile(store, f"{draft}/{self._data_name}", pause)
         self._files: dict[str, dict[str, Any]] = {}
-        self._written: dict[Hashable, dict[str, Any]] = {}
 
     def write(self, tree: Mapping[str, Any]) -> None:
         """Write a state. Its DTensors may be packed, and any tensor may be a ``FrozenTensor``."""
@@ -157,11 +280,7 @@ class PartWriter:
         return _write_file(self._store, f"{self._draft}/{name}", json.dumps(document).encode())
 
     def _write_tensor(self, tensor: Tensor) -> dict[str, Any]:
-        """Tied weights share a chunk."""
-        key = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-        if key not in self._written:
-            self._written[key] = {"file": self._data_name, **self._data.append(tensor)}
-        return self._written[key]
+        return {"file": self._data_name, **self._data.append(tensor)}
 
     def _write_frozen(self, frozen: FrozenTensor) -> dict[str, Any]:
         tensor = frozen.tensor
@@ -171,10 +290,10 @@ class PartWriter:
         entry = self._files.get(name) or self._store.reuse(self._draft, name)
         if entry is None:
             file = _StoreFile(self._store, f"{self._draft}/{name}", self._pause)
-            file.append(tensor)
+            file.append(frozen.read())
             entry = file.close()
-            if tensor_sha256(tensor) != frozen.sha256:
-                raise ValueError("a frozen parameter changed while it was written")
+        release_staged_pages()
+        note_progress()
         self._files[name] = entry
         self._pause()
         return {"file": name, "start": 0, "bytes": entry["bytes"]}
@@ -276,20 +395,8 @@ class ShardedFiles:
 
         def describe(name: str, dtype: torch.dtype, shape: list[int]) -> None:
             holders = self._list_holders(name, 0)
-            blocks = []
-            for shard in holders:
-                chunk = self._indexes[shard]["chunks"][name]
-                block = _find_block(shape, chunk.get("dim"), shard, len(holders))
-                if shard and not all(block):
-                    continue
-                offsets = torch.Size(span.start for span in block)
-                blocks.append(dcp.ChunkStorageMetadata(offsets, torch.Size(map(len, block))))
-                place = describe_dcp_chunk(chunk["file"], chunk["start"], chunk["bytes"])
-                result.storage_data[dcp.MetadataIndex(name, offsets)] = place
-            result.planner_data[name] = (name,)
-            result.state_dict_metadata[name] = dcp.TensorStorageMetadata(
-                dcp.TensorProperties(dtype), torch.Size(shape), blocks
-            )
+            chunks = [self._indexes[shard]["chunks"][name] for shard in holders]
+            _describe_tensor(result, name, dtype, shape, chunks)
 
         for shard in range(len(self._indexes)):
             if odd := self._list_split(shard) ^ self._list_split(0):
@@ -357,6 +464,7 @@ def _read_into(store: CheckpointStore, path: str, start: int, view: memoryview) 
         if len(block) != length:
             raise OSError(f"{path} is truncated")
         view[offset : offset + length] = block
+        note_progress()
 
 
 def _read_file(store: CheckpointStore, path: str) -> bytes:

@@ -2,15 +2,17 @@
 
 Each one is a file of raw bytes in native order, ``frozen-SHA256``, which checkpoints share through
 hard links. Every checkpoint directory is therefore complete, and can be copied or deleted alone.
+
+A parameter is copied and hashed for its first checkpoint. Later ones only compare a fingerprint, which its
+device computes. Version counters would miss writes through ``.data``, as in most moving averages.
 """
 
 from __future__ import annotations
 
 import copy
+import functools
 import hashlib
-import os
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,14 +20,17 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from shoal._support.dtensors import is_sharded, local_part
-from shoal._support.trees import list_tensors, read_bytes, tensor_sha256
-from shoal.distributed.transfer.serialization import copy_to_host
-from shoal.fleet.state.staging import StagingBuffers, StagingFile
+from shoal._support.dtensors import is_packed, is_sharded, local_part, pack
+from shoal._support.progress import note_progress
+from shoal._support.tensors import byte_view
+from shoal._support.trees import read_bytes, tensor_sha256
+from shoal.distributed.transfer.serialization import copy_tensor_to_host, copy_to_host
+from shoal.fleet.state.staging import Staging, stage
 
 MIN_BYTES = 2**16
 """Smaller parameters are not worth a file each."""
 PREFIX = "frozen-"
+_ROW_WORDS = 4093  # a prime, so that the rows do not line up with the tensor's own
 
 
 def list_frozen(model: nn.Module, registered_as: str = "") -> list[str]:
@@ -67,50 +72,118 @@ def copy_snapshot(
     tree: dict[str, Any],
     *,
     share_frozen: bool,
-    staging: StagingBuffers | StagingFile | None = None,
-    open_file: Callable[[list[Tensor]], StagingFile | None] = lambda tensors: None,
+    share_host: bool = False,
+    directory: Path | None = None,
+    reserved: Staging | None = None,
 ) -> dict[str, Any]:
-    """Copy a state to host memory, except for its frozen parameters with ``share_frozen``.
+    """Copy a state to the host, except for its frozen parameters with ``share_frozen``.
 
-    Without ``staging``, the copy goes to the file that ``open_file`` returns for its tensors, if any.
+    The copy goes to the ``reserved`` room, if any. See :func:`~.staging.stage` for the other arguments.
     """
     shared = read_frozen(tree) if share_frozen else {}
     rest = replace_frozen(tree, dict.fromkeys(shared))
-    staging = staging or open_file(list_tensors(rest)) or StagingBuffers()
-    return replace_frozen(copy_to_host(rest, copy=staging.copy), shared)
+    if reserved is None:
+        return replace_frozen(stage(rest, directory, share_host=share_host), shared)
+    return replace_frozen(copy_to_host(rest, copy=reserved.copy), shared)
+
+
+@dataclass
+class FrozenContent:
+    """What is known about a parameter's bytes. The writing thread adds the ``sha256``."""
+
+    fingerprint: bytes
+    sha256: str = ""
 
 
 @dataclass(frozen=True, eq=False)
 class FrozenTensor:
-    """A live parameter and the checksum that it had at the checkpoint's step."""
+    """A parameter that had ``content`` at the checkpoint's step. If ``is_live``, it may change since."""
 
     tensor: Tensor
-    sha256: str
+    content: FrozenContent
+    is_live: bool
 
-    @classmethod
-    def from_tensor(cls, tensor: Tensor) -> FrozenTensor:
-        # Version counters would miss writes through `.data`, as in most moving averages.
-        return cls(tensor, tensor_sha256(tensor))
+    @property
+    def sha256(self) -> str:
+        if not self.content.sha256:
+            self.content.sha256 = tensor_sha256(self.tensor)
+        return self.content.sha256
 
-    def store(self, directory: Path, earlier: Iterable[Path]) -> dict[str, Any]:
-        """Link an intact file of an ``earlier`` checkpoint or write a new one, and describe it."""
-        path = directory / f"{PREFIX}{self.sha256}"
-        for source in (checkpoint / path.name for checkpoint in earlier):
-            with suppress(OSError):  # some file systems have no hard links
-                if not path.exists() and file_sha256(source) == self.sha256:
-                    os.link(source, path)
-        if not path.exists():
-            path.write_bytes(read_bytes(self.tensor))
-            if file_sha256(path) != self.sha256:
-                raise ValueError("a frozen parameter changed while it was written")
-        dtype = str(self.tensor.dtype).removeprefix("torch.")
-        return {"tensor": path.name, "dtype": dtype, "shape": list(self.tensor.shape)}
+    def read(self) -> Tensor:
+        """Return the value at the checkpoint's step on the host, or raise ValueError if it is gone."""
+        if not self.is_live:
+            return self.tensor
+        value = copy_tensor_to_host(self.tensor)
+        if fingerprint(value) != self.content.fingerprint:
+            raise ValueError("a frozen parameter changed while it was written")
+        return value
 
 
-def file_sha256(path: Path, pause: Callable[[], None] = lambda: None) -> str:
-    digest, block = hashlib.sha256(), memoryview(bytearray(2**20))
-    with path.open("rb") as file:
-        while size := file.readinto(block):
-            digest.update(block[:size])
-            pause()
-    return digest.hexdigest()
+class FrozenTracker:
+    """Follows the frozen parameters from one checkpoint to the next."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._contents: dict[str, FrozenContent] = {}
+
+    def mark(self, tree: Mapping[str, Any], *, is_awaited: bool) -> dict[str, Any]:
+        """Make a state's frozen parameters ``FrozenTensor``. Those that have changed become plain copies.
+
+        Args:
+            is_awaited: whether training waits until the checkpoint is written.
+        """
+        nodes = {name: pack(v) if is_sharded(v) else v for name, v in read_frozen(tree).items()}
+        live: dict[str, Any] = {
+            name: node["local"] if is_packed(node) else node for name, node in nodes.items()
+        }
+        changed = {name for name, tensor in live.items() if self._update(name, tensor)}
+        new = {name: tensor for name, tensor in live.items() if not self._contents[name].sha256}
+        values = live | stage(new, self._directory, share_host=is_awaited)
+        for name, value in values.items():
+            if name not in changed:
+                value = FrozenTensor(value, self._contents[name], is_live=name not in new)
+            nodes[name] = {**nodes[name], "local": value} if is_packed(nodes[name]) else value
+        return replace_frozen(tree, nodes)
+
+    def forget(self) -> None:
+        """Take all parameters for new ones, after a write has failed."""
+        self._contents.clear()
+
+    def _update(self, name: str, tensor: Tensor) -> bool:
+        """Return whether a parameter has changed since the last checkpoint."""
+        content = FrozenContent(fingerprint(tensor))
+        note_progress()
+        if self._contents.setdefault(name, content).fingerprint == content.fingerprint:
+            return False
+        self._contents[name] = content
+        return True
+
+
+def fingerprint(tensor: Tensor) -> bytes:
+    """Summarize a tensor's bytes on its device, several times as fast as SHA-256 would on the host.
+
+    The bytes form a matrix of integers. A change goes unnoticed only if it cancels both in the randomly
+    weighted sum of every row and in the sum of every column. One plain sum would miss a negation or a shuffle.
+    """
+    data = byte_view(tensor)
+    if data.storage_offset() % 8:
+        data = data.clone()
+    length = len(data) - len(data) % (8 * _ROW_WORDS)
+    matrix = data[:length].view(torch.int64).view(-1, _ROW_WORDS)
+    blocks = matrix.split(16 if data.is_cpu else 1024)  # to fit the cache, or to need few kernels
+    weights = _draw_weights().to(data.device)
+    products = torch.empty_like(blocks[0])
+    columns = data.new_zeros(2 * _ROW_WORDS, dtype=torch.int32)
+    rows = []
+    for block in blocks:
+        rows.append(torch.mul(block, weights, out=products[: len(block)]).sum(1))
+        columns += block.view(torch.int32).sum(0, dtype=torch.int32)
+    summary = torch.cat([byte_view(torch.cat(rows)), byte_view(columns), data[length:]])
+    return hashlib.sha256(read_bytes(summary)).digest()
+
+
+@functools.cache
+def _draw_weights() -> Tensor:
+    """Return odd numbers, so that no product loses a bit of the other factor."""
+    random_bytes = bytearray(hashlib.shake_128().digest(8 * _ROW_WORDS))
+    return torch.frombuffer(random_bytes, dtype=torch.int64) | 1

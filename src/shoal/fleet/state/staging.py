@@ -1,6 +1,11 @@
-"""Keep a large checkpoint from disturbing training.
+"""Where the copy of a large state goes, for a checkpoint, a joiner or an undo.
 
-Its memory is faulted in early, or replaced by a file when memory is short, and its CPU use is limited.
+:class:`Staging` holds the policy. All workers of a machine may copy at once, so it counts a copy for each.
+
+- If memory is short, the copy goes to a file, whose pages the kernel can write out and reuse.
+- Otherwise a device's state goes to host memory, which training leaves unused.
+- A state that is in host memory already would double there. It goes to a file for as long as the page cache
+  takes it without waiting for the disk, and the rest goes to memory.
 """
 
 from __future__ import annotations
@@ -8,6 +13,7 @@ from __future__ import annotations
 import logging
 import mmap
 import os
+import shutil
 import tempfile
 import threading
 import time
@@ -16,15 +22,22 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from shoal._support.limits import available_memory_bytes
+from shoal._support.progress import note_progress
 from shoal._support.staged_pages import track_staged_pages
 from shoal._support.trees import read_bytes
-from shoal.distributed.transfer.serialization import copy_tensor_to_host
+from shoal.distributed.transfer.serialization import (
+    build_state,
+    copy_tensor_to_host,
+    copy_to_host,
+    split_state,
+)
 
 _log = logging.getLogger(__name__)
 LARGE_TENSOR_BYTES = 2**18
@@ -33,7 +46,11 @@ LARGE_STATE_BYTES = 2**26
 CPU_SHARE = 0.25
 _MIN_WORK_SECONDS = 0.005
 MEMORY_SHARE = 0.5
-"""A copy that would take more of the available memory goes to a file."""
+"""Memory is short if a machine's copies would take more of what is available."""
+# A write that takes this many times its CPU time has waited for the disk, even on a busy machine.
+_WAITING_FACTOR = 8
+_MAX_WAIT_SECONDS = 0.5
+_WRITE_BYTES = 2**26
 
 
 class CpuThrottle:
@@ -46,10 +63,12 @@ class CpuThrottle:
 
     Attributes:
         lifted: Set this to end the limit, before waiting for the thread.
+        paused_seconds: How long the thread has slept.
     """
 
     def __init__(self, spent_seconds: float = 0.0) -> None:
         self.lifted = threading.Event()
+        self.paused_seconds = 0.0
         self._counted_seconds = -spent_seconds
 
     def pause(self) -> None:
@@ -59,7 +78,9 @@ class CpuThrottle:
         seconds = time.thread_time() - self._counted_seconds
         if seconds >= _MIN_WORK_SECONDS and not torch.cuda.is_initialized():
             self._counted_seconds += seconds
+            started_at = time.monotonic()
             self.lifted.wait(seconds * (1 / CPU_SHARE - 1))
+            self.paused_seconds += time.monotonic() - started_at
 
 
 class StagingBuffers:
@@ -72,7 +93,6 @@ class StagingBuffers:
     def __init__(self, tensors: Iterable[Tensor] = ()) -> None:
         sizes = _list_sizes(tensors)
         self._free: defaultdict[int, list[mmap.mmap]] = defaultdict(list)
-        self._copies: dict[Hashable, Tensor] = {}
         self._throttle = CpuThrottle()
         self._thread: threading.Thread | None = None
         if sum(sizes.values()) >= LARGE_STATE_BYTES:
@@ -86,19 +106,13 @@ class StagingBuffers:
         return self._thread is None or not self._thread.is_alive()
 
     def copy(self, tensor: Tensor) -> Tensor:
-        """Return a contiguous host copy, in a buffer if one fits. Large tied tensors share one copy."""
-        if not _is_large(tensor):
-            return copy_tensor_to_host(tensor)
+        """Return a contiguous host copy, in a buffer if one fits."""
         if self._thread is not None:
             self._throttle.lifted.set()
             self._thread.join()
-        if (key := _identify(tensor)) not in self._copies:
-            if free := self._free[tensor.nbytes]:
-                flat = torch.frombuffer(free.pop(), dtype=tensor.dtype)
-                self._copies[key] = flat.view(tensor.shape).copy_(tensor)
-            else:
-                self._copies[key] = copy_tensor_to_host(tensor)
-        return self._copies[key]
+        if free := self._free[tensor.nbytes]:
+            return torch.frombuffer(free.pop(), dtype=tensor.dtype).view(tensor.shape).copy_(tensor)
+        return copy_tensor_to_host(tensor)
 
     def _allocate(self, sizes: Iterable[int]) -> None:
         with suppress(OSError):  # copy() allocates whatever is missing.
@@ -115,12 +129,11 @@ class StagingBuffers:
 
 
 class StagingFile:
-    """An unnamed file for one copy of tensors. The kernel can write its pages out and reuse them.
+    """An unnamed file for one copy of tensors.
 
-    Filling it blocks training longer than a copy to memory does.
+    Attributes:
+        waited_seconds: About how long the latest writes have waited for the disk.
     """
-
-    is_ready = True
 
     def __init__(self, directory: Path, length_bytes: int) -> None:
         directory.mkdir(parents=True, exist_ok=True)
@@ -131,20 +144,10 @@ class StagingFile:
         weakref.finalize(self, os.close, self._descriptor)
         track_staged_pages(self._memory)
         self._used_bytes = 0
-        self._copies: dict[Hashable, Tensor] = {}
+        self.waited_seconds = 0.0
 
     def copy(self, tensor: Tensor) -> Tensor:
-        """Return a contiguous host copy, in the file if it has room. Large tied tensors share one copy."""
-        if not _is_large(tensor):
-            return copy_tensor_to_host(tensor)
-        if (key := _identify(tensor)) not in self._copies:
-            try:
-                self._copies[key] = self._append(tensor)
-            except OSError:
-                self._copies[key] = copy_tensor_to_host(tensor)
-        return self._copies[key]
-
-    def _append(self, tensor: Tensor) -> Tensor:
+        """Return a contiguous copy in the file, or raise ``OSError``."""
         start = self._used_bytes
         stop = start + tensor.nbytes
         if stop > len(self._memory):
@@ -152,7 +155,12 @@ class StagingFile:
         # On a full disk, write() raises an error where the mapping would raise SIGBUS.
         rest = read_bytes(tensor.cpu().resolve_neg())
         while rest:
-            rest = rest[os.pwrite(self._descriptor, rest, stop - len(rest)) :]
+            started_at = time.monotonic()
+            cpu_before = time.thread_time()
+            rest = rest[os.pwrite(self._descriptor, rest[:_WRITE_BYTES], stop - len(rest)) :]
+            expected_at = started_at + _WAITING_FACTOR * (time.thread_time() - cpu_before)
+            self.waited_seconds = max(0.0, self.waited_seconds + time.monotonic() - expected_at)
+            note_progress()
         self._used_bytes = _round_to_pages(stop)
         flat = torch.frombuffer(
             self._memory, dtype=tensor.dtype, count=tensor.numel(), offset=start
@@ -160,24 +168,81 @@ class StagingFile:
         return flat.view(tensor.shape)
 
 
-def open_staging_file(
-    tensors: Iterable[Tensor], directory: Path | None, *, is_required: bool = False
-) -> StagingFile | None:
-    """Return a file in ``directory`` for a copy of ``tensors``, if memory is short and it can be made.
+class Staging:
+    """Room for one copy of ``tensors``: in memory, or in a file in ``directory``."""
+
+    def __init__(self, tensors: Iterable[Tensor], directory: Path | None) -> None:
+        tensors = list(filter(_is_large, tensors))
+        self._copies: dict[Hashable, Tensor] = {}
+        self._is_memory_short = False
+        self._file = None if directory is None else self._open_file(tensors, directory)
+        self._buffers = StagingBuffers(() if self._file else tensors)
+
+    def _open_file(self, tensors: list[Tensor], directory: Path) -> StagingFile | None:
+        length_bytes = sum(map(_round_to_pages, _list_sizes(tensors).values()))
+        if length_bytes < LARGE_STATE_BYTES:
+            return None
+        machine_bytes = length_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        self._is_memory_short = machine_bytes > MEMORY_SHARE * available_memory_bytes()
+        is_on_host = all(tensor.is_cpu for tensor in tensors)
+        try:
+            # A file that is optional leaves room for a checkpoint.
+            is_preferred = is_on_host and free_disk_bytes(directory) > 2 * machine_bytes
+            if self._is_memory_short or is_preferred:
+                return StagingFile(directory, length_bytes)
+        except OSError as error:
+            if self._is_memory_short:
+                _log.warning("Memory is short, but the state cannot be staged in a file: %s", error)
+        return None
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the memory has been allocated, so that the copy pauses training the least."""
+        return self._buffers.is_ready
+
+    def copy(self, tensor: Tensor) -> Tensor:
+        """Return a contiguous host copy. Large tied tensors share one."""
+        if not _is_large(tensor):
+            return copy_tensor_to_host(tensor)
+        if (key := _identify(tensor)) not in self._copies:
+            self._copies[key] = self._copy_large(tensor)
+            note_progress()
+        return self._copies[key]
+
+    def _copy_large(self, tensor: Tensor) -> Tensor:
+        file = self._file
+        if file and (self._is_memory_short or file.waited_seconds < _MAX_WAIT_SECONDS):
+            with suppress(OSError):
+                return file.copy(tensor)
+        return self._buffers.copy(tensor)
+
+
+def stage(state: Any, directory: Path | None, *, share_host: bool = False) -> Any:
+    """Deep-copy a state to the host. Pass the result through :func:`unstage` before training with it.
 
     Args:
-        is_required: whether a large state gets one however much memory is available.
+        share_host: refer to large tensors that are on the host already, instead of copying them.
     """
-    length_bytes = sum(map(_round_to_pages, _list_sizes(tensors).values()))
-    if directory is None or length_bytes < LARGE_STATE_BYTES:
-        return None
-    if not is_required and length_bytes <= MEMORY_SHARE * available_memory_bytes():
-        return None
-    try:
-        return StagingFile(directory, length_bytes)
-    except OSError as error:
-        _log.warning("Memory is short, but the state cannot be staged in a file: %s", error)
-        return None
+
+    def is_shared(tensor: Tensor) -> bool:
+        return share_host and tensor.is_cpu and _is_large(tensor)
+
+    skeleton, tensors = split_state(state)
+    copied = {name: tensor for name, tensor in tensors.items() if not is_shared(tensor)}
+    staging = Staging(copied.values(), directory)
+    tensors |= {name: staging.copy(tensor) for name, tensor in copied.items()}
+    return build_state(skeleton, lambda name, *_: tensors[name])
+
+
+def unstage(state: Any) -> Any:
+    """Move a state's staged tensors to ordinary memory, for an object that may keep what it loads."""
+    return copy_to_host(state, copy=lambda t: t if t.untyped_storage().resizable() else t.clone())
+
+
+def free_disk_bytes(directory: Path) -> int:
+    """Return the free space for a directory, which need not exist yet."""
+    places = (directory, *directory.absolute().parents)
+    return shutil.disk_usage(next(filter(Path.exists, places))).free
 
 
 def _list_sizes(tensors: Iterable[Tensor]) -> dict[Hashable, int]:
