@@ -48,7 +48,14 @@ def test_worker_environment(tmp_path, monkeypatch):
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     monkeypatch.setattr("shoal.launcher.worker_group.available_cpus", lambda: 8)
     join = parse("[[event]]\nat_step = 1\njoin = 2")
-    given = settings(tmp_path, start=2, events=join, resume=True, checkpoint_seconds=5.0)
+    given = settings(
+        tmp_path,
+        start=2,
+        events=join,
+        resume=True,
+        checkpoint_seconds=5.0,
+        is_checkpoint_interval_given=True,
+    )
     environment = worker_environment(given, "w7", 1, "127.0.0.1:5", "secret")
     assert (environment["LOCAL_RANK"], environment["LOCAL_WORLD_SIZE"]) == ("1", "2")
     assert worker_environment(given, "w8", 3, "127.0.0.1:5", "secret")["LOCAL_WORLD_SIZE"] == "4"
@@ -58,6 +65,7 @@ def test_worker_environment(tmp_path, monkeypatch):
     assert environment["SHOAL_WORKER"] == "w7"
     assert environment["SHOAL_RESUME"] == "1"
     assert environment["SHOAL_CHECKPOINT_SECONDS"] == "5.0"
+    assert "SHOAL_CHECKPOINT_SECONDS" not in worker_environment(settings(tmp_path), "w0", 0, "", "")
     assert threads_per_worker(settings(tmp_path, start=100)) == 1
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     monkeypatch.setenv("SHOAL_RESUME", "1")

@@ -21,7 +21,7 @@ def phases(watchdog, workers, now):
 
 
 def test_hung_worker_is_found_but_not_its_waiting_peer():
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     culprit, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     record_report(culprit, 0.0, step=4)
     assert phases(watchdog, [culprit], 0.0) == []
@@ -34,7 +34,7 @@ def test_hung_worker_is_found_but_not_its_waiting_peer():
 
 
 def test_suspended_worker_is_found_by_silence():
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     stopped, victim = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     record_report(stopped, 0.0, phase="exchange")
     for now in range(0, 12):
@@ -52,7 +52,7 @@ def test_silence_after_a_takeover_counts_from_the_agents_first_poll():
     now = 0
     registry = WorkerRegistry(start=1, clock=lambda: now)
     registry.adopt(registry.describe(-1) | {"workers": workers}, ["local"])
-    watchdog = HangWatchdog(4.0, 100.0)
+    watchdog = HangWatchdog(4.0)
     found_at = {}
     for now in range(15):
         if now >= 7:
@@ -63,7 +63,7 @@ def test_silence_after_a_takeover_counts_from_the_agents_first_poll():
 
 
 def test_limit_adapts_to_slow_steps():
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     slow = member(connected_at=0.0)
     now = 0.0
     for step in range(1, 4):  # steps of 9 seconds
@@ -81,7 +81,7 @@ def test_limit_adapts_to_slow_steps():
 
 @pytest.mark.parametrize("step", [0, 500], ids=["fresh", "resumed"])
 def test_first_step_and_user_code_get_a_longer_limit(step):
-    watchdog = HangWatchdog(10.0, 1000.0)
+    watchdog = HangWatchdog(10.0)
     first, own = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     for phase, at_step in [("quorum", 0), ("compute", step), ("exchange", step)]:
         record_report(first, 0.0, phase=phase, step=at_step)
@@ -94,7 +94,7 @@ def test_first_step_and_user_code_get_a_longer_limit(step):
 
 
 def test_user_code_has_no_limit_after_training():
-    watchdog = HangWatchdog(10.0, 1000.0)
+    watchdog = HangWatchdog(10.0)
     tests, stuck = member(connected_at=0.0), member(name="w1", connected_at=0.0)
     record_report(stuck, 0.0, phase="user")
     for now in range(0, 300):
@@ -105,7 +105,7 @@ def test_user_code_has_no_limit_after_training():
 
 @pytest.mark.parametrize("phase", ["quorum", "busy"])
 def test_unlimited_phases(phase):
-    watchdog = HangWatchdog(2.0, 20.0)
+    watchdog = HangWatchdog(2.0)
     waits = member(connected_at=0.0)
     for now in range(0, 300):
         record_report(waits, float(now), phase=phase, seconds=float(now))
@@ -113,7 +113,7 @@ def test_unlimited_phases(phase):
 
 
 def test_evaluation_limit_adapts_to_the_first_evaluation():
-    watchdog = HangWatchdog(10.0, 1000.0)
+    watchdog = HangWatchdog(10.0)
     worker = member(connected_at=0.0)
     now = 0.0
     for age in range(0, 99):  # one chunk takes ten times what a step may take
@@ -130,7 +130,7 @@ def test_evaluation_limit_adapts_to_the_first_evaluation():
 
 
 def test_supervisor_suspension_is_not_a_worker_hang():
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     worker = member(connected_at=0.0)
     record_report(worker, 0.0)
     assert phases(watchdog, [worker], 0.0) == []
@@ -142,7 +142,7 @@ def test_supervisor_suspension_is_not_a_worker_hang():
 
 
 def test_a_large_fleet_may_be_silent_for_longer():
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     worker = member(connected_at=0.0)
     record_report(worker, 0.0, phase="exchange")
     found = [now for now in range(43) if watchdog.find_hung([worker], now, scale=4)]
@@ -150,16 +150,52 @@ def test_a_large_fleet_may_be_silent_for_longer():
 
 
 def test_silence_is_ignored_before_connect_and_after_disconnect():
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     at_work, done, dead = (
         member(connected_at=1.0),
         member(closed=True, reported_at=0.0),
         member(exited_at=1.0, reported_at=0.0),
     )
-    stuck = member(name="w9")
-    for now in range(0, 102, 3):
-        found = phases(watchdog, [at_work, done, dead, stuck], float(now))
-        assert found == ([("w9", "start")] if now > 100 else [])
+    in_setup = member(name="w9")
+    for now in range(0, 3000, 3):
+        assert phases(watchdog, [at_work, done, dead, in_setup], float(now)) == []
+
+
+@pytest.mark.parametrize(
+    ("phase", "sign", "killed_at"),
+    [
+        ("compute", "progress", 511),
+        ("compute", "output_bytes", 12),
+        ("user", "progress", 601),
+        ("user", "output_bytes", 601),
+    ],
+)
+def test_output_counts_as_progress_only_outside_ordinary_steps(phase, sign, killed_at):
+    now = 0
+    registry = WorkerRegistry(start=1, clock=lambda: now)
+    worker, watchdog = registry.add(), HangWatchdog(10.0)
+    registry.on_progress("w0", {"phase": "compute", "step": 0}, 0.0)
+    while not phases(watchdog, [worker], now) and now < 1000:
+        now += 1
+        registry.on_progress("w0", {"phase": phase, "step": 1, sign: min(now, 500)}, now - 1)
+    assert now == killed_at
+
+
+@pytest.mark.parametrize("worker", ["peer", "supervisor"])
+def test_a_worker_may_wait_while_the_state_is_verified_or_loaded(worker, monkeypatch):
+    count = 0
+    monkeypatch.setattr("shoal.launcher.membership.watchdog.count_progress", lambda: count)
+    watchdog = HangWatchdog(10.0)
+    waiting, peer = member(), member(name="w1")
+    for now in range(602):
+        for each in waiting, peer:
+            record_report(each, now, "quorum", seconds=now)
+        if now <= 500 and worker == "peer":
+            peer.progressed_at = now
+        elif now <= 500:
+            count += 1
+        found = watchdog.find_hung([waiting, peer], now, awaited={"w0": {"a joiner": 0.0}})
+        assert len(found) == (now > 600)
 
 
 @pytest.mark.parametrize(
@@ -180,7 +216,7 @@ def test_silence_is_ignored_before_connect_and_after_disconnect():
 def test_a_wait_is_a_hang_once_the_peers_have_moved_on(
     phase, peers, asked, transfer_seconds, found_at
 ):
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     worker = member(connected_at=0.0)
 
     def is_found(now):
@@ -198,7 +234,7 @@ def test_a_limit_counts_from_the_last_progress(phase, limit):
     now = 0
     registry = WorkerRegistry(start=1, clock=lambda: now)
     worker = registry.add()
-    watchdog = HangWatchdog(10.0, 100.0)
+    watchdog = HangWatchdog(10.0)
     registry.on_progress(worker.name, {"phase": "compute", "step": 4}, 0.0)
     assert phases(watchdog, [worker], now) == []
     for now in range(600):  # It copies 84 GB at 200 MB/s, and then hangs.

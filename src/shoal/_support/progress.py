@@ -6,6 +6,8 @@ block. The count travels with the worker's reports, and a time limit starts agai
 
 from __future__ import annotations
 
+import math
+
 _count = 0
 
 
@@ -22,3 +24,18 @@ def note_progress() -> None:
 def count_progress() -> int:
     """Return a number that changes whenever this process makes progress."""
     return _count
+
+
+class ProgressClock:
+    """Remembers when a measure of progress has last changed."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+        self._changed_at = -math.inf
+
+    def update(self, value: object, now: float) -> float:
+        """Take the measure's value at ``now``, and return the time of its last change."""
+        if value != self._value:
+            self._value = value
+            self._changed_at = now
+        return self._changed_at

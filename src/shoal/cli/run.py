@@ -166,7 +166,10 @@ def run(
         typer.Option(
             "--checkpoint-every",
             metavar="SECONDS",
-            help="Time between checkpoints.",
+            help=(
+                "Time between checkpoints. Unless you pass it, it grows so that they take at "
+                "most 2% of the run."
+            ),
             rich_help_panel=_RUN_DIRECTORY,
         ),
     ] = LaunchConfig.checkpoint_seconds,
@@ -261,7 +264,7 @@ def run(
         float,
         typer.Option(
             "--gather-seconds",
-            help="Time to wait for all workers at startup or, with --join, for the supervisor.",
+            help="Time to wait for all workers once the first is ready or, with --join, for the supervisor.",
             rich_help_panel=_FAILURES,
         ),
     ] = LaunchConfig.gather_seconds,
@@ -269,7 +272,10 @@ def run(
         float,
         typer.Option(
             "--drain-seconds",
-            help="Time that workers get to leave gracefully before they are killed.",
+            help=(
+                "Time that workers get to leave gracefully before they are killed. Unless you "
+                "pass it, it counts from their last progress."
+            ),
             rich_help_panel=_PREEMPTION,
         ),
     ] = LaunchConfig.drain_seconds,
@@ -700,6 +706,7 @@ def run(
         group_by=group_by,
         rebalance=rebalance,
         checkpoint_seconds=checkpoint_seconds,
+        is_checkpoint_interval_given=_is_given(context, "checkpoint_seconds"),
         bind=bind,
         advertise=advertise,
         port=port,
@@ -711,6 +718,7 @@ def run(
         hang_seconds=hang_seconds,
         gather_seconds=gather_seconds,
         drain_seconds=drain_seconds,
+        is_drain_given=_is_given(context, "drain_seconds"),
         patience_seconds=patience_seconds,
         notice_file=notice_file,
         lease_seconds=lease_seconds,

@@ -19,6 +19,7 @@ from typing import Any
 from shoal._support.fs import last_line
 from shoal._support.history import GENERATION_KEY, read_generation
 from shoal._support.journal import Journal, decode
+from shoal._support.progress import ProgressClock
 from shoal._support.thinning import count_merged
 from shoal.distributed.control.client import (
     TIMEOUT_SECONDS,
@@ -31,6 +32,7 @@ from shoal.distributed.control.http import listen
 from shoal.errors import ResumableStop, UsageError
 from shoal.launcher import rundir
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.drain import DrainDeadline, count_pending_bytes
 from shoal.launcher.machine import Machine
 from shoal.launcher.membership import grouping
 from shoal.launcher.membership.devices import DeviceHealth
@@ -333,7 +335,8 @@ class NodeAgent:
         self._exits = _WorkerExits(config, self._devices)
         self._is_leaving = False
         self._held = 0  # workers that a growing batch does not need yet
-        self._kill_at = math.inf
+        self._drain = DrainDeadline()
+        self._pending_bytes = ProgressClock(0)
 
     @property
     def summary(self) -> dict[str, object]:
@@ -499,7 +502,7 @@ class NodeAgent:
         self._warn_about_ignored_options()
         self.is_standby = is_shared
         self.needs_workers = self.link.awaits_result = False
-        self._kill_at = math.inf
+        self._drain = DrainDeadline()
         self._machine.workers.set_endpoint(self.config, endpoint, may_change=True)
         self._start(reply)
 
@@ -574,7 +577,7 @@ class NodeAgent:
             f"Lost the supervisor at {self.link.client.address}. The workers checkpoint and exit."
         )
         seconds = max(self._own.drain_seconds, self.config.drain_seconds)
-        self._kill_at = min(self._kill_at, time.monotonic() + seconds)
+        self._drain.begin(time.monotonic(), seconds)
         for process in self.processes.values():
             process.send(SUPERVISOR_LOST_SIGNAL)
 
@@ -690,15 +693,24 @@ class NodeAgent:
         self._is_leaving = self._is_leaving or bool(stops) or names == []
         if self._is_leaving and not self.is_stopping:
             self.is_stopping = True
-            self._kill_at = min(self._kill_at, now + self._own.drain_seconds)
+            self._drain.begin(now, self._own.drain_seconds)
             self._request_leave(list(self.processes))
         elif signal.SIGINT in stops:
-            self._kill_at = now
+            self._drain.expire()
             self._exits.own_code = INTERRUPTED
         elif names:
             self._request_leave([name for name in names if name in self.processes])
-        for process in self.processes.values() if now >= self._kill_at else ():
-            process.kill()
+        if self._drain.is_overdue(now, self._find_drain_progress(now)):
+            for process in self.processes.values():
+                process.kill()
+
+    def _find_drain_progress(self, now: float) -> float:
+        """Workers report their progress to the supervisor. Without one, only their files show it."""
+        if self._own.is_drain_given or not self._drain.has_begun:
+            return -math.inf
+        if self.has_given_up or not self.is_answered:
+            return self._pending_bytes.update(count_pending_bytes(self.config.run_dir), now)
+        return self.link.answered_at - self.link.orders.get("drain_idle_seconds", math.inf)
 
     def _request_leave(self, names: list[str]) -> None:
         # A worker also treats SIGTERM as a leave request.

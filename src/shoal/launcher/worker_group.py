@@ -237,9 +237,9 @@ def worker_environment(
         "SHOAL_MIN_WORKERS": str(config.minimum),
         "SHOAL_MAX_WORKERS": "" if config.maximum == NO_LIMIT else str(config.maximum),
         "SHOAL_PATIENCE_SECONDS": str(config.patience_seconds),
-        "SHOAL_CHECKPOINT_SECONDS": str(config.checkpoint_seconds),
     }
     optional = (
+        "SHOAL_CHECKPOINT_SECONDS",
         SUPERVISOR_FILE_VARIABLE,
         LEASE_VARIABLE,
         RUN_FILES_VARIABLE,
@@ -249,6 +249,8 @@ def worker_environment(
         environment.pop(key, None)  # These would be an enclosing run's.
     if config.joins_training or has_trained(config.run_dir):
         environment[RUN_FILES_VARIABLE] = describe_run(config.run_dir, config.started_at)
+    if config.is_checkpoint_interval_given:
+        environment["SHOAL_CHECKPOINT_SECONDS"] = str(config.checkpoint_seconds)
     if group is not None:
         environment["SHOAL_GROUP"] = str(group)
     if config.allows_fsdp:

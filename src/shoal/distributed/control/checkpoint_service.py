@@ -7,6 +7,7 @@ of :class:`~.checkpoint_store.CheckpointStore`. A header has the call as JSON, a
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import threading
@@ -21,7 +22,7 @@ from shoal.distributed.control.checkpoint_store import (
     CheckpointStore,
     PendingStatus,
 )
-from shoal.distributed.control.client import ControlClient
+from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE, ControlClient
 from shoal.distributed.control.failover import check_supervisor, repeat_through_outage
 from shoal.distributed.control.http import HttpError, HttpRequest, Route
 from shoal.errors import ShoalError, UsageError
@@ -73,7 +74,9 @@ class _DataClient(ControlClient):
         self._while_waiting = check_supervisor
         try:
             connection = self._connect(self._timeout_seconds)
-            connection.idle_seconds = _REPLY_SECONDS
+            # An agent's worker repeats the call. The supervisor's own cannot lose it and live on.
+            is_remote = SUPERVISOR_FILE_VARIABLE in os.environ
+            connection.idle_seconds = _REPLY_SECONDS if is_remote else math.inf
             headers = {_CALL_HEADER: json.dumps(call)}
             head = connection.request("POST", "/checkpoints", headers, [data])
             return head.status, connection.body(head)

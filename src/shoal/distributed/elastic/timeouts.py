@@ -158,14 +158,16 @@ class ElasticTimeouts:
         return replace(self, heal_seconds=self.heal_seconds + seconds)
 
     def for_fleet(self, link: object) -> ElasticTimeouts:
-        """Apply the current ``timeout_scale`` of a supervisor client, if it has one."""
+        """Apply the current ``timeout_scale`` and ``replacement_seconds`` of a supervisor client, if any."""
         scale = getattr(link, "timeout_scale", 1)
-        return self if scale == 1 else _scaled(self, scale)
+        seconds = getattr(link, "replacement_seconds", 0.0)
+        return self if scale == 1 and not seconds else _scaled(self, scale, seconds)
 
 
 @functools.cache
-def _scaled(timing: ElasticTimeouts, scale: int) -> ElasticTimeouts:
+def _scaled(timing: ElasticTimeouts, scale: int, replacement_seconds: float) -> ElasticTimeouts:
     scaled = {name: scale * getattr(timing, name) for name in _SCALED}
+    scaled["patience_seconds"] = timing.patience_seconds + replacement_seconds
     # The supervisor's share of a busy machine shrinks as the fleet grows, and so must its total of probes.
     return replace(timing, probe_seconds=scale**2 * timing.probe_seconds, **scaled)
 

@@ -8,6 +8,9 @@ A worker can also hang in those phases: the host only queues a GPU's kernels, an
 needs the sum. Its peers' exchange then times out. They close their connections, which ends every real
 wait at once, and ask for a quorum. So a worker that stays behind after that request is not waiting for them.
 
+Every limit starts again when the worker reports progress (:mod:`shoal._support.progress`). The script's set-up
+has no limit, because shoal cannot see its progress.
+
 A worker's parent knows whether it runs, even while it holds the GIL, and tells the supervisor.
 """
 
@@ -18,6 +21,7 @@ import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from shoal._support.progress import ProgressClock, count_progress
 from shoal.distributed.control.client import BackgroundCaller, ControlClient
 from shoal.launcher.forking.client import ChildProcess
 from shoal.launcher.membership.quorums import PeerRequest
@@ -45,11 +49,12 @@ class HangWatchdog:
 
     Args:
         hang_seconds: Base limit on silence and on the duration of one phase.
-        start_seconds: Limit on the time from process start to connection.
     """
 
-    def __init__(self, hang_seconds: float, start_seconds: float) -> None:
-        self.hang_seconds, self.start_seconds = hang_seconds, start_seconds
+    def __init__(self, hang_seconds: float) -> None:
+        self.hang_seconds = hang_seconds
+        self._own_progress = ProgressClock(count_progress())
+        self._state_moved_at: dict[int | None, float] = {}  # by group
         self._longest: dict[tuple[str, str], float] = {}
         self._current: dict[str, tuple[tuple[str, float], float]] = {}
         self._first_step: dict[str, float] = {}
@@ -79,12 +84,24 @@ class HangWatchdog:
             self._paused_until = now + self.hang_seconds
         self._last_check = now
         awaited = awaited or {}
+        members = list(members)
+        self._track_state_transfers(members, now)
         hangs = [
             self._check(member, now, is_over, scale, awaited.get(member.name, {}))
             for member in members
             if member.alive
         ]
         return [hang for hang in hangs if hang is not None] if now >= self._paused_until else []
+
+    def _track_state_transfers(self, members: Iterable[WorkerRecord], now: float) -> None:
+        """In a quorum, a worker waits while a peer loads the state, or the supervisor verifies it."""
+        verified_at = self._own_progress.update(count_progress(), now)
+        for member in members:
+            if member.row.get("phase") == "quorum":
+                known_at = self._state_moved_at.get(member.group, verified_at)
+                self._state_moved_at[member.group] = max(
+                    known_at, verified_at, member.progressed_at
+                )
 
     def _check(
         self,
@@ -98,9 +115,6 @@ class HangWatchdog:
             return None
         if member.reported_at is None:
             # The worker is importing, loading data or waiting at the start barrier.
-            waited = now - member.started_at
-            if member.connected_at is None and not member.host and waited > self.start_seconds:
-                return HungWorker(name=member.name, phase="start", seconds=waited)
             return None
         silent = now - member.reported_at
         if silent > scale * self.hang_seconds:
@@ -114,7 +128,11 @@ class HangWatchdog:
         if phase in WAITING_PHASES:
             is_hung = member.reported_at > self._find_wait_deadline(member, requests, scale)
         else:
-            is_hung = seconds > self._limit(member.name, phase)
+            limit = self._find_measured_limit(member.name, phase)
+            if limit is None:  # The script may be compiling or preparing data, and say so.
+                limit = GRACE_FACTOR * self.hang_seconds
+                seconds = min(seconds, member.reported_at - member.printed_at)
+            is_hung = seconds > limit
         return HungWorker(name=member.name, phase=phase, seconds=seconds) if is_hung else None
 
     def _find_wait_deadline(
@@ -124,7 +142,9 @@ class HangWatchdog:
         active_at = member.active_at
         grace_seconds = GRACE_FACTOR * self.hang_seconds
         if member.row["phase"] == "quorum":  # It may be copying or loading the state.
-            return max(active_at, min(requests.values(), default=math.inf)) + grace_seconds
+            asked_at = min(requests.values(), default=math.inf)
+            moved_at = self._state_moved_at.get(member.group, active_at)
+            return max(active_at, asked_at, moved_at) + grace_seconds
         # Most of a GPU's step can fall into the exchange.
         usual_seconds = SLOWDOWN_FACTOR * self._longest.get((member.name, "exchange"), 0.0)
         if member.row.get("peers") == 0:
@@ -151,12 +171,13 @@ class HangWatchdog:
             self._longest[known] = max(took, self._longest.get(known, 0.0))
         self._current[member.name] = (moment, seconds)
 
-    def _limit(self, name: str, phase: str) -> float:
+    def _find_measured_limit(self, name: str, phase: str) -> float | None:
+        """Return None if earlier durations say nothing about this one."""
         longest = self._longest.get((name, phase))
         if phase == "compute":
             longest = (longest or 0.0) if name in self._stepped else None
         if phase == "user" or longest is None:
-            return GRACE_FACTOR * self.hang_seconds
+            return None
         return max(self.hang_seconds, SLOWDOWN_FACTOR * longest)
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from shoal._support.fs import last_line, read_tail
 from shoal.errors import UNUSABLE_DEVICE
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.drain import DrainDeadline
 from shoal.launcher.membership.devices import DeviceHealth
 from shoal.launcher.membership.registry import WorkerRecord, WorkerRegistry, get_number
 from shoal.launcher.membership.restart_policy import (
@@ -81,7 +82,7 @@ class RunShutdown:
     def __init__(self) -> None:
         self.exit_code: int | None = None
         self.message = ""
-        self._kill_at: float | None = None
+        self.deadline = DrainDeadline()
         self._started_at: float | None = None
         self._forced_exit_code: int | None = None
 
@@ -91,7 +92,7 @@ class RunShutdown:
         if self.exit_code is None:
             self.exit_code = code
         self._started_at = self._started_at or now
-        self._kill_at = min(self._kill_at or float("inf"), now + seconds)
+        self.deadline.begin(now, seconds)
 
     def fail(self, code: int, message: str, *, already_stopping: bool) -> bool:
         """Record a failure. Return False if the run is already stopping for an earlier one."""
@@ -103,10 +104,8 @@ class RunShutdown:
 
     def interrupt(self) -> None:
         """Expire the deadline immediately, after a second interrupt."""
-        self._kill_at, self._forced_exit_code = 0.0, INTERRUPTED
-
-    def is_overdue(self, now: float) -> bool:
-        return self._kill_at is not None and now >= self._kill_at
+        self.deadline.expire()
+        self._forced_exit_code = INTERRUPTED
 
     def record_forced_kill(self) -> None:
         self._forced_exit_code = self._forced_exit_code or FAILURE
@@ -403,9 +402,9 @@ class ExitHandler:
     def record_exit(self, member: WorkerRecord, reason: str, *, error: str = "") -> None:
         """Log an exit, and warn if the worker never called shoal."""
         self.log_exit(member, reason, error=error)
-        ran_alone = member.code == SUCCESS or member.killed == "hang"
+        ran_alone = member.code == SUCCESS
         if ran_alone and member.connected_at is None and member.leave_requested_at is None:
-            if member.code == SUCCESS and self.registry.state.ever_committed:
+            if self.registry.state.ever_committed:
                 self._report_exit_in_setup(member)
             elif not self._warned_no_init:
                 self._warned_no_init = True

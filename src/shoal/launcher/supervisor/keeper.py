@@ -148,9 +148,10 @@ class FleetKeeper:
         self.script = ScriptChangeWatcher(config.train_script)
         self.has_logged_finish = False
         self._player = EventScriptPlayer(config.events, registry, workers, address, outputs)
-        self._watchdog = HangWatchdog(config.hang_seconds, GRACE_FACTOR * config.hang_seconds)
+        self._watchdog = HangWatchdog(config.hang_seconds)
         self._modes = modes
-        self._has_noted_slow_start = False
+        self._slow_start_noted_at = -math.inf
+        self._has_noted_slow_checkpoint = False
         self._local_slots = config.start
         self._lapsed_at = -math.inf  # the last pass in which the workers could not run
         self._unrecorded: list[WorkerRecord] = []
@@ -191,6 +192,7 @@ class FleetKeeper:
         self.restarts.update(now)
         self._repeater.update()
         self._terminate_cancelled()
+        self._note_slow_start(now)
         self._kill_hung(now)
         self._kill_overdue(now)
         self._rebalance()
@@ -251,6 +253,8 @@ class FleetKeeper:
                 self.registry.finish(name)
             if kind == "stop_step" and not self.registry.state.stopping:
                 self.stop()
+            if kind == "checkpoint":
+                self._note_slow_checkpoint(get_number(row, "write_seconds", 0.0))
             if kind == "advice":
                 self._release_workers(row)
             if kind == "describe":
@@ -375,36 +379,71 @@ class FleetKeeper:
         ):
             member = self.registry.get(hang.name)
             assert member is not None
-            if hang.phase == "start" and self._modes.mode is Mode.UNDECIDED:
-                self._note_slow_start(hang.seconds)
-                continue
             self.outputs.record("hang", worker=hang.name, phase=hang.phase, seconds=hang.seconds)
-            if hang.phase not in ("start", "silent", *WAITING_PHASES):
+            if hang.phase not in ("silent", *WAITING_PHASES):
                 self.outputs.note(
                     f"If {hang.name} was working, wrap that code in `with "
                     "fleet.long_operation():`, or raise --hang-seconds."
                 )
+            else:
+                self.outputs.note(f"If {hang.name} was only slow, raise --hang-seconds.")
             self.exits.on_hang(member)
             hung.append(hang.name)
         for name, stack in self.workers.kill_hung(hung, self.config.run_dir).items():
             self.outputs.console.print_stack(name, stack)
 
-    def _note_slow_start(self, seconds: float) -> None:
-        """A script that may never call shoal has no time limit: it may be preparing data, or training."""
-        if not self._has_noted_slow_start:
-            self._has_noted_slow_start = True
+    def _note_slow_start(self, now: float) -> None:
+        """The script's set-up has no time limit: it may be downloading a model or preparing data."""
+        if self.restarts.is_active:
+            return
+        starting = [
+            member
+            for member in self.registry.active()
+            if member.connected_at is None and member.started_at > self._slow_start_noted_at
+        ]
+        seconds = max((now - member.started_at for member in starting), default=0.0)
+        if seconds <= GRACE_FACTOR * self.config.hang_seconds:
+            return
+        self._slow_start_noted_at = now
+        if self._modes.mode is Mode.UNDECIDED:
             self.outputs.note(
                 f"The script has neither called shoal nor created a process group in {seconds:.0f} s, "
                 "so shoal cannot tell whether it hangs."
             )
+        else:
+            names = ", ".join(member.name for member in starting)
+            self.outputs.note(
+                f"Still waiting for {names} to reach shoal.init after {seconds:.0f} s. The script's "
+                "set-up has no time limit."
+            )
+
+    def _note_slow_checkpoint(self, seconds: float) -> None:
+        """Say that a stop will need more than the drain time, before one is requested."""
+        limit = self.config.drain_seconds
+        if seconds <= limit or self._has_noted_slow_checkpoint:
+            return
+        self._has_noted_slow_checkpoint = True
+        needed = math.ceil(2 * seconds)  # for one in progress, and the last one
+        if self.config.is_drain_given:
+            self.outputs.note(
+                f"Warning: a checkpoint took {seconds:.0f} s, so a stop may not complete one within "
+                f"--drain-seconds {limit:g}. Raise it to {needed}, or omit it."
+            )
+        else:
+            self.outputs.note(
+                f"A checkpoint took {seconds:.0f} s, so a stop can take {needed} s. If the job is "
+                "killed sooner, it resumes from an earlier checkpoint."
+            )
 
     def _kill_overdue(self, now: float) -> None:
         limit = self.config.drain_seconds
+        is_fixed = self.config.is_drain_given
+        progressed_at = -math.inf if is_fixed else self.registry.find_drain_progress()
+        is_run_overdue = self.shutdown.deadline.is_overdue(now, progressed_at)
         for member in self.registry.alive():
-            alone = (
-                member.leave_requested_at is not None and now - member.leave_requested_at > limit
-            )
-            if (alone or self.shutdown.is_overdue(now)) and member.killed is None:
+            asked_at = member.leave_requested_at
+            is_overdue = asked_at is not None and now - max(asked_at, progressed_at) > limit
+            if (is_overdue or is_run_overdue) and member.killed is None:
                 member.killed = "drain"
                 if self.registry.state.stopping or not self.restarts.is_active:
                     self.shutdown.record_forced_kill()
@@ -473,4 +512,6 @@ class FleetKeeper:
         elif self._below_minimum_since is None:
             self._below_minimum_since = now
         elif now - self._below_minimum_since > config.patience_seconds + config.drain_seconds:
-            self.exits.fail(RESUMABLE, f"Timed out waiting for at least {config.minimum} workers.")
+            self.exits.fail(
+                RESUMABLE, f"Timed out waiting for at least {config.minimum} workers (--patience)."
+            )
