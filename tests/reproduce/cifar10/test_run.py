@@ -206,6 +206,18 @@ def test_a_growing_fleet_ramps_its_rate_and_normalizes_whole_batches(tmp_path, m
     assert sizes == [4 * count for count in workers for _ in range(7)]
 
 
+def test_a_ramped_batch_takes_its_new_workers_step_by_step():
+    table = {"workers": [2, 8], "grow_at_samples": 100, "shrink_at_samples": [400]}
+
+    def list_events(ramp_steps):
+        events = training.list_resizes(table, 10, ramp_steps)
+        return [(event.at_samples, event.kind, event.workers) for event in events]
+
+    leave = (400, "leave", 6)
+    assert list_events(0) == [(100, "join", 6), leave]
+    assert list_events(3) == [(120, "join", 2), (160, "join", 2), (220, "join", 2), leave]
+
+
 @pytest.mark.slow
 def test_the_manual_follows_from_the_stored_runs():
     script = runpy.run_path(str(STORED.parents[1] / "docs" / "verdicts.py"))
