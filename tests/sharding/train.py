@@ -78,6 +78,8 @@ for epoch in fleet.epochs(EPOCHS):
         probe.batch(index)
         if "saves" in MODE and fleet.step_count < 3:
             save("open")
+        if "clears_first" in MODE:
+            optimizer.zero_grad()
         loss = lm.loss_of(model, tokens)
         if "explicit" in MODE:
             fleet.backward(loss)
@@ -93,7 +95,8 @@ for epoch in fleet.epochs(EPOCHS):
             torch.nn.utils.clip_grad_norm_(model.parameters(), lm.MAX_NORM)
             optimizer.step()
             scheduler.step()
-            optimizer.zero_grad()
+            if "clears_first" not in MODE:
+                optimizer.zero_grad()
         if "lost_state" in MODE:
             average.lerp_(weights["head.weight"], 0.1)
         if "per_rank" in MODE:

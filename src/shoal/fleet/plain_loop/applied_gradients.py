@@ -1,0 +1,73 @@
+"""Keep gradients out of a checkpoint if the script only clears them.
+
+A loop that calls ``zero_grad()`` at its top still holds the last update's gradients between steps. A checkpoint
+omits them if the script has cleared them after every update so far, and a resume gives it zeros to clear.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from shoal.fleet.step.other_modules import list_gradients, load_gradients
+
+_log = logging.getLogger(__name__)
+
+
+class _Use(enum.StrEnum):
+    """What the script does with applied gradients that are still there when a batch begins."""
+
+    UNKNOWN = "unknown"
+    CLEARED = "cleared"
+    OMITTED = "omitted"
+    """As ``CLEARED``, and zeros stand in for the present ones."""
+    KEPT = "kept"
+    """At least one backward pass has added to them."""
+
+
+class AppliedGradients:
+    """Saves and loads a plain loop's ``p.grad``."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._parameters = parameters
+        self._use = _Use.UNKNOWN
+        self._are_watched = False
+
+    def begin_batch(self, *, follows_update: bool) -> None:
+        self._are_watched = follows_update and self._exist()
+
+    def begin_backward(self) -> None:
+        if not self._are_watched or self._use is _Use.KEPT:
+            return
+        self._are_watched = False
+        were_omitted = self._use is _Use.OMITTED
+        self._use = _Use.KEPT if self._exist() else _Use.CLEARED
+        if were_omitted and self._use is _Use.KEPT:
+            _log.warning(
+                "The script has not set the last update's gradients to None, as it always did before the "
+                "checkpoint. The checkpoint does not hold them, so this backward pass adds to zeros."
+            )
+
+    def _exist(self) -> bool:
+        return any(parameter.grad is not None for parameter in self._parameters)
+
+    def save(self, *, may_omit: bool) -> dict[str, Any]:
+        gradients = list_gradients(self._parameters)
+        omitted: list[int] = []
+        if may_omit and self._use in (_Use.CLEARED, _Use.OMITTED):
+            omitted = [i for i, gradient in enumerate(gradients) if isinstance(gradient, Tensor)]
+        for i in omitted:
+            gradients[i] = None
+        return {"gradients": gradients, "omitted": omitted, "gradient_use": self._use.value}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        load_gradients(self._parameters, state["gradients"])
+        self._use = _Use(state.get("gradient_use", _Use.UNKNOWN))
+        for i in state.get("omitted", ()):
+            self._parameters[i].grad = torch.zeros_like(self._parameters[i])
+            self._use = _Use.OMITTED
