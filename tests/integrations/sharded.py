@@ -3,7 +3,7 @@
 A case is ``FRAMEWORK-FEATURE-...``. With ``plain`` it is the framework alone, in one process. Otherwise it has
 two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.
 With ``whole`` a replica is one worker. With ``default`` the run has the default batch policy and may shrink.
-With ``replicated`` it has no ``--replica-size``.
+With ``replicated`` it has no ``--replica-size``. With ``bf16`` it uses mixed precision.
 """
 
 import contextlib
@@ -60,7 +60,12 @@ def make_model():
         if passes.count(True) and not layer.training:
             die_once("killeval", 1)
 
+    def check_dtype(layer, _):
+        is_cast = WORKER and "bf16" in FEATURES
+        assert layer.weight.dtype == (torch.bfloat16 if is_cast else torch.float32)
+
     model.model.layers[1].register_forward_pre_hook(count_pass)
+    model.model.layers[1].mlp.up_proj.register_forward_pre_hook(check_dtype)
     return model
 
 
@@ -123,6 +128,7 @@ class Module(L.LightningModule):
 def run_lightning():
     trainer = L.Trainer(
         accelerator="cpu",
+        precision="bf16-mixed" if "bf16" in FEATURES else None,
         strategy=ShoalStrategy(**POLICY) if WORKER else "auto",
         max_epochs=3,
         accumulate_grad_batches=count_accumulated(),
@@ -144,6 +150,7 @@ def run_transformers():
     arguments = transformers.TrainingArguments(
         "out",
         use_cpu=True,
+        bf16="bf16" in FEATURES,
         disable_tqdm=True,
         report_to=[],
         per_device_train_batch_size=2,
@@ -177,6 +184,7 @@ def run_transformers():
 
 def run_accelerate():
     options = {"cpu": True, "gradient_accumulation_steps": count_accumulated()}
+    options["mixed_precision"] = "bf16" if "bf16" in FEATURES else None
     accelerator = (
         Accelerator(**options, shoal=POLICY) if WORKER else accelerate.Accelerator(**options)
     )

@@ -38,7 +38,7 @@ def read_files(directory):
 
 def name_reference(case):
     framework, *features = case.split("-")
-    shared = [feature for feature in features if feature in ("lora", "parts", "default")]
+    shared = [feature for feature in features if feature in ("lora", "parts", "default", "bf16")]
     return "-".join([framework, "plain", *shared])
 
 
@@ -127,3 +127,19 @@ def test_layers_are_the_outermost_blocks_that_share_no_weights():
         select_layers(model, ["Linear", "Block"])
     with pytest.raises(shoal.UsageError, match="classes or their names, got True"):
         select_layers(model, True)
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_mixed_precision_gathers_bfloat16_and_saves_float32(tmp_path):
+    """The scripts check the type of the gathered weights."""
+    cases = [f"{name}-single-bf16" for name in ("lightning-parts", "transformers", "accelerate")]
+    launch(tmp_path, *map(name_reference, cases), *cases)
+    for case in cases:
+        assert (tmp_path / case / "exit").read_text() == "0", (tmp_path / "output.txt").read_text()
+        ours, theirs = (
+            read_files(tmp_path / name / "out") for name in (case, name_reference(case))
+        )
+        # bfloat16 has 8 significant bits. Training moves a weight by up to 0.09.
+        torch.testing.assert_close(ours, theirs, atol=0.01, rtol=0.01)

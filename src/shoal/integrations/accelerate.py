@@ -234,7 +234,8 @@ class Accelerator(FleetAccelerator):
         trained = {p for one in optimizers for group in one.param_groups for p in group["params"]}
         for model in objects:
             if isinstance(model, nn.Module) and not trained.isdisjoint(model.parameters()):
-                shard_model(model, self.device, self._shard_layers)
+                uses_bf16 = self.mixed_precision == "bf16"
+                shard_model(model, self.device, self._shard_layers, uses_bf16=uses_bf16)
         for optimizer in optimizers:
             shard_optimizer(optimizer)
 

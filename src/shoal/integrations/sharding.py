@@ -43,9 +43,26 @@ def create_mesh(device: torch.device) -> Any:
     return init_device_mesh(device.type, shape, mesh_dim_names=("data_parallel", "tensor_parallel"))
 
 
-def shard_model(model: nn.Module, device: torch.device, layers: LayerClasses) -> None:
-    """Shard what the script has not sharded itself, and move it to ``device``. All workers must call it."""
-    from torch.distributed.fsdp import FSDPModule, register_fsdp_forward_method
+def shard_model(
+    model: nn.Module,
+    device: torch.device,
+    layers: LayerClasses,
+    *,
+    uses_bf16: bool,
+    casts_root: bool = True,
+) -> None:
+    """Shard what the script has not sharded itself, and move it to ``device``. All workers must call it.
+
+    Args:
+        uses_bf16: Whether the framework runs the model under bfloat16 autocast. Weights are then gathered in
+            that type, because autocast's own copies would stay until the backward pass.
+        casts_root: Whether that includes the model's inputs, and the weights outside its blocks.
+    """
+    from torch.distributed.fsdp import (
+        FSDPModule,
+        MixedPrecisionPolicy,
+        register_fsdp_forward_method,
+    )
 
     model = unwrap_compiled(model)
     for module in model.modules():
@@ -54,15 +71,26 @@ def shard_model(model: nn.Module, device: torch.device, layers: LayerClasses) ->
     has_whole = any(p.requires_grad and not is_sharded(p) for p in model.parameters())
     if has_whole and not isinstance(model, FSDPModule):
         _check_parameters(model)
-        units = [] if any(map(is_sharded, model.parameters())) else select_layers(model, layers)
+        has_own_units = any(map(is_sharded, model.parameters()))
+        units = [] if has_own_units else select_layers(model, layers)
         mesh = create_mesh(device)["data_parallel"]
         world: Any = dist.group.WORLD
         broadcast_module(world, model, buffers=True)
+        candidates = [*units, model] if casts_root and not has_own_units else units
+        cast = {unit for unit in candidates if uses_bf16 and _can_cast(unit)}
+        output_dtype = None if model in cast else torch.float32
+        mixed = MixedPrecisionPolicy(torch.bfloat16, torch.float32, output_dtype)
         for unit in [*reversed(units), model]:
-            _shard_unit(unit, mesh)
+            _shard_unit(unit, mesh, mixed if unit in cast else MixedPrecisionPolicy())
         if hasattr(model, "generate"):
             register_fsdp_forward_method(model, "generate")
     accept_whole_weights(model)
+
+
+def _can_cast(unit: nn.Module) -> bool:
+    """FSDP does not cast buffers, and BatchNorm refuses bfloat16 weights with float32 statistics."""
+    has_statistics = any(getattr(each, "track_running_stats", False) for each in unit.modules())
+    return not has_statistics and all(p.dtype == torch.float32 for p in unit.parameters())
 
 
 def end_evaluation() -> None:
@@ -150,13 +178,13 @@ class _ReplacedParameter(nn.Parameter):
         return nn.Parameter.__torch_function__(func, types, args, kwargs)
 
 
-def _shard_unit(unit: nn.Module, mesh: Any) -> None:
+def _shard_unit(unit: nn.Module, mesh: Any, policy: Any) -> None:
     from torch.distributed.fsdp import fully_shard
 
     originals: dict[str, Any] = {
         name: p for name, p in unit.named_parameters() if not is_sharded(p)
     }
-    fully_shard(unit, mesh=mesh)
+    fully_shard(unit, mesh=mesh, mp_policy=policy)
     for name, sharded in unit.named_parameters():
         if (original := originals.get(name)) is not None:
             original.has_values = (

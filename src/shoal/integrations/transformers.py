@@ -233,7 +233,8 @@ class ShoalTrainer(Trainer):
         run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._options)
         run.framework_trainer = self
         if is_sharded_run():
-            shard_model(self.model, args.device, self._shard_layers)
+            uses_bf16 = self.accelerator.mixed_precision == "bf16"
+            shard_model(self.model, args.device, self._shard_layers, uses_bf16=uses_bf16)
             if self.optimizer is not None:
                 shard_optimizer(self.optimizer)
         args.gradient_accumulation_steps = run.accumulation
