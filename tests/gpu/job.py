@@ -71,6 +71,7 @@ def count_waits() -> dict[str, list[list[str]]]:
     cases: dict[str, dict[str, Any]] = {
         "fp32": {"sync": BUCKETS},
         "fp16": {"sync": BUCKETS, "precision": "fp16"},
+        "bf16 wire": {"sync": BUCKETS, "wire": "bf16"},
         "changing buffer": {"sync": BUCKETS},
         "noise scale": {"sync": BUCKETS, "noise_scale": True},
         "leader": {"sync": Leader(sync_every=8)},

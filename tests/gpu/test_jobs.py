@@ -131,6 +131,7 @@ def test_waits_per_step(tmp_path: Path, record_property) -> None:
     expected = {
         "fp32": reduced,
         "fp16": reduced,
+        "bf16 wire": reduced | {"nccl": 5} if workers > 1 else reduced,  # The header is float32.
         # Rank 0's new value follows in a reduction of its own.
         "changing buffer": reduced | {"gloo": 2, "nccl": 5} if workers > 1 else reduced,
         # Early steps all measure it, and later ones one in 64.

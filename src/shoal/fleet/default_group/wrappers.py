@@ -16,16 +16,18 @@ from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from shoal._support.patches import Patch
-from shoal._support.torch_internals import queue_after_backward
+from shoal._support.torch_internals import comm_hooks_of, queue_after_backward
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import FleetPeers, Peers, average
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.session import WorkerSession
+from shoal.fleet.step.compression import hook_dtypes
 from shoal.fleet.step.other_modules import (
     add_wrapper,
     average_gradients,
@@ -56,14 +58,36 @@ class PassThroughDataParallel(DistributedDataParallel):
         return self.module(*args, **kwargs)
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        raise UsageError(
-            "shoal averages the gradients itself, so the communication hook would not run. Remove "
-            "the call to register_comm_hook()."
-        )
+        if not _follow_hook(self, hook):
+            raise UsageError(
+                "shoal averages the gradients itself, so the communication hook "
+                f"{getattr(hook, '__name__', hook)} would not run. Use torch's bf16_compress_hook or "
+                "fp16_compress_hook, or remove the call to register_comm_hook()."
+            )
+        if state is not None and state is not dist.group.WORLD:
+            raise UsageError(
+                f"register_comm_hook() got the state {state!r}, but shoal averages over the default "
+                "group. Pass state=None."
+            )
 
     train = nn.Module.train  # pyright: ignore[reportAssignmentType]
     __getstate__ = nn.Module.__getstate__  # pyright: ignore[reportAssignmentType]
     __setstate__ = nn.Module.__setstate__
+
+
+def _follow_hook(wrapper: nn.Module, hook: Callable[..., Any]) -> bool:
+    """Let the reducer do what one of torch's own hooks does. Return False for any other."""
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+    if hook is default_hooks.bf16_compress_hook:
+        dtype = torch.bfloat16
+    elif hook is default_hooks.fp16_compress_hook:
+        dtype = torch.float16
+    else:
+        return hook is default_hooks.allreduce_hook
+    for parameter in wrapper.parameters():
+        hook_dtypes[parameter] = dtype
+    return True
 
 
 class AveragedDataParallel(PassThroughDataParallel):
@@ -202,6 +226,8 @@ def adopt(
     wrapper.dim = options.get("dim", 0)
     wrapper.find_unused_parameters = options.get("find_unused_parameters", False)
     wrapper.static_graph = options.get("static_graph", False)
+    for parameter in module.parameters():  # An earlier wrapper may have had a hook.
+        hook_dtypes.pop(parameter, None)
     add_wrapper(wrapper)
 
 
@@ -243,6 +269,10 @@ def assign_wrappers(session: WorkerSession) -> None:
     for module in executor.model.modules():
         is_replaced = isinstance(module, PassThroughDataParallel)
         if isinstance(module, DistributedDataParallel) and not is_replaced:  # as under torchrun
+            if not all(_follow_hook(module, hook) for hook, _ in comm_hooks_of(module)):
+                _log.warning(
+                    "shoal averages the gradients itself, so the communication hook does not run."
+                )
             WRAPPER_CLASS.set(
                 module, "__class__", _derive_class(type(module), PassThroughDataParallel)
             )

@@ -43,7 +43,7 @@ DriverT = TypeVar("DriverT", bound="SyncDriver")
 
 @dataclass(frozen=True, kw_only=True)
 class RoundOptions:
-    """The arguments of :func:`shoal.init` that apply where replicas differ."""
+    """The arguments of :func:`shoal.init` that apply where replicas differ, and ``wire``."""
 
     trigger: str = "fixed"
     wire: str = "full"
@@ -103,10 +103,11 @@ class StrategyFactory:
             return self._hierarchical(link)
         if not isinstance(self.rule, AllReduce):
             return self._local_steps()
-        replica = self._replica(Replica, self._executor(self.rule))
+        wire_dtype = torch.bfloat16 if self.options.wire == "bf16" else None
+        replica = self._replica(Replica, self._executor(self.rule, wire_dtype))
         return AllReduceStrategy(self.make_session(replica, None))
 
-    def _executor(self, sync: AllReduce) -> StepExecutor:
+    def _executor(self, sync: AllReduce, wire_dtype: torch.dtype | None = None) -> StepExecutor:
         return StepExecutor(
             self.model,
             self.optimizer,
@@ -115,6 +116,7 @@ class StrategyFactory:
             progress=self.progress,
             sync=sync,
             deterministic=self.deterministic,
+            wire_dtype=wire_dtype,
         )
 
     def _replica(self, kind: type[ReplicaT], executor: StepExecutor) -> ReplicaT:
