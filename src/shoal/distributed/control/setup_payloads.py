@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 LARGE_BYTES = 2**18
 _REFERENCE = b"\0stored\0"  # Any other payload starts with the name of its call.
 INLINE_BUDGET_BYTES = 2**26
-"""How much of an unsharded script's own large tensors a worker sends in full, so that it survives a takeover."""
+"""How much of an unsharded script's own large tensors a worker sends in full, to survive a takeover."""
 MODULE_BROADCAST = "broadcast_module"
 """The name of the call that copies a model's tensor. A later worker gets the model again when it joins."""
 

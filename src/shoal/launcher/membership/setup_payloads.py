@@ -14,7 +14,7 @@ from typing import IO
 
 from shoal.distributed.control.http import HttpError, HttpRequest, Route
 
-_BLOCK_BYTES = 2**22
+_BLOCK_BYTES = 2**18  # Each of the server's threads keeps its blocks on a heap of its own.
 
 
 class SetupPayloads:
