@@ -178,6 +178,18 @@ def test_an_fsdp_script_without_the_flag_is_told_its_name(run):
 
 
 @pytest.mark.nightly
+def test_a_loop_that_clears_gradients_first_is_resumed(run):
+    """The worker that stops has not cleared its gradients, and the other shard's has."""
+    options = "--replica-size 2 --workers 2"
+    variables = {"FULL": 2, "EPOCHS": 1, "MODE": "clears_first"}
+    run.start(options, FAULTS="3:1:stop", **variables).wait()
+    run.start(f"{options} --resume", **variables).wait().check(1)
+
+    assert [event["step"] for event in run.events("resume")] == [3]
+    assert "adds to zeros" not in run.output
+
+
+@pytest.mark.nightly
 def test_one_replica_trains_on_after_a_sigterm_to_the_other(run):
     run.start("--replica-size 2 --workers 2:4", FAULTS="2:1:term").wait().check(2)
 
