@@ -1,24 +1,34 @@
-"""Count the bytes that torch's CPU allocator has handed out."""
+"""Count the bytes of live tensors."""
 
-from torch.autograd.profiler import profile, record_function
+from weakref import WeakSet
 
-_MARK = "live bytes"
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+_storages = WeakSet()
+_marks = []
+
+
+class _Tracking(TorchDispatchMode):
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        if DTensor in types:  # It calls the operator again with its local tensors.
+            return NotImplemented
+        result = function(*args, **(kwargs or {}))
+        tensors = (leaf for leaf in tree_leaves(result) if type(leaf) is Tensor and leaf.is_cpu)
+        _storages.update(tensor.untyped_storage() for tensor in tensors)
+        return result
 
 
 def mark():
-    with record_function(_MARK):
-        pass
+    _marks.append(sum({storage.data_ptr(): storage.nbytes() for storage in _storages}.values()))
 
 
 def measure(function):
-    """Return the bytes that ``function`` has allocated and not freed, at each of its calls of ``mark``."""
-    with profile(profile_memory=True, use_kineto=True) as run:
+    """Return the bytes of the tensors that ``function`` has created and still holds, at each ``mark``."""
+    _storages.clear()
+    _marks.clear()
+    with _Tracking():
         function()
-    live = 0
-    found = []
-    for event in sorted(run.kineto_results.events(), key=lambda event: event.start_ns()):
-        if event.name() == "[memory]":
-            live += event.nbytes()
-        elif event.name() == _MARK:
-            found.append(live)
-    return found
+    return _marks.copy()

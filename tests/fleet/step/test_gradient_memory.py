@@ -1,16 +1,21 @@
 """Gradients that the script clears take no memory and no disk. Those that it keeps have torch's values."""
 
+import gc
+
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
+from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils.data import DataLoader
 
 import shoal
 from shoal.distributed.base import DONE
 from shoal.fleet.step.reducer import GradientReducer
+from shoal.fleet.step.sharded import list_fsdp_modules
 from tests import live_bytes
 
 X = torch.randn(8, 128, generator=torch.Generator().manual_seed(0))
@@ -56,18 +61,24 @@ def run_ported(top=clear, max_steps=None, **options):
 
 
 @pytest.fixture
-def torch_group(monkeypatch):
-    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+def torch_group():
+    """Not Gloo: torch's caches keep the group, and a later test's fork from a thread then crashes."""
+    dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
+
+
+def wrap_in_ddp(model):
+    wrapper = DistributedDataParallel(model)
+    wrapper.register_comm_hook(None, noop_hook)  # The fake group's sums have no result.
+    return wrapper
 
 
 def test_live_bytes_after_forward_are_those_of_ddp(request):
     # The noise estimate keeps a sample of each gradient, which at this size is all of it.
     ours = live_bytes.measure(lambda: run_ported(noise_scale=False))
     request.getfixturevalue("torch_group")
-    theirs = live_bytes.measure(lambda: run_plain(wrap=DistributedDataParallel))
+    theirs = live_bytes.measure(lambda: run_plain(wrap=wrap_in_ddp))
     assert MODEL_BYTES < max(ours) <= 1.05 * min(theirs)
 
 
@@ -98,6 +109,8 @@ def test_live_bytes_after_forward_are_those_of_fsdp(torch_group):
 
     theirs = live_bytes.measure(lambda: run_plain(wrap=shard))
     assert MODEL_BYTES < max(live_bytes.measure(reduce)) <= 1.2 * min(theirs)
+    gc.collect()
+    assert not list_fsdp_modules(), "later tests would see them"
 
 
 @pytest.mark.parametrize("take", [lambda gradient: gradient, torch.detach, torch.t])
