@@ -1,9 +1,8 @@
-"""The collectives that a script makes before training."""
+"""The collectives that a sharded script makes before training."""
 
 import pytest
 import torch
 
-from shoal.distributed.control import setup_client
 from shoal.distributed.control.setup_payloads import LARGE_BYTES, gather_by_reference
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.supervisor.server import ControlHandlers, ControlServer
@@ -60,21 +59,3 @@ def test_an_additional_worker_is_not_rank_0_and_does_not_speak_for_another_shard
     for name, rank in reversed(list(zip(names, ranks, strict=True))):
         reply = handlers.on_setup_gather("plan", rank, f"from {name}", [], name)
     assert reply["parts"] == ["from w0", "from w1"]
-
-
-def test_an_unsharded_run_records_no_weights_and_a_bounded_size(start_supervisor, monkeypatch):
-    start_supervisor()
-    monkeypatch.setenv("SHOAL_WORKER", "w0")
-    monkeypatch.setattr(setup_client, "INLINE_BUDGET_BYTES", 2 * LARGE_BYTES)
-    sizes = []
-
-    def record(route, body):
-        sizes.append(len(body["payload"]))
-        return {"parts": [body["payload"]]}
-
-    monkeypatch.setattr(setup_client, "_call", record)
-    client = setup_client.SetupClient(names=["w0"])
-    own = CALL + bytes(LARGE_BYTES)
-    for payload in own.replace(b"broadcast", b"broadcast_module"), own, own:
-        assert client.gather(payload) == [payload]
-    assert [size > LARGE_BYTES for size in sizes] == [False, True, False]

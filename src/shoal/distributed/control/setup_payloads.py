@@ -19,25 +19,13 @@ from shoal.errors import ResumableStop, UsageError
 _log = logging.getLogger(__name__)
 LARGE_BYTES = 2**18
 _REFERENCE = b"\0stored\0"  # Any other payload starts with the name of its call.
-INLINE_BUDGET_BYTES = 2**26
-"""How much of an unsharded script's own large tensors a worker sends in full, to survive a takeover."""
-MODULE_BROADCAST = "broadcast_module"
-"""The name of the call that copies a model's tensor. A later worker gets the model again when it joins."""
-
-
-def is_large_tensor(payload: bytes) -> bool:
-    return len(payload) >= LARGE_BYTES and _holds_floats(payload)
 
 
 def gather_by_reference(
-    gather: Callable[[bytes], Sequence[bytes | None]], payload: bytes, *, is_inline: bool = False
+    gather: Callable[[bytes], Sequence[bytes | None]], payload: bytes
 ) -> list[bytes | None]:
-    """Return the result of ``gather(payload)``, which gets only a reference to a large tensor.
-
-    Args:
-        is_inline: Whether this worker's payload is sent in full anyway. Workers may differ in that.
-    """
-    own = _store(payload) if is_large_tensor(payload) and not is_inline else payload
+    """Return the result of ``gather(payload)``, which gets only a reference to a large tensor."""
+    own = _store(payload) if len(payload) >= LARGE_BYTES and _holds_floats(payload) else payload
     parts = gather(own)
     found = {own: payload}
     for part in parts:

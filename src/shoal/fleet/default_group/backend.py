@@ -113,7 +113,9 @@ class ElasticDefaultGroup(dist.ProcessGroup):
 
     def broadcast(self, tensors: Any, opts: Any) -> Any:
         for tensor in tensors:
-            self.broadcast_tensor("broadcast", tensor, opts.rootRank)
+            call = f"broadcast({_describe(tensor)}, src={opts.rootRank})"
+            if data := self._broadcast(call, opts.rootRank, lambda t=tensor: _to_bytes(t)):
+                _write(tensor, _from_bytes(data, tensor))
         return complete(tensors)
 
     def allgather(self, outputs: Any, inputs: Any, opts: Any = None) -> Any:
@@ -193,12 +195,6 @@ class ElasticDefaultGroup(dist.ProcessGroup):
     def gather_objects(self, name: str, value: object) -> list[Any]:
         """Return every worker's ``value``, in rank order."""
         return [pickle.loads(part) for part in self._gather_bytes(name, pickle.dumps(value))]
-
-    def broadcast_tensor(self, name: str, tensor: Tensor, source: int) -> None:
-        """Overwrite ``tensor`` with that of rank ``source``, if that can be had."""
-        call = f"{name}({_describe(tensor)}, src={source})"
-        if data := self._broadcast(call, source, lambda: _to_bytes(tensor)):
-            _write(tensor, _from_bytes(data, tensor))
 
     def broadcast_object(self, name: str, value: object, source: int) -> Any:
         """Return the ``value`` of rank ``source``, or this worker's own if that cannot be had."""

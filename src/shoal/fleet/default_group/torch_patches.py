@@ -20,7 +20,6 @@ from shoal._support.patches import Patch, Undo
 from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import ignored_by_ddp
 from shoal._support.trees import checksum
-from shoal.distributed.control.setup_payloads import MODULE_BROADCAST
 from shoal.errors import UsageError
 from shoal.fleet.default_group.backend import ElasticDefaultGroup
 from shoal.fleet.default_group.subgroups import create_subgroup
@@ -66,7 +65,7 @@ def broadcast_module(group: ElasticDefaultGroup, module: nn.Module, *, buffers: 
     rows = group.gather_objects(f"DistributedDataParallel({len(own)} tensors)", own)
     for tensor, *checksums in zip(tensors, *rows, strict=True):
         if len(set(checksums)) > 1:
-            group.broadcast_tensor(MODULE_BROADCAST, tensor.detach(), 0)
+            dist.broadcast(tensor.detach(), 0, group)
 
 
 class _Functions:

@@ -1,4 +1,4 @@
-"""Keep the large payloads of a run's set-up collectives, such as weights that rank 0 broadcasts.
+"""Keep the large payloads of a sharded run's set-up collectives, such as weights that rank 0 broadcasts.
 
 Together they can be as large as the model, so they travel as raw bytes and stay in a temporary file. Each is
 stored once, under its hash, and only that hash is a recorded result. A takeover loses them.
