@@ -64,7 +64,11 @@ def make_model():
         is_cast = WORKER and "bf16" in FEATURES
         assert layer.weight.dtype == (torch.bfloat16 if is_cast else torch.float32)
 
+    def check_other_inputs(_layer, _args, kwargs):
+        assert kwargs["position_embeddings"][0].dtype == torch.float32
+
     model.model.layers[1].register_forward_pre_hook(count_pass)
+    model.model.layers[1].self_attn.register_forward_pre_hook(check_other_inputs, with_kwargs=True)
     model.model.layers[1].mlp.up_proj.register_forward_pre_hook(check_dtype)
     return model
 

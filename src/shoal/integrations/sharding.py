@@ -49,14 +49,12 @@ def shard_model(
     layers: LayerClasses,
     *,
     uses_bf16: bool,
-    casts_root: bool = True,
 ) -> None:
     """Shard what the script has not sharded itself, and move it to ``device``. All workers must call it.
 
     Args:
-        uses_bf16: Whether the framework runs the model under bfloat16 autocast. Weights are then gathered in
-            that type, because autocast's own copies would stay until the backward pass.
-        casts_root: Whether that includes the model's inputs, and the weights outside its blocks.
+        uses_bf16: Whether the framework runs the model under bfloat16 autocast. The blocks' weights are then
+            gathered in that type, because autocast's own copies would stay until the backward pass.
     """
     from torch.distributed.fsdp import (
         FSDPModule,
@@ -76,15 +74,33 @@ def shard_model(
         mesh = create_mesh(device)["data_parallel"]
         world: Any = dist.group.WORLD
         broadcast_module(world, model, buffers=True)
-        candidates = [*units, model] if casts_root and not has_own_units else units
-        cast = {unit for unit in candidates if uses_bf16 and _can_cast(unit)}
-        output_dtype = None if model in cast else torch.float32
-        mixed = MixedPrecisionPolicy(torch.bfloat16, torch.float32, output_dtype)
+        mixed = MixedPrecisionPolicy(
+            param_dtype=torch.bfloat16,
+            reduce_dtype=torch.float32,
+            output_dtype=torch.float32,
+            cast_forward_inputs=False,
+        )
+        cast = {unit for unit in units if uses_bf16 and _can_cast(unit)}
+        for unit in cast:
+            unit.register_forward_pre_hook(_cast_hidden_state, with_kwargs=True)
         for unit in [*reversed(units), model]:
             _shard_unit(unit, mesh, mixed if unit in cast else MixedPrecisionPolicy())
         if hasattr(model, "generate"):
             register_fsdp_forward_method(model, "generate")
     accept_whole_weights(model)
+
+
+def _cast_hidden_state(
+    _block: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Give a block's first input the type of its weights, which LayerNorm needs on CPUs.
+
+    FSDP would cast all inputs. That rounds time steps, and turns the lowest value of a mask into -inf.
+    """
+    values = [*args, *kwargs.values()]
+    if values and isinstance(values[0], torch.Tensor) and values[0].dtype == torch.float32:
+        values[0] = values[0].bfloat16()
+    return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
 
 
 def _can_cast(unit: nn.Module) -> bool:

@@ -339,10 +339,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         if self._is_sharded or (is_sharded_run() and module.trainer.state.fn == "fit"):
             materialize(module, self.root_device)
             uses_bf16 = self.precision_plugin.precision == "bf16-mixed"
-            # Steps may write the root's weights, and hooks call its layers without autocast.
-            shard_model(
-                module, self.root_device, self._shard_layers, uses_bf16=uses_bf16, casts_root=False
-            )
+            shard_model(module, self.root_device, self._shard_layers, uses_bf16=uses_bf16)
             make_layers_callable(module)
             if module.device == self.root_device:  # Even a move in place swaps sharded tensors.
                 return
