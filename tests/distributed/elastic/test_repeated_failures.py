@@ -1,4 +1,4 @@
-"""A lasting error stops the run with its cause, and lost or slow peers do not."""
+"""A lasting error stops the run with its cause, and lost peers do not."""
 
 import subprocess
 import sys
@@ -40,18 +40,17 @@ print("weight", model.weight.mean().item())
 """
 
 
-def fail_often(share_of_timeout):
+def fail_often():
     failures = RepeatedFailures("w0", print)
     for _ in range(MAX_FAILURES):
         failures.check(PAIR)
-        failures.record(RuntimeError("no such kernel"), share_of_timeout, is_own=True)
+        failures.record(RuntimeError("no such kernel"), is_own=True)
     return failures
 
 
-def test_only_quick_failures_of_the_same_members_stop_a_worker():
-    fail_often(0.9).check(PAIR)
-    fail_often(0.0).check(("w0", "w2"))
-    failures = fail_often(0.0)
+def test_only_failures_of_the_same_members_stop_a_worker():
+    fail_often().check(("w0", "w2"))
+    failures = fail_often()
     with pytest.raises(ResumableStop, match=r"all 2 workers are alive.*was: no such kernel$"):
         failures.check(PAIR)
     failures.reset()

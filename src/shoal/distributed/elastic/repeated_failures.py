@@ -27,11 +27,8 @@ class RepeatedFailures:
         self._count = 0
         self._cause = ""
 
-    def record(self, error: BaseException, share_of_timeout: float, *, is_own: bool) -> None:
-        """Count a failure. It ``is_own`` unless a peer had disconnected before it."""
-        # The first member to time out ends the others' attempts early.
-        if share_of_timeout >= 1 / 2:
-            return
+    def record(self, error: BaseException, *, is_own: bool) -> None:
+        """Count a failure that was no timeout. It ``is_own`` unless a peer had disconnected before it."""
         self._count += 1
         self._cause = str(error)
         if is_own and self._count == MAX_FAILURES:
