@@ -258,3 +258,9 @@ def test_a_large_model_file_is_written_in_pieces(tmp_path, monkeypatch):
     }
     weights.write_weights(state, tmp_path / "model")
     torch.testing.assert_close(load_file(tmp_path / "model"), state, rtol=0, atol=0)
+
+
+def test_an_undo_uses_no_file_while_memory_suffices(tmp_path, monkeypatch):
+    monkeypatch.delattr(StagingFile, "copy")
+    live = torch.rand(2**14)
+    assert torch.equal(stage(live, tmp_path, is_undo=True), live)

@@ -369,7 +369,8 @@ class Rollback:
         with self._long_operation():
             state = {**self._replica.save_model_and_moments(), "parts": save_parts(parts)}
             self._keep_whole(
-                stage(state, self._replica.staging_directory), with_numbers=not is_loaded
+                stage(state, self._replica.staging_directory, is_undo=True),
+                with_numbers=not is_loaded,
             )
         if with_rates_of is not None:
             self._rates.hold(with_rates_of)

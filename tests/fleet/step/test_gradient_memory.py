@@ -127,6 +127,23 @@ def clear_except_in(*steps):
     return lambda model, step: None if step in steps else model.zero_grad()
 
 
+@pytest.fixture
+def large_model(monkeypatch):
+    monkeypatch.setattr("shoal.fleet.plain_loop.applied_gradients.LARGE_STATE_BYTES", MODEL_BYTES)
+
+
+def test_a_small_model_resumes_with_the_gradients_that_it_reads(tmp_path):
+    def top(model, step):
+        kept = model[0].weight.grad
+        model.zero_grad()
+        return kept
+
+    run_ported(top, max_steps=4, run_dir=tmp_path)
+    resumed = run_ported(top, run_dir=tmp_path, resume=True)
+    torch.testing.assert_close(resumed, run_plain(top), rtol=0, atol=0)
+
+
+@pytest.mark.usefixtures("large_model")
 @pytest.mark.parametrize(("top", "copies"), [(clear, 1), (clear_except_in(2, 4), 2)])
 def test_a_checkpoint_holds_only_gradients_that_the_script_may_need(tmp_path, caplog, top, copies):
     run_ported(top, max_steps=4, run_dir=tmp_path)
@@ -137,6 +154,7 @@ def test_a_checkpoint_holds_only_gradients_that_the_script_may_need(tmp_path, ca
     assert "adds to zeros" not in caplog.text
 
 
+@pytest.mark.usefixtures("large_model")
 def test_adding_to_omitted_gradients_gets_a_warning(tmp_path, caplog):
     run_ported(max_steps=4, run_dir=tmp_path)
     run_ported(clear_except_in(4), run_dir=tmp_path, resume=True)

@@ -2,6 +2,7 @@
 
 A loop that calls ``zero_grad()`` at its top still holds the last update's gradients between steps. A checkpoint
 omits them if the script has cleared them after every update so far, and a resume gives it zeros to clear.
+A script may also read them before it clears them, so a small model, which has little to gain, keeps them.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from shoal._support.dtensors import is_sharded
+from shoal.fleet.state.staging import LARGE_STATE_BYTES
 from shoal.fleet.step.other_modules import list_gradients, load_gradients
 
 _log = logging.getLogger(__name__)
@@ -56,10 +59,14 @@ class AppliedGradients:
     def _exist(self) -> bool:
         return any(parameter.grad is not None for parameter in self._parameters)
 
+    def _are_large(self) -> bool:
+        trained = [parameter for parameter in self._parameters if parameter.requires_grad]
+        return any(map(is_sharded, trained)) or sum(p.nbytes for p in trained) >= LARGE_STATE_BYTES
+
     def save(self, *, may_omit: bool) -> dict[str, Any]:
         gradients = list_gradients(self._parameters)
         omitted: list[int] = []
-        if may_omit and self._use in (_Use.CLEARED, _Use.OMITTED):
+        if may_omit and self._use in (_Use.CLEARED, _Use.OMITTED) and self._are_large():
             omitted = [i for i, gradient in enumerate(gradients) if isinstance(gradient, Tensor)]
         for i in omitted:
             gradients[i] = None

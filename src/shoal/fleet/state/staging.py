@@ -5,7 +5,8 @@
 - If memory is short, the copy goes to a file, whose pages the kernel can write out and reuse.
 - Otherwise a device's state goes to host memory, which training leaves unused.
 - A state that is in host memory already would double there. It goes to a file for as long as the page cache
-  takes it without waiting for the disk, and the rest goes to memory.
+  takes it without waiting for the disk, and the rest goes to memory. The copy for an undo stays in memory,
+  because it may be made several times in each step.
 """
 
 from __future__ import annotations
@@ -171,8 +172,11 @@ class StagingFile:
 class Staging:
     """Room for one copy of ``tensors``: in memory, or in a file in ``directory``."""
 
-    def __init__(self, tensors: Iterable[Tensor], directory: Path | None) -> None:
+    def __init__(
+        self, tensors: Iterable[Tensor], directory: Path | None, *, is_undo: bool = False
+    ) -> None:
         tensors = list(filter(_is_large, tensors))
+        self._is_undo = is_undo
         self._copies: dict[Hashable, Tensor] = {}
         self._is_memory_short = False
         self._file = None if directory is None else self._open_file(tensors, directory)
@@ -184,10 +188,10 @@ class Staging:
             return None
         machine_bytes = length_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
         self._is_memory_short = machine_bytes > MEMORY_SHARE * available_memory_bytes()
-        is_on_host = all(tensor.is_cpu for tensor in tensors)
+        prefers_file = not self._is_undo and all(tensor.is_cpu for tensor in tensors)
         try:
             # A file that is optional leaves room for a checkpoint.
-            is_preferred = is_on_host and free_disk_bytes(directory) > 2 * machine_bytes
+            is_preferred = prefers_file and free_disk_bytes(directory) > 2 * machine_bytes
             if self._is_memory_short or is_preferred:
                 return StagingFile(directory, length_bytes)
         except OSError as error:
@@ -217,7 +221,9 @@ class Staging:
         return self._buffers.copy(tensor)
 
 
-def stage(state: Any, directory: Path | None, *, share_host: bool = False) -> Any:
+def stage(
+    state: Any, directory: Path | None, *, share_host: bool = False, is_undo: bool = False
+) -> Any:
     """Deep-copy a state to the host. Pass the result through :func:`unstage` before training with it.
 
     Args:
@@ -229,7 +235,7 @@ def stage(state: Any, directory: Path | None, *, share_host: bool = False) -> An
 
     skeleton, tensors = split_state(state)
     copied = {name: tensor for name, tensor in tensors.items() if not is_shared(tensor)}
-    staging = Staging(copied.values(), directory)
+    staging = Staging(copied.values(), directory, is_undo=is_undo)
     tensors |= {name: staging.copy(tensor) for name, tensor in copied.items()}
     return build_state(skeleton, lambda name, *_: tensors[name])
 
