@@ -238,7 +238,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             batches = list(islice(source.sampled_batches(untrained.spans), count))
             return batching.plan_batches(0, membership, batches), Coverage.of(batches)
         plan = batching.plan(0, membership, untrained.size)
-        if plan.stop and self._needs_even_split(plan):
+        if plan.stop and self._short_steps.needs_even_split(plan):
             plan = batching.split_evenly(plan, 0)
         spans = tuple(
             span
