@@ -135,7 +135,7 @@ def summarize_verdicts(claims: Sequence[ClaimResult]) -> str:
     listed = "; ".join(f"{reason}: {count}" for reason, count in reasons.most_common())
     lines = [f"**{reasons.total()} of the {len(tested)} tested claims are not shown** ({listed})."]
     if len(tested) < len(claims):
-        lines.append(f"Another {len(claims) - len(tested)} have not been run.")
+        lines.append(f"Claims that still lack runs: {len(claims) - len(tested)}.")
     ramps = [claim.verdict for claim in tested if claim.id.endswith("-linear")]
     lines.append(
         "When workers join, `Dynamic` raises the learning rate gradually. That measurably beats "
