@@ -13,8 +13,9 @@ import select
 import socket
 import stat
 import struct
+import threading
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 from shoal._support.processes import INTERNET, release_descriptors
@@ -22,6 +23,17 @@ from shoal._support.processes import INTERNET, release_descriptors
 _RECEIVED_AT, _SENT_AT = 128, 200
 _LENGTH = 216
 _SIOCGIFADDR = 0x8915
+# A thread that lists connections must not see another's duplicate, which would soon look like a lost peer.
+_duplicates_lock = threading.RLock()
+
+
+def _renew_lock() -> None:
+    global _duplicates_lock
+    _duplicates_lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_renew_lock)
 
 
 def own_sockets() -> dict[int, str]:
@@ -44,24 +56,25 @@ def _read_ports(descriptors: Iterable[int]) -> defaultdict[int, tuple[int, int]]
     """Map each Internet socket to its local port and its remote port, which is 0 without a peer."""
     found: defaultdict[int, tuple[int, int]] = defaultdict(lambda: (0, 0))
     for descriptor in descriptors:
-        if (handle := _duplicate(descriptor)) is not None:
-            with handle, contextlib.suppress(OSError):
-                if handle.family in INTERNET:
-                    found[descriptor] = handle.getsockname()[1], 0
-                    found[descriptor] = handle.getsockname()[1], handle.getpeername()[1]
+        with contextlib.suppress(OSError), _duplicate(descriptor) as handle:
+            if handle.family in INTERNET:
+                found[descriptor] = handle.getsockname()[1], 0
+                found[descriptor] = handle.getsockname()[1], handle.getpeername()[1]
     return found
 
 
-def _duplicate(descriptor: int) -> socket.socket | None:
-    try:
+@contextlib.contextmanager
+def _duplicate(descriptor: int) -> Iterator[socket.socket]:
+    """Raises OSError if the descriptor is no open socket."""
+    with _duplicates_lock:
         copy = os.dup(descriptor)
-    except OSError:
-        return None
-    try:
-        return socket.socket(fileno=copy)
-    except OSError:
-        os.close(copy)
-        return None
+        try:
+            handle = socket.socket(fileno=copy)
+        except OSError:
+            os.close(copy)
+            raise
+        with handle:
+            yield handle
 
 
 def interface_of(host: str) -> str | None:
@@ -85,11 +98,13 @@ def listening_ports(descriptors: set[int]) -> set[int]:
 
 def connections_of(listener: int, peers: set[int]) -> dict[int, str]:
     """Find the connections with local port ``listener`` or a remote port in ``peers``."""
-    sockets = own_sockets()
+    with _duplicates_lock:
+        sockets = own_sockets()
+        ports = _read_ports(sockets)
     return {
         at: sockets[at]
-        for at, (local, remote) in _read_ports(sockets).items()
-        if remote and (local == listener or remote in peers)
+        for at, (local, remote) in ports.items()
+        if remote and (local == listener or remote in peers) and _identify(at) == sockets[at]
     }
 
 
@@ -104,10 +119,7 @@ def any_closed(connections: Mapping[int, str]) -> bool:
 
 def shut_down(descriptor: int, identity: str) -> None:
     """Shut down a connection, unless its descriptor has been reused."""
-    handle = _duplicate(descriptor)
-    if handle is None:
-        return
-    with handle, contextlib.suppress(OSError):
+    with contextlib.suppress(OSError), _duplicate(descriptor) as handle:
         if _identify(handle.fileno()) == identity:
             handle.shutdown(socket.SHUT_RDWR)
 
