@@ -58,6 +58,8 @@ here = pathlib.Path(__file__).parent
 shoal.init_process_group()
 rank, folder = dist.get_rank(), [os.environ["SHOAL_WORKER"]]
 dist.broadcast_object_list(folder)
+large = torch.full((2**17,), float(os.environ["SHOAL_WORKER"] == "w0"))
+dist.broadcast(large, 0)
 model = torch.nn.Linear(2, 1)
 fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
 for batch in fleet.steps(torch.ones(60, 2), local_batch=2, max_steps=10_000):
@@ -68,7 +70,7 @@ for batch in fleet.steps(torch.ones(60, 2), local_batch=2, max_steps=10_000):
     time.sleep(0.1)
     if (here / "hurry").exists():
         fleet.stop()
-(here / f"end-{rank}").write_text(folder[0])
+(here / f"end-{rank}").write_text(f"{folder[0]} {large.mean()}")
 """
 
 
@@ -98,7 +100,7 @@ def test_stored_ranks_and_set_up_results_outlive_the_supervisor(create, tmp_path
         cluster.until(lambda: len({pid for _, pid in cluster.steps()}) == 4, "the new rank 0")
     assert cluster.finish(1, 2) == [0, 0]
     ends = {path.name: path.read_text() for path in tmp_path.glob("end-*")}
-    assert "end-0" in ends and list(ends.values()) == ["w0"] * fewest
+    assert "end-0" in ends and list(ends.values()) == ["w0 1.0"] * fewest
 
 
 def test_sigterm_that_comes_with_a_notice_hands_over(create, tmp_path):

@@ -1,4 +1,4 @@
-"""The collectives that a sharded script makes before training."""
+"""The collectives that a script makes before training."""
 
 import pytest
 import torch
@@ -25,11 +25,12 @@ def start_supervisor(monkeypatch, request):
         server.start()
         monkeypatch.setenv("SHOAL_CONTROL", f"127.0.0.1:{server.port}")
         monkeypatch.setenv("SHOAL_TOKEN", TOKEN)
+        return handlers.payloads, f"127.0.0.1:{server.port}"
 
     return start
 
 
-def test_a_later_worker_gets_a_large_tensor_and_after_a_takeover_nan(start_supervisor, caplog):
+def test_a_later_worker_gets_a_large_tensor_also_from_a_successor(start_supervisor, caplog):
     payload = CALL + torch.randn(LARGE_BYTES // 4).numpy().tobytes()
     recorded = []
 
@@ -37,16 +38,27 @@ def test_a_later_worker_gets_a_large_tensor_and_after_a_takeover_nan(start_super
         recorded.append(part)
         return recorded
 
-    start_supervisor()
+    _, address = start_supervisor()
     assert gather_by_reference(record, payload) == [payload]
     assert len(recorded[0]) < 200
     assert gather_by_reference(lambda _: recorded, CALL) == [payload]
 
-    start_supervisor()
+    successor, _ = start_supervisor()
     (lost,) = gather_by_reference(lambda _: recorded, CALL)
     values = torch.frombuffer(bytearray(lost.removeprefix(CALL)), dtype=torch.float32)
     assert len(lost) == len(payload) and values.isnan().all()
     assert "gets NaN" in caplog.text
+
+    successor.copy_from(address, TOKEN)
+    assert gather_by_reference(lambda _: recorded, CALL) == [payload]
+
+
+def test_a_large_tensor_needs_no_disk(start_supervisor, monkeypatch, tmp_path, caplog):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    start_supervisor()
+    payload = CALL + bytes(LARGE_BYTES)
+    assert gather_by_reference(lambda own: [own], payload) == [payload]
+    assert "TMPDIR" in caplog.text
 
 
 def test_an_additional_worker_is_not_rank_0_and_does_not_speak_for_another_shard(monkeypatch):

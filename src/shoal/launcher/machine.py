@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TextIO
 
 from shoal.launcher.config import LaunchConfig
+from shoal.launcher.membership.setup_payloads import SetupPayloads
 from shoal.launcher.notices import PreemptionNotices
 from shoal.launcher.outputs.console import RunConsole
 from shoal.launcher.worker.processes import ProcessManager, SignalQueue
@@ -20,6 +21,7 @@ class Machine:
         self.processes = ProcessManager(config.python, stream)
         self.processes.print_line = self.print
         self.workers = LocalWorkerGroup(config, self.processes)
+        self.setup_payloads = SetupPayloads()
         self.signals = SignalQueue()
         self.notices = PreemptionNotices(config.notice_file, config.notice_command, self.print)
 
@@ -28,4 +30,5 @@ class Machine:
         self.console.end_display()
         self.notices.close()
         self.processes.close()
+        self.setup_payloads.close()
         self.signals.close()

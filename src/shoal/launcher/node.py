@@ -35,6 +35,7 @@ from shoal.launcher.storage.lease import (
 from shoal.launcher.supervisor.loop import Supervisor, WorkerFactory
 
 TICK_SECONDS = 0.1
+PAYLOAD_POLL_SECONDS = 0.25
 # The primary's machine has the newest files, so other agents give it this long to take over.
 PRECEDENCE_SECONDS = 1.0
 # An agent that has not heard the supervisor for this many leases may have fallen behind the run.
@@ -165,7 +166,9 @@ class _Node:
         self._observer = LeaseObserver(storage.lease)
         self._observer.poll()
         self._polled_at = time.monotonic()
+        self._copied_payloads = ("", 0)  # a launch, and how many it had
         self._threads = [
+            Repeater(self._copy_payloads, lambda: PAYLOAD_POLL_SECONDS),
             Repeater(self._poll_lease, lambda: storage.lease.poll_seconds),
             Repeater(self._extend_workers, lambda: min(1.0, agent.config.lease_seconds / 10)),
         ]
@@ -228,6 +231,15 @@ class _Node:
             self._observer.poll(self.agent.supervisor_reset_at, self.agent.link.launch)
             if self._has_lost_supervisor():
                 self.machine.signals.wake()
+
+    def _copy_payloads(self) -> None:
+        """Keep the large tensors of the script's set-up, for the workers that start after a takeover."""
+        link = self.agent.link
+        launch = link.launch
+        count = link.orders.get("payloads", 0)
+        if count and (launch, count) != self._copied_payloads:
+            self.machine.setup_payloads.copy_from(link.client.address, link.token)
+            self._copied_payloads = launch, count
 
     def _extend_workers(self) -> None:
         """Keep the guard from suspending the workers, as rule 3 of the lease allows."""

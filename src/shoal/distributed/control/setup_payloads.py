@@ -14,7 +14,7 @@ from shoal.distributed.control.client import ControlClient
 from shoal.distributed.control.connection import Connection
 from shoal.distributed.control.security import SUPERVISOR
 from shoal.distributed.control.supervisor_client import START_SECONDS
-from shoal.errors import ResumableStop, UsageError
+from shoal.errors import ResumableStop
 
 _log = logging.getLogger(__name__)
 LARGE_BYTES = 2**18
@@ -48,10 +48,8 @@ def _store(payload: bytes) -> bytes:
     if not json.loads(_request("GET", f"/has_payload/{digest}")[1]):
         status, _ = _request("PUT", f"/payload/{digest}", payload)
         if status != HTTPStatus.OK:
-            raise UsageError(
-                "The supervisor has no room for the tensors that the script sends before training. Set "
-                "TMPDIR for `shoal run` to a disk with room for the model."
-            )
+            _warn_about_room()
+            return payload
     return _REFERENCE + json.dumps([digest, _read_call(payload), len(payload)]).encode()
 
 
@@ -65,10 +63,19 @@ def _fetch(reference: bytes) -> bytes:
 
 
 @functools.cache
+def _warn_about_room() -> None:
+    _log.warning(
+        "The supervisor's disk has no room for the tensors that the script sends before training, so they "
+        "go to its memory, which is slow. Set TMPDIR for `shoal run` to a disk with room for the model."
+    )
+
+
+@functools.cache
 def _warn_about_takeover() -> None:
     _log.warning(
-        "The large tensors that the script sent before training were lost with the first supervisor, so "
-        "this worker gets NaN for them. The model and registered objects get their values when it joins."
+        "The large tensors that the script sent before training were lost with the first supervisor, "
+        "before its successor had copied them, so this worker gets NaN for them. The model and registered "
+        "objects get their values when it joins."
     )
 
 

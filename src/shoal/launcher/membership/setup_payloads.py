@@ -1,63 +1,99 @@
-"""Keep the large payloads of a sharded run's set-up collectives, such as weights that rank 0 broadcasts.
+"""Keep the large payloads of a run's set-up collectives, such as weights that rank 0 broadcasts.
 
 Together they can be as large as the model, so they travel as raw bytes and stay in a temporary file. Each is
-stored once, under its hash, and only that hash is a recorded result. A takeover loses them.
+stored once, under its hash, and only that hash is a recorded result. A machine that could take over copies
+them, as it does the results.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import tempfile
 import threading
+from collections.abc import Callable
 from http import HTTPStatus
 from typing import IO
 
+from shoal.distributed.control.connection import Connection
 from shoal.distributed.control.http import HttpError, HttpRequest, Route
+from shoal.distributed.control.security import SUPERVISOR
+from shoal.distributed.control.supervisor_client import START_SECONDS
 
 _BLOCK_BYTES = 2**18  # Each of the server's threads keeps its blocks on a heap of its own.
 
 
 class SetupPayloads:
-    """Thread-safe."""
+    """One launcher's payloads, in any of its roles. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._file: IO[bytes] | None = None
         self._end = 0
         self._places: dict[str, range] = {}
+        self._is_full = False
+
+    @property
+    def count(self) -> int:
+        return len(self._places)
 
     def routes(self) -> dict[str, Route]:
         return {
             "GET /has_payload/": lambda request: request.argument in self._places,
+            "GET /payloads": lambda _: list(self._places),
             "PUT /payload/": self._store,
             "GET /payload/": self._send,
         }
 
+    def copy_from(self, address: str, token: str) -> None:
+        """Fetch what only the supervisor at ``address`` has, while there is room. Raises OSError."""
+        with Connection(address, token, START_SECONDS, listener=SUPERVISOR) as connection:
+            for digest in json.loads(connection.body(connection.request("GET", "/payloads"))):
+                if digest not in self._places and not self._is_full:
+                    head = connection.request("GET", f"/payload/{digest}")
+                    if head.status != HTTPStatus.OK:
+                        raise ConnectionError(f"the supervisor answered with {head.status}")
+                    self._append(digest, head.length, connection.fill)
+
     def close(self) -> None:
-        if self._file is not None:
-            self._file.close()
+        with self._lock:
+            self._is_full = True
+            if self._file is not None:
+                self._file.close()
 
     def _store(self, request: HttpRequest) -> object:
         length = request.headers.get("Content-Length", "")
         if not length.isdecimal():
             raise HttpError(HTTPStatus.LENGTH_REQUIRED, "Expected a Content-Length.")
+        self._append(request.argument, int(length), request.read_into)
+        if request.argument not in self._places:
+            raise HttpError(HTTPStatus.INSUFFICIENT_STORAGE, "The temporary directory is full.")
+        return {}
+
+    def _append(
+        self, digest: str, length_bytes: int, read_into: Callable[[memoryview], object]
+    ) -> None:
+        """Read the whole body even without room, because its sender reads no reply before that."""
         with self._lock:
-            self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115
-            place = range(self._end, self._end + int(length), _BLOCK_BYTES)
+            place = range(self._end, self._end + length_bytes, _BLOCK_BYTES)
             self._end = place.stop
         buffer = memoryview(bytearray(_BLOCK_BYTES))
-        is_written = True
-        for start in place:  # The sender reads no reply before its whole body has been read.
+        for start in place:
             block = buffer[: place.stop - start]
-            request.read_into(block)
+            read_into(block)
+            self._write(block, start)
+        if not self._is_full:
+            self._places[digest] = place
+
+    def _write(self, block: memoryview, start: int) -> None:
+        with self._lock:
+            if self._is_full:
+                return
             try:
-                is_written &= os.pwrite(self._file.fileno(), block, start) == len(block)
+                self._file = self._file or tempfile.TemporaryFile()  # noqa: SIM115
+                self._is_full = os.pwrite(self._file.fileno(), block, start) < len(block)
             except OSError:
-                is_written = False
-        if not is_written:
-            raise HttpError(HTTPStatus.INSUFFICIENT_STORAGE, "The temporary directory is full.")
-        self._places[request.argument] = place
-        return {}
+                self._is_full = True
 
     def _send(self, request: HttpRequest) -> None:
         place = self._places.get(request.argument)
