@@ -178,14 +178,15 @@ def test_an_fsdp_script_without_the_flag_is_told_its_name(run):
 
 
 @pytest.mark.nightly
-def test_a_loop_that_clears_gradients_first_is_resumed(run):
+@pytest.mark.parametrize("step", [1, 3])
+def test_a_loop_that_clears_gradients_first_is_resumed(run, step):
     """The worker that stops has not cleared its gradients, and the other shard's has."""
     options = "--replica-size 2 --workers 2"
     variables = {"FULL": 2, "EPOCHS": 1, "MODE": "clears_first"}
-    run.start(options, FAULTS="3:1:stop", **variables).wait()
+    run.start(options, FAULTS=f"{step}:1:stop", **variables).wait()
     run.start(f"{options} --resume", **variables).wait().check(1)
 
-    assert [event["step"] for event in run.events("resume")] == [3]
+    assert [event["step"] for event in run.events("resume")] == [step]
     assert "adds to zeros" not in run.output
 
 
