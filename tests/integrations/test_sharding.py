@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import shoal
-from shoal.integrations.sharding import select_layers
+from shoal.integrations.sharding import cast_inputs_of_norms, select_layers
 from tests.integrations.support import assert_close
 
 FRAMEWORKS = ("lightning", "transformers", "accelerate")
@@ -143,3 +143,17 @@ def test_mixed_precision_gathers_bfloat16_and_saves_float32(tmp_path):
         )
         # bfloat16 has 8 significant bits. Training moves a weight by up to 0.09.
         torch.testing.assert_close(ours, theirs, atol=0.01, rtol=0.01)
+
+
+def test_a_bfloat16_block_takes_float32_inputs_and_a_padded_mask():
+    torch.manual_seed(0)
+    block = nn.TransformerDecoderLayer(8, 2, 16, dropout=0.0, norm_first=True)
+    inputs = {
+        "tgt_key_padding_mask": torch.tensor([[0.0, 0.0, torch.finfo().min]]),
+        "memory": torch.randn(4, 1, 8),
+        "tgt": torch.randn(3, 1, 8),
+    }
+    with torch.autocast("cpu", torch.bfloat16):
+        expected = block(**inputs)
+        cast_inputs_of_norms(block.bfloat16())
+        torch.testing.assert_close(block(**inputs), expected, atol=0.02, rtol=0.02)

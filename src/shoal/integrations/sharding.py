@@ -82,7 +82,7 @@ def shard_model(
         )
         cast = {unit for unit in units if uses_bf16 and _can_cast(unit)}
         for unit in cast:
-            unit.register_forward_pre_hook(_cast_hidden_state, with_kwargs=True)
+            cast_inputs_of_norms(unit)
         for unit in [*reversed(units), model]:
             _shard_unit(unit, mesh, mixed if unit in cast else MixedPrecisionPolicy())
         if hasattr(model, "generate"):
@@ -90,17 +90,22 @@ def shard_model(
     accept_whole_weights(model)
 
 
-def _cast_hidden_state(
-    _block: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Give a block's first input the type of its weights, which LayerNorm needs on CPUs.
+def cast_inputs_of_norms(unit: nn.Module) -> None:
+    """On CPUs, autocast leaves normalization layers alone, and they refuse an input wider than their weights.
 
-    FSDP would cast all inputs. That rounds time steps, and turns the lowest value of a mask into -inf.
+    FSDP would cast all inputs of the block. That rounds time steps, and makes a mask's lowest value -inf.
     """
-    values = [*args, *kwargs.values()]
-    if values and isinstance(values[0], torch.Tensor) and values[0].dtype == torch.float32:
-        values[0] = values[0].bfloat16()
-    return tuple(values[: len(args)]), dict(zip(kwargs, values[len(args) :], strict=True))
+    for module in unit.modules():
+        # A script's own normalization layer shows only in the shape of its parameters.
+        has_only_vectors = {parameter.dim() for parameter in module.parameters()} == {1}
+        if has_only_vectors or isinstance(module, nn.LayerNorm):
+            module.register_forward_pre_hook(_cast_first_input)
+
+
+def _cast_first_input(_module: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    if args and isinstance(args[0], torch.Tensor) and args[0].dtype == torch.float32:
+        return args[0].bfloat16(), *args[1:]
+    return args
 
 
 def _can_cast(unit: nn.Module) -> bool:
