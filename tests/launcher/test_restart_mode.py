@@ -279,7 +279,7 @@ def test_a_script_without_a_process_group_is_not_killed_for_a_slow_start(run, tm
 def test_placeholders_reach_a_joined_machine_and_survive_a_takeover_and_a_resume(run, tmp_path):
     (tmp_path / "settings.py").write_text("import sys\nARGUMENTS = sys.argv[1:]\n")
     script = "import settings\n" + make_script(before="start['parsed'] = settings.ARGUMENTS")
-    options = ("--auto-resume", "--lease-seconds", "1", "--resume-args=-n{workers}")
+    options = ("--auto-resume", "--lease-seconds", "5", "--resume-args=-n{workers}")
     own = {"arguments": ["--accumulate={accumulation}", "{other}"]}
     first = run(script, "--global-batch", "12", "--local-batch", "2", *options, **own)
     assert await_ranks(first, 0, 1)[0]["parsed"] == ["--accumulate=6", "{other}"]

@@ -1,5 +1,7 @@
 """The collectives that a script makes before training."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -39,25 +41,27 @@ def test_a_later_worker_gets_a_large_tensor_also_from_a_successor(start_supervis
         return recorded
 
     _, address = start_supervisor()
-    assert gather_by_reference(record, payload) == [payload]
+    assert gather_by_reference(record, payload, is_sharded=False) == [payload]
     assert len(recorded[0]) < 200
-    assert gather_by_reference(lambda _: recorded, CALL) == [payload]
+    assert gather_by_reference(lambda _: recorded, CALL, is_sharded=False) == [payload]
 
     successor, _ = start_supervisor()
-    (lost,) = gather_by_reference(lambda _: recorded, CALL)
+    with pytest.raises(RuntimeError, match="lost with the first supervisor"):
+        gather_by_reference(lambda _: recorded, CALL, is_sharded=False)
+    (lost,) = gather_by_reference(lambda _: recorded, CALL, is_sharded=True)
     values = torch.frombuffer(bytearray(lost.removeprefix(CALL)), dtype=torch.float32)
     assert len(lost) == len(payload) and values.isnan().all()
     assert "gets NaN" in caplog.text
 
-    successor.copy_from(address, TOKEN)
-    assert gather_by_reference(lambda _: recorded, CALL) == [payload]
+    assert successor.copy_from(address, TOKEN)
+    assert gather_by_reference(lambda _: recorded, CALL, is_sharded=False) == [payload]
 
 
 def test_a_large_tensor_needs_no_disk(start_supervisor, monkeypatch, tmp_path, caplog):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     start_supervisor()
     payload = CALL + bytes(LARGE_BYTES)
-    assert gather_by_reference(lambda own: [own], payload) == [payload]
+    assert gather_by_reference(lambda own: [own], payload, is_sharded=False) == [payload]
     assert "TMPDIR" in caplog.text
 
 
@@ -71,3 +75,13 @@ def test_an_additional_worker_is_not_rank_0_and_does_not_speak_for_another_shard
     for name, rank in reversed(list(zip(names, ranks, strict=True))):
         reply = handlers.on_setup_gather("plan", rank, f"from {name}", [], name)
     assert reply["parts"] == ["from w0", "from w1"]
+
+
+def test_the_supervisor_knows_whether_a_standby_has_all_large_tensors():
+    handlers = create_handlers()
+    handlers.payloads = SimpleNamespace(count=2)
+    for copied in 1, 2:
+        copy = {"version": -1, "generation": "", "results": 0, "payloads": copied}
+        handlers.on_orders([], agent="standby", copy=copy)
+        assert handlers.is_standby_copying(since=0.0) == (copied == 1)
+        assert not handlers.is_standby_copying(since=handlers.standby_polled_at + 1)

@@ -150,6 +150,7 @@ class SupervisorLink:
         self.orders: dict[str, Any] = {}
         self.table: dict[str, Any] = {"version": -1, "workers": []}
         self.setup: dict[str, Any] = {}
+        self.copied_payloads: dict[str, int] = {}  # by launch
         self.demand: dict[str, Any] = {}
         self.mode = Mode.UNDECIDED
         self.valid_until = math.inf
@@ -741,6 +742,7 @@ class NodeAgent:
                 "version": -1 if is_new else link.table["version"],
                 "generation": link.setup.get("generation", ""),
                 "results": len(link.setup.get("results", ())),
+                "payloads": link.copied_payloads.get(link.launch, 0),
             }
         return body
 

@@ -166,7 +166,8 @@ class _Node:
         self._observer = LeaseObserver(storage.lease)
         self._observer.poll()
         self._polled_at = time.monotonic()
-        self._copied_payloads = ("", 0)  # a launch, and how many it had
+        self._lacks_payload_room = False
+        self._has_warned_about_room = False
         self._threads = [
             Repeater(self._copy_payloads, lambda: PAYLOAD_POLL_SECONDS),
             Repeater(self._poll_lease, lambda: storage.lease.poll_seconds),
@@ -179,6 +180,7 @@ class _Node:
         while True:
             is_done = agent.tick()
             self._update_heartbeat()
+            self._warn_about_payload_room()
             view = self._observer.view
             if is_done:
                 return self._finish(None)
@@ -237,9 +239,18 @@ class _Node:
         link = self.agent.link
         launch = link.launch
         count = link.orders.get("payloads", 0)
-        if count and (launch, count) != self._copied_payloads:
-            self.machine.setup_payloads.copy_from(link.client.address, link.token)
-            self._copied_payloads = launch, count
+        if count > link.copied_payloads.get(launch, 0):
+            payloads = self.machine.setup_payloads
+            self._lacks_payload_room = not payloads.copy_from(link.client.address, link.token)
+            link.copied_payloads[launch] = count
+
+    def _warn_about_payload_room(self) -> None:
+        if self._lacks_payload_room and not self._has_warned_about_room:
+            self._has_warned_about_room = True
+            self.machine.print(
+                "Warning: this machine has no room for the tensors that the script sent before training. "
+                "New workers need them after a takeover. Set TMPDIR to a disk with room for the model."
+            )
 
     def _extend_workers(self) -> None:
         """Keep the guard from suspending the workers, as rule 3 of the lease allows."""

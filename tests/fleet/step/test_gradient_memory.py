@@ -84,6 +84,7 @@ def test_live_bytes_after_forward_are_those_of_ddp(request):
 
 def test_live_bytes_after_forward_are_those_of_fsdp(torch_group):
     mesh = dist.init_device_mesh("cpu", (1,))
+    of_other_tests = set(list_fsdp_modules())
 
     def shard(model):
         for module in (*model, model):
@@ -110,7 +111,7 @@ def test_live_bytes_after_forward_are_those_of_fsdp(torch_group):
     theirs = live_bytes.measure(lambda: run_plain(wrap=shard))
     assert MODEL_BYTES < max(live_bytes.measure(reduce)) <= 1.2 * min(theirs)
     gc.collect()
-    assert not list_fsdp_modules(), "later tests would see them"
+    assert set(list_fsdp_modules()) == of_other_tests, "later tests would see them"
 
 
 @pytest.mark.parametrize("take", [lambda gradient: gradient, torch.detach, torch.t])
