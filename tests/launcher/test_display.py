@@ -151,3 +151,13 @@ def test_workers_are_the_members_of_the_last_committed_step():
 def test_a_scripted_kill_is_printed_in_a_fleet_of_fixed_size():
     row = {"kind": "worker_exited", "worker": "w0", "code": -9, "reason": "script"}
     assert describe_event(row, minimum=2) == "Worker w0 was killed by the event script."
+
+
+def test_throughput_leaves_out_the_wait_for_a_replacement():
+    progress = RunStatusTracker()
+    a_view(progress, 0.0, 100)
+    assert a_view(progress, 1.0, 120).rate == 20
+    survivor = member("w0", samples=120, commits=50, workers=2)
+    assert progress.update([survivor, member("w2")], 30.0).rate is None
+    a_view(progress, 60.0, 140)
+    assert a_view(progress, 61.0, 160).rate == 20

@@ -125,6 +125,8 @@ class RunStatusTracker:
         # Some members of that step may not have reported it yet.
         new = sum(m.commits <= 0 and m.leave_requested_at is None for m in members)
         spares = sum(bool(m.row.get("is_spare")) for m in members)
+        # A wait for a replacement says nothing about the speed after it.
+        present = min(workers, len(trained))
         self.latest = RunStatus(
             row=row,
             workers=workers,
@@ -134,7 +136,7 @@ class RunStatusTracker:
             step=get_number(row, "step", 0),
             samples=samples,
             total_samples=get_number(row, "total_samples", None),
-            rate=self._throughput.update(samples, workers, now),
+            rate=self._throughput.update(samples, present, now),
         )
         return self.latest
 
