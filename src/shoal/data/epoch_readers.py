@@ -95,6 +95,11 @@ class EpochReader(ABC):
         return None
 
     @property
+    def is_split_by_rank(self) -> bool:
+        """Whether DDP's ranks would take this epoch's indices in turn."""
+        return self.settings.is_split_by_rank
+
+    @property
     def boundaries(self) -> list[int] | None:
         """A batch sampler's batch offsets, followed by the epoch's length."""
         return None
@@ -266,6 +271,12 @@ class DatasetReader(EpochReader):
     def boundaries(self) -> list[int] | None:
         sampled = self._enter_epoch()
         return sampled.boundaries if sampled else None
+
+    @property
+    def is_split_by_rank(self) -> bool:
+        if self.settings.samples_batches and (sampled := self._enter_epoch()):
+            return sampled.is_split_by_rank
+        return self.settings.is_split_by_rank
 
     @property
     def rereads(self) -> bool:

@@ -194,7 +194,10 @@ class LoaderSettings:
     @property
     def sampler_ranks(self) -> int:
         """The number of ranks that the sampler was made for."""
-        return _count_ranks(self.sampler) if self.is_split_by_rank else 1
+        if self.worker_data == "shard":
+            return 1
+        inner = getattr(self.sampler, "sampler", None) if self.samples_batches else None
+        return max(_count_ranks(self.sampler), _count_ranks(inner))
 
     @property
     def is_split_by_rank(self) -> bool:
@@ -364,6 +367,7 @@ class SampledEpoch:
         indices: an array of objects if the data set takes keys other than integers.
         boundaries: each batch's offset and the total, for a batch sampler.
         generator: the loader's generator as it was before it gave the epoch's base seed.
+        is_split_by_rank: a batch sampler has only cut a ``DistributedSampler``'s order into equal batches.
     """
 
     epoch: int
@@ -371,6 +375,7 @@ class SampledEpoch:
     boundaries: list[int] | None
     checksum: int
     generator: torch.Generator | None
+    is_split_by_rank: bool = False
 
 
 def unshard(sampler: Any, dataset: Any) -> Any:
@@ -614,7 +619,9 @@ def run_sampler(
             drawn = [list(b) for b in sampler] if settings.samples_batches else list(sampler)
     _keep_state(settings.sampler, sampler)
     boundaries = None
+    is_split_by_rank = False
     if settings.samples_batches:
+        is_split_by_rank = settings.worker_data != "shard" and _cuts_ranks_order(sampler, drawn)
         boundaries = [0, *accumulate(len(batch) for batch in drawn if batch)]
         drawn = list(chain.from_iterable(drawn))
     checksum = zlib.crc32(repr(boundaries).encode())
@@ -624,4 +631,16 @@ def run_sampler(
     except TypeError:
         indices: Any = np.fromiter(drawn, object, len(drawn))
         checksum = trees.checksum(drawn, checksum)
-    return SampledEpoch(epoch, indices, boundaries, checksum, generator)
+    return SampledEpoch(epoch, indices, boundaries, checksum, generator, is_split_by_rank)
+
+
+def _cuts_ranks_order(batch_sampler: Any, batches: list[list[Any]]) -> bool:
+    """Under DDP, each rank would then cut its own share of that order in the same way."""
+    inner = getattr(batch_sampler, "sampler", None)
+    if type(inner) is not DistributedSampler or not batches:  # A subclass's pass may have effects.
+        return False
+    order = list(inner)
+    size = len(batches[0])
+    if not all(isinstance(index, int) for index in batches[0]):
+        return False
+    return all(batch == order[i * size : (i + 1) * size] for i, batch in enumerate(batches))

@@ -491,3 +491,32 @@ def test_a_plain_loop_may_have_several_backward_passes(form, script):
     assert sum(steps.values()) == 72
     for result in results:
         torch.testing.assert_close(result, expected[0].state_dict())
+
+
+class OwnBatchSampler(BatchSampler):
+    def __iter__(self):
+        yield from super().__iter__()
+
+
+def test_a_batch_sampler_around_a_distributed_sampler_gives_each_rank_its_own_batches(caplog):
+    def make_batches(rank):
+        return OwnBatchSampler(DistributedSampler(X, 2, rank), 4, drop_last=False)
+
+    def work(world):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        fleet = shoal.init(model, optimizer, world=world)
+        fleet.ignore_state("seen")
+        loader = DataLoader(range(len(X)), batch_sampler=make_batches(world.number))
+        seen = []
+        for _ in fleet.epochs(1):
+            for number, indices in enumerate(fleet.batches(loader), start=1):
+                seen.append(indices.tolist())
+                model(X[indices]).mean().backward()
+                if number % 2 == 0:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        return seen
+
+    assert run_workers(2, work) == [list(make_batches(rank)) for rank in range(2)]
+    assert "ended in an accumulation" not in caplog.text
