@@ -172,11 +172,13 @@ def fingerprint(tensor: Tensor) -> bytes:
     matrix = data[:length].view(torch.int64).view(-1, _ROW_WORDS)
     blocks = matrix.split(16 if data.is_cpu else 1024)  # to fit the cache, or to need few kernels
     weights = _draw_weights().to(data.device)
-    products = torch.empty_like(blocks[0])
     columns = data.new_zeros(2 * _ROW_WORDS, dtype=torch.int32)
     rows = []
     for block in blocks:
-        rows.append(torch.mul(block, weights, out=products[: len(block)]).sum(1))
+        if data.is_cpu:
+            rows.append(block @ weights)
+        else:  # CUDA has no matrix product of such integers.
+            rows.append((block * weights).sum(1))
         columns += block.view(torch.int32).sum(0, dtype=torch.int32)
     summary = torch.cat([byte_view(torch.cat(rows)), byte_view(columns), data[length:]])
     return hashlib.sha256(read_bytes(summary)).digest()
