@@ -15,6 +15,8 @@ from benchmarks.slow_link.hosts import ADDRESSES, INTERFACE, linked_hosts
 
 WORKER = Path(__file__).with_name("step_worker.py")
 PORT = 7000
+# With a burst below a TCP segment of 64 KiB, the kernel splits each one, which takes most of two cores.
+BURST_BYTES = 2**18
 BITS_PER_SECOND = 1_000_000_000
 
 
@@ -35,7 +37,7 @@ def machines_rows(out: Path, *, pairs: int) -> list[Row]:
         f"--master-port={PORT}",
     ]
     with linked_hosts(2) as hosts, ExitStack() as stack:
-        hosts.limit(BITS_PER_SECOND)
+        hosts.limit(BITS_PER_SECOND, BURST_BYTES)
         launchers = []
         for rank, prefix in enumerate(hosts.prefixes):
             own = [f"--node-rank={rank}", f"--run-dir={out / f'run-{rank}'}", "--no-report"]

@@ -30,11 +30,11 @@ class Hosts:
         """What starts a command on each host."""
         return [["ip", "netns", "exec", name, *_PRIVATE_SHM] for name in self.names]
 
-    def limit(self, bits_per_second: int) -> None:
+    def limit(self, bits_per_second: int, burst_bytes: int = 4096) -> None:
         """Limit each direction of every link."""
         # A larger burst would let compressed messages pass without delay. The queue holds at least
         # ten packets, since TCP stalls for seconds on a shorter one.
-        burst = 4096 if bits_per_second > 1e6 else 1600
+        burst = burst_bytes if bits_per_second > 1e6 else 1600
         queue = max(bits_per_second // 160 + burst, 10 * 1514)
         limit = f"rate {bits_per_second}bit burst {burst} limit {queue}"
         for rank, name in enumerate(self.names):
