@@ -103,7 +103,7 @@ mutation: install
 
 bench: install
 	$(INSTALL) --python $(VENV) --editable '.[bench,lightning,transformers]'
-	$(BIN)/python -m benchmarks whole-job
+	PYTHONPATH=$(CURDIR)/tests/startup $(BIN)/python -m benchmarks whole-job
 	$(BIN)/python -m benchmarks resize
 	$(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study

@@ -28,7 +28,7 @@ QUICK_STEPS = 4
 
 @dataclass(frozen=True)
 class Job:
-    """A script for two workers. Its ``steps`` take about five minutes on two cores."""
+    """A script for two workers. Its ``steps`` take four to five minutes on two cores."""
 
     script: str
     steps: int
@@ -37,8 +37,8 @@ class Job:
 
 
 JOBS = {
-    "ddp": Job("gpt2.py", steps=64),
-    "fsdp": Job("gpt2.py", steps=64, arguments=("--fsdp",), shoal_options=("--replica-size=2",)),
+    "ddp": Job("gpt2.py", steps=56),
+    "fsdp": Job("gpt2.py", steps=40, arguments=("--fsdp",), shoal_options=("--replica-size=2",)),
     "lora": Job("lora.py", steps=64),
 }
 GROUPS = tuple(JOBS)
