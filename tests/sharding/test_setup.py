@@ -80,8 +80,11 @@ def test_an_additional_worker_is_not_rank_0_and_does_not_speak_for_another_shard
 def test_the_supervisor_knows_whether_a_standby_has_all_large_tensors():
     handlers = create_handlers()
     handlers.payloads = SimpleNamespace(count=2)
+    released = {"version": -1, "generation": "", "results": 0}
+    handlers.on_orders([], agent="standby", copy=released)
+    assert not handlers.is_standby_copying(since=0.0)
     for copied in 1, 2:
-        copy = {"version": -1, "generation": "", "results": 0, "payloads": copied}
+        copy = {**released, "payloads": copied}
         handlers.on_orders([], agent="standby", copy=copy)
         assert handlers.is_standby_copying(since=0.0) == (copied == 1)
         assert not handlers.is_standby_copying(since=handlers.standby_polled_at + 1)

@@ -294,12 +294,13 @@ def list_ddp_batches(samples, ranks):
     return [*map(list, zip(*(BatchSampler(s, 2, drop_last=False) for s in samplers), strict=True))]
 
 
-def record_batches(world, samples, num_workers=0, **options):
+def record_batches(world, samples, num_workers=0, batch_sampler=BatchSampler, seen=None, **options):
     model, fleet = start(world, **options)
     data = range(samples)
     sampler = DistributedSampler(data, 3, world.number % 3)
-    loader = DataLoader(data, 2, sampler=sampler, num_workers=num_workers)
-    seen = []
+    batches = batch_sampler(sampler, 2, drop_last=False)
+    loader = DataLoader(data, batch_sampler=batches, num_workers=num_workers)
+    seen = [] if seen is None else seen
     with fleet:
         for _ in fleet.epochs(1):
             for batch in fleet.batches(loader):
@@ -520,3 +521,15 @@ def test_a_batch_sampler_around_a_distributed_sampler_gives_each_rank_its_own_ba
 
     assert run_workers(2, work) == [list(make_batches(rank)) for rank in range(2)]
     assert "ended in an accumulation" not in caplog.text
+
+
+@pytest.mark.parametrize("num_workers", [0, 1])
+@pytest.mark.parametrize("change", ["joins", "leaves"])
+def test_a_resize_deals_each_sample_of_a_batch_sampler_once(change, num_workers):
+    seen = []
+
+    def work(world):
+        record_batches(world, 23, num_workers, OwnBatchSampler, seen)
+
+    run_workers(3, work, ThreadScript(**{change: {2: 2}}))
+    assert sorted(index for batch in seen for index in batch) == [*range(23)]
