@@ -4,6 +4,8 @@
 #   - a ReadWriteMany PersistentVolumeClaim named shoal-runs, or else a bucket's URL as RUN_DIR, with
 #     its keys in env and without the volume named runs,
 #   - kubectl create secret generic shoal --from-literal=token=$(openssl rand -hex 16)
+# For a script that does not call shoal, say how it resumes instead of --scaling, and let it save on the volume:
+#   --resume-args '--resume {checkpoint}' --resume-from "$RUN_DIR/out/*.pt" train.py --out "$RUN_DIR/out"
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -11,7 +13,7 @@ metadata:
 spec:
   completionMode: Indexed
   completions: 4
-  parallelism: 4
+  parallelism: 4 # as --gather-machines
   backoffLimitPerIndex: 3
   podFailurePolicy:
     rules:
@@ -42,7 +44,7 @@ spec:
                 *) until [ "$JOB_COMPLETION_INDEX" = 0 ] || [ -s "$RUN_DIR/events.jsonl" ]; do sleep 1; done ;;
               esac
               exec shoal run --auto-resume --sigterm-is-notice --bind "$POD_IP" --run-dir "$RUN_DIR" \
-                --workers 4 --scaling "auto:$REFERENCE_BATCH" train.py
+                --gather-machines 4 --workers 4 --scaling "auto:$REFERENCE_BATCH" train.py
           env:
             - name: RUN_DIR
               value: /runs/train-1

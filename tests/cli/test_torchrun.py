@@ -83,6 +83,8 @@ def test_machines_that_share_the_run_need_no_endpoint(launch):
         ("--nproc-per-node 2 --workers 2", "Omit --workers"),
         ("--rdzv-backend etcd", "the first machine is the rendezvous"),
         ("--log_dir=logs", "Use --run-dir"),
+        ("--signals-to-handle SIGTERM,USR1", "has USR1"),
+        ("--signals_to_handle=SIGKILL", "cannot stop a run"),
         ("--tee 3", "--all-output"),
         ("python", "Omit python"),
     ],
@@ -113,6 +115,19 @@ def test_every_option_of_torchrun_is_accepted_or_explained(launch, capsys):
     known = {name for option in command.params for name in option.opts} | {"-h", "--help"}
     theirs = {name.replace("_", "-") for name in get_args_parser()._option_string_actions}
     assert not theirs - known - UNSUPPORTED.keys()
+
+
+def test_every_accepted_option_reads_torchruns_variable(launch, monkeypatch):
+    from torch.distributed.run import get_args_parser
+
+    theirs = get_args_parser()._option_string_actions
+    for option in build_command().commands["run"].params:
+        for name in theirs.keys() & option.opts:
+            assert option.envvar == f"PET_{theirs[name].dest.upper()}"
+    monkeypatch.setenv("PET_MAX_RESTARTS", "3")
+    config, _ = launch("")
+    assert (config.max_restarts, config.may_restart) == (3, True)
+    assert not launch("--max-restarts 0")[0].may_restart
 
 
 def test_option_after_the_script_gets_a_hint_unless_the_script_has_it(launch, capsys):

@@ -20,7 +20,7 @@ STUBS = {
     """,
     "shoal": """
         printf "%s\\n" "$SHOAL_TOKEN" "$@" > "$SLURMD_NODENAME"
-        mkdir -p "$RUN_DIR/checkpoints/$CHECKPOINT"
+        mkdir -p "$RUN_DIR"
         echo "$EVENT" >> "$RUN_DIR/events.jsonl"
         exit "$STATUS"
     """,
@@ -53,6 +53,10 @@ def submit(tmp_path):
     return run
 
 
+def encode_stop(*, has_progressed):
+    return encode({"kind": "end", "exit_code": 75, "has_progressed": has_progressed})
+
+
 def parse_run_options(words):
     command = build_command().get_command(None, "run")
     return command.make_context("run", list(words)).params
@@ -65,7 +69,7 @@ def test_all_nodes_run_one_fleet(submit, tmp_path):
     one, two = parse_run_options(first), parse_run_options(second)
     assert (one["port"], one["join"], one["auto_resume"]) == (20017, None, True)
     assert two["join"] == "10.1.0.7:20017"
-    assert one["bind"] == "10.1.0.7"
+    assert (one["bind"], one["gather_machines"]) == ("10.1.0.7", 2)
     assert {"--no-kill", "--cpus-per-task=4"} <= set(
         (tmp_path / "srun-options").read_text().split()
     )
@@ -87,14 +91,14 @@ def test_first_node_does_not_bind_loopback(submit):
 
 
 def test_stopped_job_is_requeued_only_after_progress(submit, tmp_path):
-    assert submit(75, CHECKPOINT="step-000000000005")[0] == 75
+    assert submit(75, EVENT=encode_stop(has_progressed=True))[0] == 75
     assert (tmp_path / "requeued").read_text() == "requeue 17\n"
-    status, _ = submit(75, CHECKPOINT="step-000000000009.part")
+    status, _ = submit(75, EVENT=encode_stop(has_progressed=False))
     assert status == 75 and (tmp_path / "requeued").read_text() == "requeue 17\n"
 
 
 def test_cancelled_job_is_not_requeued(submit, tmp_path):
-    assert submit(75, CHECKPOINT="step-000000000005", STATE="COMPLETING")[0] == 75
+    assert submit(75, EVENT=encode_stop(has_progressed=True), STATE="COMPLETING")[0] == 75
     assert not (tmp_path / "requeued").exists()
 
 

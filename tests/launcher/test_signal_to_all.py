@@ -1,9 +1,10 @@
-"""A scheduler sends SIGTERM to every process of a job."""
+"""A scheduler sends its signal to every process of a job."""
 
 import json
 
 import pytest
 
+from shoal.launcher.rundir import read_events
 from shoal.testing import forked
 from shoal.testing.processes import WorkerProcesses
 
@@ -34,7 +35,8 @@ assert loader.exitcode == 0
 validation = iter(DataLoader(data, num_workers=1, multiprocessing_context="fork"))
 for x in fleet.batches(DataLoader(data, num_workers=1)):
     if fleet.step_count == 3:
-        subprocess.run(["bash", "-c", f"kill -- {os.getppid()} -{os.getpid()}"], start_new_session=True)
+        command = f"kill -s SIGNAL -- {os.getppid()} -{os.getpid()}"
+        subprocess.run(["bash", "-c", command], start_new_session=True)
     for _ in range(10):
         next(validation)
     fleet.backward(model(x).mean())
@@ -43,8 +45,9 @@ for x in fleet.batches(DataLoader(data, num_workers=1)):
 
 
 @pytest.mark.processes
-def test_loader_processes_last_until_their_worker_has_left(tmp_path):
-    (tmp_path / "train.py").write_text(SCRIPT)
+@pytest.mark.parametrize("name", ["TERM", pytest.param("USR2", marks=pytest.mark.nightly)])
+def test_loader_processes_last_until_their_worker_has_left(tmp_path, name):
+    (tmp_path / "train.py").write_text(SCRIPT.replace("SIGNAL", name))
     run_dir = tmp_path / "run"
     arguments = ["run", "--no-report", f"--run-dir={run_dir}", str(tmp_path / "train.py")]
     with WorkerProcesses(tmp_path) as herd:
@@ -53,3 +56,4 @@ def test_loader_processes_last_until_their_worker_has_left(tmp_path):
     summary = json.loads((run_dir / "summary.json").read_text())
     assert summary["workers"] == {"w0": 75}
     assert (run_dir / "checkpoints" / f"step-{summary['steps']:012d}").exists()
+    assert read_events(run_dir)[-1]["has_progressed"]

@@ -100,7 +100,7 @@ class Cluster:
         self.request("POST", f"{CORE}/secrets", secret)
         text = (EXAMPLES / "kubernetes.yaml").read_text()
         self.request("POST", f"{JOBS}?dryRun=All&fieldValidation=Strict", yaml.safe_load(text))
-        job = yaml.safe_load(text.replace("--workers 4", "--workers 2 --no-report"))
+        job = yaml.safe_load(text.replace("4 --workers 4", "2 --workers 2 --no-report"))
         job["spec"] |= {"completions": 2, "parallelism": 2}
         self.request("POST", JOBS, job)
         self.training.until_training(4)

@@ -45,6 +45,10 @@ def obey_only_parents_sigterm() -> None:
     threading.Thread(target=wait, name="shoal-terminate", daemon=True).start()
     signal.signal(signal.SIGTERM, _ignore)
     signal.siginterrupt(signal.SIGTERM, False)
+    for signum in (signal.SIGUSR1, signal.SIGUSR2):  # Schedulers send these too.
+        if signal.getsignal(signum) == signal.SIG_DFL:
+            signal.signal(signum, _ignore)
+            signal.siginterrupt(signum, False)
     # A fork keeps handlers, so its SIGTERM has to wait until it has the default again.
     os.register_at_fork(
         before=block_sigterm, after_in_parent=unblock_sigterm, after_in_child=_restore_sigterm

@@ -16,6 +16,8 @@ import threading
 from collections.abc import Iterable, Iterator
 from typing import IO
 
+# Schedulers announce a job's end with these, often to all its processes.
+SCHEDULER_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 INTERNET = (socket.AF_INET, socket.AF_INET6)

@@ -20,11 +20,16 @@ from shoal._support.urls import parse_url
 from shoal.cli.options import (
     TRAINING_SETTINGS,
     BatchPolicyOption,
-    ModuleFlag,
     ScalingOption,
     add_batch_policy,
 )
-from shoal.cli.torchrun import UNSUPPORTED, TorchrunOptions, is_listening, share_token
+from shoal.cli.torchrun import (
+    UNSUPPORTED,
+    TorchrunOptions,
+    is_listening,
+    parse_signals,
+    share_token,
+)
 from shoal.distributed.control import event_script
 from shoal.distributed.control.http import join_address
 from shoal.distributed.control.overrides import RunOverrides, parse_growth
@@ -226,6 +231,7 @@ def run(
         int,
         typer.Option(
             "--max-restarts",
+            envvar="PET_MAX_RESTARTS",
             help="Maximum restarts without training progress, on one device or in the run.",
             rich_help_panel=_FAILURES,
         ),
@@ -429,7 +435,15 @@ def run(
             rich_help_panel=TRAINING_SETTINGS,
         ),
     ] = None,
-    is_module: ModuleFlag = False,
+    is_module: Annotated[
+        bool,
+        typer.Option(
+            "--module",
+            "-m",
+            envvar="PET_MODULE",
+            help="TRAIN.PY is a module's name, as with python -m.",
+        ),
+    ] = False,
     auto_resume: Annotated[
         bool,
         typer.Option(
@@ -629,10 +643,31 @@ def run(
             rich_help_panel=_RESTART_MODE,
         ),
     ] = None,
+    signals_to_handle: Annotated[
+        str,
+        typer.Option(
+            "--signals-to-handle",
+            metavar="NAMES",
+            envvar="PET_SIGNALS_TO_HANDLE",
+            help="More signals that stop the run, with commas. In restart mode the ranks get the same one.",
+            rich_help_panel=_TORCHRUN,
+        ),
+    ] = "",
+    gather_machines: Annotated[
+        int,
+        typer.Option(
+            "--gather-machines",
+            metavar="N",
+            min=1,
+            help="Start the script once N machines are in the run, or else after --gather-seconds.",
+            rich_help_panel=_MACHINES,
+        ),
+    ] = LaunchConfig.gather_machines,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
-    Ctrl-C or SIGTERM stops the workers gracefully (exit code 75). A second Ctrl-C kills them (130).
+    Ctrl-C, SIGTERM, SIGUSR1 or SIGUSR2 stops the workers gracefully (exit code 75).
+    A second Ctrl-C kills them (130).
     """
     check_ray_options(ray, ray_resource)
     enable_tls(tls_cert, tls_key, tls_ca)
@@ -717,6 +752,8 @@ def run(
         local_batch=local_batch,
         hang_seconds=hang_seconds,
         gather_seconds=gather_seconds,
+        gather_machines=gather_machines,
+        signals_to_handle=parse_signals(signals_to_handle),
         drain_seconds=drain_seconds,
         is_drain_given=_is_given(context, "drain_seconds"),
         patience_seconds=patience_seconds,

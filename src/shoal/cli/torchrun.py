@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import socket
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from shoal.launcher.rundir import TOKEN_VARIABLE, read_token
 RENDEZVOUS_PORT = 29400
 MASTER_PORT = 29500
 
+_RESERVED_SIGNALS = (signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD)
 _PYTHON_ONLY = "shoal runs Python scripts, or modules with -m"
 _NOT_NEEDED = "shoal needs no such setting. Omit it"
 _OUTPUT = (
@@ -25,7 +27,6 @@ _OUTPUT = (
 UNSUPPORTED = {
     "--rdzv-conf": "Use --gather-seconds, --patience and --timeout",
     "--log-dir": "Use --run-dir, whose logs directory has each worker's output",
-    "--signals-to-handle": "SIGINT, SIGTERM and SIGHUP stop the run. See also --sigterm-is-notice",
     "--shutdown-timeout": "Use --drain-seconds",
     "--event-log-handler": "Events go to events.jsonl in --run-dir",
     "--numa-binding": "Start shoal run under numactl",
@@ -146,6 +147,18 @@ class TorchrunOptions:
                 "reach. Add --local-addr with this machine's IP address."
             )
         return replace(config, bind=address, port=port)
+
+
+def parse_signals(text: str) -> tuple[int, ...]:
+    """Parse ``--signals-to-handle``."""
+    names = [name.strip() for name in text.split(",") if name.strip()]
+    for name in names:
+        if name not in signal.Signals.__members__ or signal.Signals[name] in _RESERVED_SIGNALS:
+            raise UsageError(
+                f"--signals-to-handle has {name}, which cannot stop a run. Use names such as "
+                "SIGTERM,SIGUSR1."
+            )
+    return tuple(signal.Signals[name] for name in names)
 
 
 def share_token(token_file: Path | None, rdzv_id: str | None) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 from shoal._support.fs import last_line
 from shoal._support.history import GENERATION_KEY, read_generation
 from shoal._support.journal import Journal, decode
+from shoal._support.processes import SCHEDULER_SIGNALS
 from shoal._support.progress import ProgressClock
 from shoal._support.thinning import count_merged
 from shoal.distributed.control.client import (
@@ -335,6 +336,7 @@ class NodeAgent:
         self._devices = machine.workers.devices
         self._exits = _WorkerExits(config, self._devices)
         self._is_leaving = False
+        self._leave_signal: int = signal.SIGTERM
         self._held = 0  # workers that a growing batch does not need yet
         self._drain = DrainDeadline()
         self._pending_bytes = ProgressClock(0)
@@ -695,6 +697,8 @@ class NodeAgent:
         if self._is_leaving and not self.is_stopping:
             self.is_stopping = True
             self._drain.begin(now, self._own.drain_seconds)
+            if stops and self.link.mode in (Mode.UNDECIDED, Mode.RESTART):
+                self._leave_signal = self._machine.signals.choose_forwarded(stops[0])
             self._request_leave(list(self.processes))
         elif signal.SIGINT in stops:
             self._drain.expire()
@@ -717,13 +721,20 @@ class NodeAgent:
         # A worker also treats SIGTERM as a leave request.
         for index, name in enumerate(names):
             try:
-                self._call("leave", {"name": name}, 0.0)
+                self._call("leave", {"name": name, "signum": self._leave_signal}, 0.0)
             except RequestRejected:
-                self._machine.workers.terminate(name)
+                self._terminate(name, self._leave_signal)
             except OSError:  # one timeout per worker could use up the drain time
                 for remaining in names[index:]:
-                    self._machine.workers.terminate(remaining)
+                    self._terminate(remaining, self._leave_signal)
                 return
+
+    def _terminate(self, name: str, signum: int) -> None:
+        if self.link.mode is Mode.RESTART:
+            if name in self._exits.cancelled:
+                return  # A second signal would run the script's handler again, inside its save.
+            self._exits.cancelled.add(name)
+        self._machine.workers.terminate(name, signum)
 
     def _describe(self, *, is_new: bool = False) -> dict[str, object]:
         """Build a poll. A standby says how much of the tables it has, and is sent only the rest."""
@@ -776,7 +787,7 @@ class NodeAgent:
             self._machine.workers.kill(name)
         for name in set(orders["end"]) - self._exits.cancelled:
             self._exits.cancelled.add(name)
-            self._machine.workers.terminate(name)
+            self._machine.workers.terminate(name, orders.get("end_signal", signal.SIGTERM))
         for name in self.processes:
             self.link.forward_metrics(name)
 
@@ -811,7 +822,7 @@ class NodeAgent:
             self._machine.workers.exclude_occupied_device(name)
             if code > 0 and not has_succeeded:
                 console.print_traceback(name)
-            if not has_succeeded and not (self.is_stopping and code == -signal.SIGTERM):
+            if not has_succeeded and not (self.is_stopping and -code in SCHEDULER_SIGNALS):
                 self._machine.print(f"Worker {name} exited with code {code}.")
             if code not in (SUCCESS, RESUMABLE, USER_ERROR, DIVERGED) and not self.is_stopping:
                 with contextlib.suppress(OSError, RequestRejected):

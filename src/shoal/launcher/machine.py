@@ -22,7 +22,7 @@ class Machine:
         self.processes.print_line = self.print
         self.workers = LocalWorkerGroup(config, self.processes)
         self.setup_payloads = SetupPayloads()
-        self.signals = SignalQueue()
+        self.signals = SignalQueue(config.signals_to_handle)
         self.notices = PreemptionNotices(config.notice_file, config.notice_command, self.print)
 
     def close(self) -> None:

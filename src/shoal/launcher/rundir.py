@@ -88,6 +88,12 @@ def is_complete(checkpoint: Path) -> bool:
         return False
 
 
+def list_complete_checkpoints(run_dir: Path) -> list[Path]:
+    with contextlib.suppress(OSError):  # One was pruned just now.
+        return list(filter(is_complete, run_dir.glob("checkpoints/**/step-*")))
+    return []
+
+
 @contextlib.contextmanager
 def explain_os_error(problem: str, advice: str) -> Iterator[None]:
     """Turn an ``OSError`` into a ``UsageError`` that has its reason between ``problem`` and ``advice``."""

@@ -76,10 +76,10 @@ class WorkerGroup(Protocol[ProcessT]):
         """Request resources for ``count`` workers, and return how many can run now."""
         return NO_LIMIT
 
-    def terminate(self, name: str) -> None:
-        """Send SIGTERM to a worker if it is in this group."""
+    def terminate(self, name: str, signum: int = signal.SIGTERM) -> None:
+        """Tell a worker to end, if it is in this group."""
         if name in self.processes:
-            self.processes[name].send(signal.SIGTERM)
+            self.processes[name].send(signum)
 
     def kill(self, name: str) -> bool:
         """Send SIGKILL to a worker and its children. Return False if it is not in this group."""

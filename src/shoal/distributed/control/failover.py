@@ -31,7 +31,7 @@ _CHECK_SECONDS = 0.5
 RETRY_SECONDS = 0.05
 
 SIGNALS = Patch(
-    "The handlers of `SIGTERM`, and under `shoal run` of `SIGUSR1` and `SIGRTMAX`",
+    "The handlers of `SIGTERM`, and under `shoal run` of `SIGUSR1`, `SIGRTMAX` and an unhandled `SIGUSR2`",
     active="from `shoal.init` under `shoal run` or torchrun",
     purpose="A preempted worker leaves after its step, and one that loses the supervisor writes a checkpoint.",
 )

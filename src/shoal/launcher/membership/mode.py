@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import enum
 import math
+import signal
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -51,6 +52,7 @@ class Attempt:
         is_trial: The script has yet to write a checkpoint at this size, after training at another.
         awaited_size: That of a resize which waits for the script's checkpoint.
         is_open: Whether workers may start. It is False before all are registered, and once it ends.
+        end_signal: What its ranks get when it ends.
         size: The ``WORLD_SIZE`` that its workers were given.
         master: The address and port of rank 0's store.
         ranks: The workers that have been given a rank.
@@ -70,6 +72,7 @@ class Attempt:
     is_trial: bool = False
     awaited_size: int | None = None
     is_open: bool = True
+    end_signal: int = signal.SIGTERM
     size: int = 0
     master: tuple[str, int] | None = None
     ranks: frozenset[str] = frozenset()
@@ -107,6 +110,7 @@ class ModeService:
     Attributes:
         run_variables: The variables that are the same for the whole run.
         has_node_per_worker: Each worker sees only its own device, as under Ray.
+        absent_machines: How many more have to join before any script starts.
         refusal: Why the size cannot change now, if it cannot.
         request_size: Answers ``shoal resize`` in restart mode.
     """
@@ -119,6 +123,7 @@ class ModeService:
         self.attempt = Attempt()
         self.run_variables: dict[str, str] = {}
         self.has_node_per_worker = False
+        self.absent_machines = 0
         self.refusal = ""
         self.request_size: Callable[[int, bool], Reply] | None = None
 
@@ -128,6 +133,17 @@ class ModeService:
             self.mode = mode
             self.attempt = attempt
             self._changed.notify_all()
+
+    def stop_awaiting(self, machines: int) -> None:
+        """Wait for this many machines fewer."""
+        with self._changed:
+            self.absent_machines = max(0, self.absent_machines - machines)
+            self._changed.notify_all()
+
+    def forward_signal(self, signum: int) -> None:
+        """In restart mode, end all ranks with a launcher's signal, since they may have to save together."""
+        if self.mode is Mode.RESTART:
+            self.attempt.end_signal = signum
 
     @property
     def has_recorded_results(self) -> bool:
@@ -151,7 +167,7 @@ class ModeService:
     def _start(self, member: WorkerRecord, address: str, port: int) -> Reply:
         attempt = self.attempt
         # The request of a worker of the last attempt may still be waiting here.
-        if not (attempt.is_open and member.alive):
+        if self.absent_machines or not (attempt.is_open and member.alive):
             return {}
         if self.mode is Mode.ELASTIC_WITHOUT_VARIABLES:
             return {"mode": self.mode, "variables": {}, "arguments": [], "placeholders": {}}

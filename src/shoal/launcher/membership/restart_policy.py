@@ -7,6 +7,7 @@ import re
 import signal
 from dataclasses import dataclass
 
+from shoal._support.processes import SCHEDULER_SIGNALS
 from shoal.errors import PlannedRestart
 from shoal.launcher.membership.registry import WorkerRecord, get_number
 from shoal.launcher.worker.worker_main import DIVERGED, RESUMABLE
@@ -197,9 +198,8 @@ def classify_exit(
         return ExitDecision(reason="diverged", stop_code=FAILURE)
     is_joiner = others_train and member.commits <= 0
     if stopping and code != USER_ERROR:
-        return ExitDecision(
-            reason="stopped" if code in (SUCCESS, RESUMABLE, -signal.SIGTERM) else "crash"
-        )
+        has_obeyed = code in (SUCCESS, RESUMABLE) or -code in SCHEDULER_SIGNALS
+        return ExitDecision(reason="stopped" if has_obeyed else "crash")
     if code == USER_ERROR:
         return ExitDecision(reason="user-error", stop_code=None if is_joiner else USER_ERROR)
     if code == SUCCESS:

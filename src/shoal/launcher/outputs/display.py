@@ -211,8 +211,9 @@ def describe_event(row: Row, minimum: int = 1) -> str:
     if kind == "notice":
         return f"Received a preemption notice for {names or 'this machine'}."
     if kind == "drain" and row.get("mode") == "restart":
+        sent = row.get("forwarded", "SIGTERM")
         return (
-            f"Stopping after {row['signal']}. The ranks get SIGTERM, and SIGKILL at another Ctrl-C."
+            f"Stopping after {row['signal']}. The ranks get {sent}, and SIGKILL at another Ctrl-C."
         )
     if kind == "wanted_workers" and row["reason"] == "resize":
         return (

@@ -113,7 +113,7 @@ def _read_uploads(run_dir: Path) -> dict[str, Any]:
     """Return any upload error, and the newest checkpoint that would survive the loss of a machine."""
     with contextlib.suppress(FileNotFoundError):
         return json.loads((run_dir / rundir.UPLOADS_FILE).read_text())
-    paths = filter(rundir.is_complete, run_dir.glob("checkpoints/**/step-*"))
+    paths = rundir.list_complete_checkpoints(run_dir)
     with contextlib.suppress(ValueError, FileNotFoundError):
         path = max(paths, key=lambda path: path.name)
         step = int(path.name.removeprefix("step-"))

@@ -96,6 +96,10 @@ class RunOutputs:
         config = self.config
         where = config.location
         self.print(f"Starting {count_workers(config.first_workers)}. The run directory is {where}.")
+        if config.gather_machines > 1:
+            self.print(
+                f"Waiting up to {config.gather_seconds:g} s for all {config.gather_machines} machines."
+            )
         if config.minimum > config.start:
             self.print(
                 f"Training starts once other machines bring the run to {config.minimum} workers."
@@ -146,9 +150,18 @@ class RunOutputs:
         except OSError as error:
             self._warn_once("run.json cannot be written", error)
 
-    def finish(self, exit_code: int, total_samples: int | None, *, is_handing_over: bool) -> None:
+    def finish(
+        self,
+        exit_code: int,
+        total_samples: int | None,
+        *,
+        is_handing_over: bool,
+        has_progressed: bool,
+    ) -> None:
         """Close the journals and write the summary. ``total_samples`` is the planned total."""
-        self.record("end", exit_code=exit_code, total_samples=total_samples)
+        self.record(
+            "end", exit_code=exit_code, total_samples=total_samples, has_progressed=has_progressed
+        )
         where = self.config.location
         if is_handing_over:
             self.print("Another machine takes over and continues the run.")

@@ -75,8 +75,8 @@ class RunShutdown:
     """The exit code, final message and kill deadline of a run.
 
     A requested stop exits with 75 (resumable) if at least one worker left gracefully, because the
-    last one to do so writes a checkpoint. Otherwise it exits with 130 after a second interrupt, or
-    with 1 after the drain timeout.
+    last one to do so writes a checkpoint. Otherwise it exits with 130 after a second interrupt. After
+    the drain timeout it exits with 75 if the run can resume from an earlier state, and else with 1.
     """
 
     def __init__(self) -> None:
@@ -110,12 +110,13 @@ class RunShutdown:
     def record_forced_kill(self) -> None:
         self._forced_exit_code = self._forced_exit_code or FAILURE
 
-    def final_exit_code(self, members: Iterable[WorkerRecord]) -> int:
+    def final_exit_code(self, members: Iterable[WorkerRecord], *, can_resume: bool = False) -> int:
         code = SUCCESS if self.exit_code is None else self.exit_code
         if code != RESUMABLE or self._forced_exit_code is None:
             return code
         since = self._started_at or 0.0
-        if any(
+        has_timed_out = self._forced_exit_code == FAILURE
+        if (can_resume and has_timed_out) or any(
             m.code == RESUMABLE and m.exited_at is not None and m.exited_at >= since
             for m in members
         ):

@@ -29,6 +29,7 @@ from shoal.launcher.membership.watchdog import (
 )
 from shoal.launcher.notices import ScriptChangeWatcher
 from shoal.launcher.outputs.writer import RunOutputs
+from shoal.launcher.rundir import list_complete_checkpoints
 from shoal.launcher.supervisor.exit_handler import ExitHandler, RunShutdown
 from shoal.launcher.supervisor.repeated_setup import SetupRepeater
 from shoal.launcher.supervisor.restarts import RestartCoordinator
@@ -156,6 +157,11 @@ class FleetKeeper:
         self._lapsed_at = -math.inf  # the last pass in which the workers could not run
         self._unrecorded: list[WorkerRecord] = []
         self._below_minimum_since: float | None = None
+        self._gather_deadline = registry.clock() + config.gather_seconds
+        # A takeover continues a job, so its predecessor's checkpoints count as progress.
+        self._earlier_checkpoints = (
+            [] if config.takeover else list_complete_checkpoints(config.run_dir)
+        )
         # This launcher may have been an agent before.
         local.devices.end_backoffs()
         if count := len(local.devices.set_aside):
@@ -202,6 +208,7 @@ class FleetKeeper:
         # wake-ups alone can use up this process's share of a busy machine.
         sys.setswitchinterval(SWITCH_SECONDS * self.registry.timing.timeout_scale**2)
         self._start_missing(now)
+        self._give_up_absent_machines(now)
         self.restarts.begin_if_ready(now)
         self._check_minimum(now)
 
@@ -214,6 +221,27 @@ class FleetKeeper:
             self.restarts.record_stop()
         elif not self.registry.state.is_handing_over:
             self.exits.on_last_exit()
+
+    def can_resume(self) -> bool:
+        """Return whether the run can continue without a last checkpoint from its present workers."""
+        if self.restarts.is_active:
+            return self.config.may_restart
+        return bool(list_complete_checkpoints(self.config.run_dir))
+
+    def has_progressed(self) -> bool:
+        """Return whether a resume would continue from a later state than this launch did."""
+        if self.restarts.is_active:
+            return self.restarts.has_progressed()
+        checkpoints = list_complete_checkpoints(self.config.run_dir)
+        return any(path not in self._earlier_checkpoints for path in checkpoints)
+
+    def _give_up_absent_machines(self, now: float) -> None:
+        if (absent := self._modes.absent_machines) and now > self._gather_deadline:
+            self.outputs.note(
+                f"Starting without {absent} of {self.config.gather_machines} machines, which did not "
+                f"join within --gather-seconds {self.config.gather_seconds:g}."
+            )
+            self._modes.stop_awaiting(absent)
 
     def note_suspension(self, now: float, *, may_run: bool) -> None:
         """Workers are suspended in their final code while the lease cannot be renewed."""
@@ -364,7 +392,7 @@ class FleetKeeper:
             is_late = self.registry.state.finished and member.commits <= 0
             if (member.cancelled_before_connect or is_late) and not member.is_terminated:
                 member.is_terminated = True
-                self.workers.terminate(member.name)
+                self.workers.terminate(member.name, self._modes.attempt.end_signal)
 
     def _kill_hung(self, now: float) -> None:
         if self.restarts.is_active or now - self._lapsed_at < self.config.hang_seconds:

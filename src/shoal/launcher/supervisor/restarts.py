@@ -92,6 +92,8 @@ class RestartCoordinator:
         self._lacking_since: float | None = None
         self._returning: dict[str, float] = {}  # until when each machine is awaited
         self._checkpoints = ScriptCheckpoints(config)
+        self._earlier_checkpoint = None if config.takeover else self._checkpoints.find_newest()
+        self._has_stepped = config.takeover  # in an attempt that has ended
         trained = find_trained_size(read_events(config.run_dir))
         self._resizes = ResizeCoordinator(
             config, registry, modes, self._checkpoints, outputs.record, trained, wall_clock
@@ -109,6 +111,17 @@ class RestartCoordinator:
     def has_finished_rank(self) -> bool:
         """Whether a rank's script has reached its end."""
         return any(m.code == SUCCESS and m.leave_requested_at is None for m in self._exited)
+
+    def has_progressed(self) -> bool:
+        """Return whether this launch has saved new steps. Without ``--resume-from``, any step counts."""
+        has_stepped = self._has_stepped or self.modes.attempt.has_stepped
+        if self.config.resume_pattern is None:
+            return self.config.may_restart and has_stepped
+        newest = self._checkpoints.find_newest()
+        earlier = self._earlier_checkpoint
+        if newest is None or newest == earlier:
+            return False
+        return has_stepped or earlier is None or newest.path != earlier.path
 
     def allows_starts(self, now: float) -> bool:
         return not self.is_active or (self._phase is AttemptPhase.WAITING and now >= self._due_at)
@@ -274,6 +287,7 @@ class RestartCoordinator:
         culprit = self._find_culprit()
         is_failure = culprit is not None or self._is_stalled
         self._is_resize = not (is_failure or self._has_finished_untrained())
+        self._phase = AttemptPhase.WAITING
         self._record_attempt("resize" if self._is_resize else "failure")
         self._resizes.conclude()
         if self._is_resize and not self._may_resize():
@@ -286,7 +300,6 @@ class RestartCoordinator:
         self._exited = [m for m in self._exited if m not in self._ending]
         self._is_stalled = False
         self._due_at = due_at
-        self._phase = AttemptPhase.WAITING
         self.modes.begin(Mode.RESTART, Attempt(number=attempt.number + 1, is_open=False))
 
     def _become_elastic(self) -> None:
@@ -416,6 +429,7 @@ class RestartCoordinator:
 
     def _record_attempt(self, reason: str) -> None:
         attempt = self.modes.attempt
+        self._has_stepped |= attempt.has_stepped
         self.outputs.record(
             "attempt_end",
             number=attempt.number,
@@ -428,7 +442,7 @@ class RestartCoordinator:
 
     def record_stop(self) -> None:
         """Log the attempt that a stop of the run has ended."""
-        if self._phase is AttemptPhase.RUNNING and self.registry.state.stopping:
+        if self._phase is not AttemptPhase.WAITING and self.registry.state.stopping:
             self._record_attempt("stop")
 
     # Beginning an attempt
@@ -442,7 +456,12 @@ class RestartCoordinator:
         hosts = {member.host for member in active}
         is_awaited = any(host not in hosts and now < end for host, end in self._returning.items())
         local = sum(not member.host for member in active)
-        if is_awaited or not active or local < registry.expected_local:
+        if (
+            is_awaited
+            or self.modes.absent_machines
+            or not active
+            or local < registry.expected_local
+        ):
             return
         size = self._resizes.plan_size()
         if size is None:

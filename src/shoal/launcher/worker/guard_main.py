@@ -24,8 +24,8 @@ _EXIT_TIMEOUT_SECONDS = 30.0
 
 
 def main() -> None:
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    # A scheduler may send any signal to all processes of a job.
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     groups: set[int] = set()
     directory = b""
     deadline = math.inf

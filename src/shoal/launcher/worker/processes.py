@@ -22,14 +22,14 @@ from types import FrameType
 from typing import IO, TextIO
 
 from shoal._support.fs import read_tail
-from shoal._support.processes import LoggedTerminal
+from shoal._support.processes import SCHEDULER_SIGNALS, LoggedTerminal
 from shoal.distributed.transfer.leftovers import sweep
 from shoal.launcher.forking.client import ChildProcess, ForkServer
 from shoal.launcher.worker.worker_main import PARENT_VARIABLE
 
 HERE = Path(__file__).parent
 
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+STOP_SIGNALS = (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, *SCHEDULER_SIGNALS)
 
 
 class ProcessManager:
@@ -164,16 +164,25 @@ class SignalQueue:
     """Queues stop signals and wakes the main loop through a pipe. Main thread only.
 
     The handlers take no locks, so a signal is safe at any point.
+
+    Args:
+        listed: Those of ``--signals-to-handle``, which stop the run too.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, listed: Sequence[int] = ()) -> None:
+        self._forwarded = {*SCHEDULER_SIGNALS, *listed}
         self._read, self._write = os.pipe()
         os.set_blocking(self._read, False)
         os.set_blocking(self._write, False)
         self._received: list[int] = []
         self._old_wakeup = signal.set_wakeup_fd(self._write, warn_on_full_buffer=False)
-        self._old = {signum: signal.signal(signum, self._enqueue) for signum in STOP_SIGNALS}
+        handled = {*STOP_SIGNALS, *listed}
+        self._old = {signum: signal.signal(signum, self._enqueue) for signum in handled}
         self._old[signal.SIGCHLD] = signal.signal(signal.SIGCHLD, lambda _number, _frame: None)
+
+    def choose_forwarded(self, received: int) -> int:
+        """Return the signal that ends the ranks in restart mode, after the launcher has received one."""
+        return received if received in self._forwarded else signal.SIGTERM
 
     def wake(self) -> None:
         """Interrupt :meth:`wait`. Safe from any thread."""

@@ -69,7 +69,8 @@ _ACCELERATE_STATE = Patch(
 _LOADER_SIGNALS = Patch(
     "The signal handlers of every forked `DataLoader` process",
     active="Under `shoal run`",
-    purpose="They ignore a scheduler's `SIGTERM`, so that their worker can finish its step and leave.",
+    purpose="They ignore a scheduler's `SIGTERM`, `SIGUSR1` and `SIGUSR2`, so that their worker can "
+    "finish its step and leave.",
 )
 _OUTPUT = Patch(
     "`sys.stdout` and `sys.stderr`",
