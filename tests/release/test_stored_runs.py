@@ -10,6 +10,10 @@ from tests.release.comparison import assert_matches
 FIXTURES = scenarios.FIXTURES / "0.5.0"
 RESULTS = json.loads((FIXTURES / "stored_runs.json").read_text())
 HISTORIES = json.loads((FIXTURES / "histories.json").read_text())
+# 0.5.0 gave 0 for the counts of samples that restart mode does not know.
+HISTORIES["restart"]["status"]["samples"] = None
+HISTORIES["restart"]["totals"]["counts"] = {}
+RESULTS["restart"]["totals"]["counts"] = {}
 
 
 @pytest.fixture(autouse=True)

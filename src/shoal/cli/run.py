@@ -663,6 +663,14 @@ def run(
             rich_help_panel=_MACHINES,
         ),
     ] = LaunchConfig.gather_machines,
+    trusts_pattern: Annotated[
+        bool,
+        typer.Option(
+            "--trust-resume-from",
+            help="Take every match since the run's start as its own, even if shoal did not see it written.",
+            rich_help_panel=_RESTART_MODE,
+        ),
+    ] = False,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -749,6 +757,7 @@ def run(
         is_max_restarts_given=_is_given(context, "max_restarts"),
         resume_arguments=resume_arguments,
         resume_pattern=resume_pattern,
+        trusts_pattern=trusts_pattern,
         local_batch=local_batch,
         hang_seconds=hang_seconds,
         gather_seconds=gather_seconds,

@@ -37,6 +37,20 @@ class Checkpoint(NamedTuple):
         return self.modified_at >= other.modified_at
 
 
+class ResumeOptions(NamedTuple):
+    """How a script resumes. The ``start`` event stores it, for ``shoal status``.
+
+    Attributes:
+        directory: The launcher's working directory.
+        is_trusted: ``--trust-resume-from``.
+    """
+
+    arguments: str | None
+    pattern: str | None
+    directory: str
+    is_trusted: bool
+
+
 def check_declaration(arguments: str | None, pattern: str | None) -> None:
     """Raise ``UsageError`` unless ``--resume-args`` and ``--resume-from`` fit together."""
     if arguments is None:
@@ -60,17 +74,24 @@ def has_placeholder(arguments: str) -> bool:
     return _PLACEHOLDER.search(arguments) is not None
 
 
-def list_checkpoints(pattern: str, run_dir: Path, since: float) -> list[Checkpoint]:
+def list_checkpoints(
+    pattern: str, run_dir: Path, since: float, directory: Path = Path()
+) -> list[Checkpoint]:
     """Return the matches that have changed since a Unix time, newest first. Older ones are another run's."""
     pattern = pattern.replace(RUN_DIR_MACRO, glob.escape(str(run_dir.resolve())))
     found = []
-    for path in glob.glob(os.path.expanduser(pattern), recursive=True):
+    for path in glob.glob(os.path.expanduser(pattern), root_dir=directory, recursive=True):
         with contextlib.suppress(OSError):  # The script may delete old checkpoints.
             # A file that is downloaded or moved into place keeps its time of modification.
-            modified_at = os.stat(path).st_mtime
-            if max(modified_at, os.lstat(path).st_ctime) >= since - CLOCK_SLACK_SECONDS:
+            modified_at = os.stat(directory / path).st_mtime
+            if max(modified_at, os.lstat(directory / path).st_ctime) >= since - CLOCK_SLACK_SECONDS:
                 numbers = tuple(map(int, re.findall(r"\d+", path)))
                 found.append(Checkpoint(numbers, modified_at, path))
+    return order_checkpoints(found)
+
+
+def order_checkpoints(found: list[Checkpoint]) -> list[Checkpoint]:
+    """Put the newest first: by number within a series, and by time between them."""
     by_series: dict[str, list[Checkpoint]] = {}
     for checkpoint in sorted(found, reverse=True):
         by_series.setdefault(checkpoint.series, []).append(checkpoint)

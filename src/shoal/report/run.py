@@ -21,6 +21,7 @@ from shoal._support.journal import read
 from shoal._support.thinning import count_merged, get_first
 from shoal.check.doctor.run_config import configuration
 from shoal.errors import UsageError
+from shoal.launcher.outputs.attempts import find_mode, list_attempts
 from shoal.launcher.outputs.lineage import count_unlogged_steps, cut_row
 from shoal.launcher.outputs.metrics import merge_workers, read_metrics
 from shoal.launcher.outputs.noise_scale import summarize_noise
@@ -46,6 +47,7 @@ class RunData:
         rounds: Sync round events. Empty under all-reduce.
         decisions: Events of the advised batch policy.
         attempts: In restart mode, each start of all ranks that has ended.
+        is_restart_mode: The script did not call shoal, so its samples and losses are unknown.
         noise_scale: What the gradient noise says about other worker counts, if it was measured.
         has_growing_batch: Whether the batch follows a schedule. The estimate for other worker counts
             assumes that it follows the workers.
@@ -69,6 +71,7 @@ class RunData:
     decisions: tuple[Row, ...] = ()
     noise_scale: Row | None = None
     attempts: tuple[Row, ...] = ()
+    is_restart_mode: bool = False
     has_growing_batch: bool = False
     final_samples: float = math.nan
 
@@ -145,6 +148,7 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
     def select(*kinds: str) -> tuple[Row, ...]:
         return tuple(row for row in marked if row.get("kind") in kinds)
 
+    is_restart_mode = find_mode(events) == "restart"
     ends = select("start", "next_fleet", "finish")[-1:]
     return RunData(
         directory=directory,
@@ -156,10 +160,11 @@ def load_run(directory: Path, *, thinned: bool = False) -> RunData:
         evaluations=select("evaluate"),
         rounds=select(*ROUND_EVENTS),
         workers=_summarize_workers(metrics, chain, marked, config.get("micro_batch")),
-        counts=_counts(summary, chain),
+        counts={} if is_restart_mode else _counts(summary, chain),
         notes=tuple(notes),
         decisions=select("advice", "release"),
-        attempts=select("attempt_end"),
+        attempts=tuple(list_attempts(marked)),
+        is_restart_mode=is_restart_mode,
         noise_scale=summarize_noise(rows, chain),
         has_growing_batch=any(row.get("wanted") for row in select("wanted_workers")),
         final_samples=next(

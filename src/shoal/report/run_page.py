@@ -173,6 +173,7 @@ _ATTEMPT_COLUMNS: list[Column[Row]] = [
     Column("Ended by", lambda row: row.get("reason")),
     Column("Workers", _read("workers"), format_count),
     Column("Optimizer steps", _read("steps"), format_count),
+    Column("Steps lost", _read("lost_steps"), format_count),
     Column("Duration", _read("duration_seconds"), format_duration),
     Column("Resumed from", lambda row: row.get("checkpoint")),
 ]

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from shoal._support.format import format_duration
+from shoal.launcher.outputs.attempts import sum_lost_steps
 from shoal.report.run import Row, RunData, as_list, list_finite, to_float
 
 _WORDS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten")
@@ -95,9 +96,13 @@ def summarize_run(run: RunData) -> str:
 
 def _describe_training(run: RunData) -> str:
     steps = run.steps
-    if run.attempts:
-        restarts = len(run.attempts) - 1
-        return f"Ran in restart mode, with {restarts} restart{'' if restarts == 1 else 's'}"
+    if run.is_restart_mode:
+        # The last attempt of an unfinished run is not listed.
+        restarts = max(0, len(run.attempts) - run.finished)
+        text = f"Ran in restart mode, with {restarts} restart{'' if restarts == 1 else 's'}"
+        if lost := sum_lost_steps(run.attempts):
+            text += f"; about {lost:,} step{' was' if lost == 1 else 's were'} lost"
+        return text
     if not len(steps):
         return "No step has been committed"
     # After a resume, the first step's total includes earlier samples.

@@ -112,6 +112,8 @@ class ModeService:
         has_node_per_worker: Each worker sees only its own device, as under Ray.
         absent_machines: How many more have to join before any script starts.
         refusal: Why the size cannot change now, if it cannot.
+        claimed_pattern: ``--resume-from``, if the ranks have to claim its matches.
+        claim: Stores such claims.
         request_size: Answers ``shoal resize`` in restart mode.
     """
 
@@ -125,6 +127,8 @@ class ModeService:
         self.has_node_per_worker = False
         self.absent_machines = 0
         self.refusal = ""
+        self.claimed_pattern: str | None = None
+        self.claim: Callable[[list[str]], None] = lambda _names: None
         self.request_size: Callable[[int, bool], Reply] | None = None
 
     def begin(self, mode: Mode, attempt: Attempt) -> None:
@@ -184,7 +188,8 @@ class ModeService:
             return {}
         variables = self._list_variables(member, rank, *attempt.master)
         command = {"arguments": attempt.arguments, "placeholders": attempt.placeholders}
-        return {"mode": self.mode, "variables": variables, **command}
+        claims = {"claimed_pattern": self.claimed_pattern} if self.claimed_pattern else {}
+        return {"mode": self.mode, "variables": variables, **command, **claims}
 
     def _list_variables(
         self, member: WorkerRecord, rank: int, address: str, port: int
@@ -262,7 +267,8 @@ class ModeService:
     ) -> None:
         """Record how many optimizer steps and writes to its output a worker in restart mode has made.
 
-        Only rank 0 sends the other fields. ``times`` are those of its latest steps.
+        Rank 0 sends the other fields. ``times`` are those of the latest steps, and are also in the last
+        report of any rank.
         """
         member = self._find(name)
         with self._changed:
@@ -282,6 +288,10 @@ class ModeService:
             attempt.steps = max(attempt.steps, steps)
             attempt.add_step_times(steps, times)
             member.row = row
+
+    def on_claim_checkpoints(self, names: list[str]) -> None:
+        """Record what a rank is about to write. See :mod:`shoal.launcher.checkpoint_ownership`."""
+        self.claim(names)
 
     def on_script_error(self, name: str, traceback: Text) -> None:
         """Record a worker's exception. The first is the cause, since its peers fail when it exits."""

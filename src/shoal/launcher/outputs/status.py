@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import statistics
 import time
 from itertools import takewhile
@@ -16,8 +17,10 @@ from shoal.distributed.control.client import ControlClient, RequestRejected
 from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
+from shoal.launcher.outputs.attempts import find_mode, list_attempts
 from shoal.launcher.outputs.display import format_throughput
 from shoal.launcher.outputs.summary import build_summary
+from shoal.launcher.script_checkpoints import ScriptCheckpoints, find_resume_options
 
 STRAGGLER_FACTOR = 1.5
 """A straggler computes for this many times as long as the median of the other workers."""
@@ -33,7 +36,15 @@ def read_status(run_dir: Path) -> dict[str, Any]:
     checkpoint = uploads["checkpoint"]
     summary = build_summary(run_dir, RESUMABLE, has_advice=False)
     events = rundir.read_events(run_dir)
-    attempts = [event for event in events if event.get("kind") == "attempt_end"]
+    attempts = list_attempts(events, counts_open=True)
+    mode = find_mode(events)
+    script_checkpoint = None
+    if mode == "restart":
+        script_checkpoint = (live or {}).get("script_checkpoint") or _find_script_checkpoint(
+            run_dir, events
+        )
+        saved_at = script_checkpoint and script_checkpoint["time"]
+        checkpoint = {"step": None, "time": saved_at} if saved_at else None
     status: dict[str, Any] = {
         "state": _describe_state(run_dir, live, is_held=uploads.get("is_held", False)),
         "step": attempts[-1]["steps"] if attempts else summary["steps"],
@@ -46,7 +57,9 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "checkpoint_age_seconds": checkpoint and max(0.0, time.time() - checkpoint["time"]),
         "upload_error": uploads["error"] or None,
         "read_error": None,
-        "mode": next((e["mode"] for e in reversed(events) if e.get("kind") == "mode"), None),
+        "mode": mode,
+        "script_checkpoint": script_checkpoint,
+        "lost_steps": summary.get("lost_steps"),
         "restarts": sum(event.get("kind") == "restart" for event in events),
         "workers": [],
         "wanted_workers": live.get("wanted_workers") if live else None,
@@ -56,6 +69,21 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         status |= {key: value for key, value in live.get("progress", {}).items() if value}
         status["workers"] = _list_workers(live)
     return status
+
+
+def _find_script_checkpoint(run_dir: Path, events: list[dict[str, Any]]) -> dict[str, Any] | None:
+    """Search as a resume would. If the script's files are elsewhere, take the last attempt's record."""
+    options = find_resume_options(events)
+    if options is None:
+        return None
+    if os.path.isdir(options.directory) and not (run_dir / rundir.UPLOADS_FILE).exists():
+        started_at = next(e["started_at"] for e in reversed(events) if "started_at" in e)
+        return ScriptCheckpoints(options, run_dir, started_at).describe()
+    last = next(reversed(list_attempts(events, counts_open=True)), {})
+    if "newest_checkpoint" not in last:
+        return None
+    newest = {"path": last["newest_checkpoint"], "time": last["newest_checkpoint_time"]}
+    return {"pattern": options.pattern, **newest, "ignored": None}
 
 
 def _ask_supervisor(run_dir: Path) -> dict[str, Any] | None:
@@ -121,8 +149,22 @@ def _read_uploads(run_dir: Path) -> dict[str, Any]:
     return {"error": "", "checkpoint": None}
 
 
+def _describe_script_checkpoint(status: dict[str, Any]) -> str:
+    found = status["script_checkpoint"]
+    if not (found and found["pattern"]):
+        return "The script writes its own checkpoints."
+    text = f"No checkpoint of this run matches {found['pattern']}."
+    if found["path"]:
+        age = format_duration(status["checkpoint_age_seconds"])
+        text = f"A restart would use {found['path']}, written {age} ago."
+    if found["ignored"]:
+        text += f" It ignores {found['ignored']}, which shoal has not seen this run write."
+    return text
+
+
 def format_status(status: dict[str, Any]) -> str:
-    parts = [status["state"], f"step {status['step']:,.0f}"]
+    step = "no step counted" if status["step"] is None else f"step {status['step']:,.0f}"
+    parts = [status["state"], step]
     total = f" of {status['total_samples']:,.0f}" if status["total_samples"] else ""
     is_restart_mode = status.get("mode") == "restart"
     if is_restart_mode:
@@ -147,8 +189,8 @@ def format_status(status: dict[str, Any]) -> str:
         lines.append("No worker is listed. That needs a connection to the supervisor.")
     if is_restart_mode and wanted:
         lines.append("A resize waits for the script's next checkpoint.")
-    elif is_restart_mode:
-        lines.append("The script writes its own checkpoints.")
+    if is_restart_mode:
+        lines.append(_describe_script_checkpoint(status))
     elif status["checkpoint_step"] is None:
         lines.append("No durable checkpoint yet.")
     else:

@@ -20,6 +20,7 @@ from shoal.data.coverage import Coverage
 from shoal.distributed.control.metric_names import name_metric
 from shoal.launcher.membership.registry import get_number
 from shoal.launcher.membership.restart_policy import RESUMABLE
+from shoal.launcher.outputs.attempts import find_mode, list_attempts, sum_lost_steps
 from shoal.launcher.outputs.lineage import (
     committed_rows,
     count_steps,
@@ -36,6 +37,13 @@ Row = Mapping[str, Any]
 MEMBERSHIP_KINDS = ("join", "leave", "kill")
 # After these, all workers load a checkpoint or start another model. A start that has adopted workers is none.
 NEW_STARTS = ("start", "fleet_lost", "next_fleet")
+_UNKNOWN_IN_RESTART_MODE = (
+    "steps",
+    "samples_used",
+    "samples_repeated",
+    "samples_missed",
+    "restarts_of_survivors",
+)
 
 
 def list_reports(
@@ -158,8 +166,8 @@ def build_summary(
     changes = _select(events, *MEMBERSHIP_KINDS)
     goal = check_goal(run_dir, events, chain) if has_advice else None
     noise = summarize_noise(metrics, chain) if has_advice else None
-    attempts = [_without(event, "kind") for event in _select(events, "attempt_end")]
-    return {
+    attempts = list_attempts(events)
+    summary: dict[str, object] = {
         "run": run_dir.name,
         "seconds": round(_running_seconds(events), 3),
         "steps": last.get("step", 0) if account else count_steps(chain),
@@ -186,6 +194,10 @@ def build_summary(
         "resumable": exit_code == RESUMABLE,
         "exit_code": exit_code,
     }
+    if find_mode(events) == "restart":
+        summary |= dict.fromkeys(_UNKNOWN_IN_RESTART_MODE)
+        summary["lost_steps"] = sum_lost_steps(attempts)
+    return summary
 
 
 def _select(events: Iterable[Row], *kinds: str) -> list[Row]:

@@ -11,7 +11,7 @@ import os
 
 from shoal.launcher.membership.mode import Attempt
 from shoal.launcher.resume_arguments import CLOCK_SLACK_SECONDS, Checkpoint
-from shoal.launcher.supervisor.script_checkpoints import ScriptCheckpoints
+from shoal.launcher.script_checkpoints import ScriptCheckpoints
 
 # A resize discards this much training rather than wait. A restart itself takes about as long.
 MAX_DISCARDED_SECONDS = 60.0
@@ -39,14 +39,20 @@ def has_trained_on(attempt: Attempt, saved_at: float) -> bool:
     return len(later) > 1 or any(at > saved_at + CLOCK_SLACK_SECONDS for _, at in later)
 
 
+def count_unsaved(attempt: Attempt, checkpoint: Checkpoint | None) -> int | None:
+    """Return how many of an attempt's reported steps a checkpoint lacks, or None if that is unknown."""
+    if checkpoint is None:
+        return attempt.steps or None
+    if later := list_steps_after(attempt, checkpoint.modified_at):
+        return attempt.steps - later[0][0] + 1
+    return 0 if attempt.step_times else None
+
+
 def describe_unsaved(attempt: Attempt, checkpoint: Checkpoint | None) -> str:
     """Say how many of an attempt's steps a checkpoint lacks. The last few may not have been reported."""
-    if not attempt.steps:
-        return "an unknown number of compiled steps"
-    steps = attempt.steps
-    if checkpoint is not None:
-        later = list_steps_after(attempt, checkpoint.modified_at)
-        steps = steps - later[0][0] + 1 if later else 0
+    steps = count_unsaved(attempt, checkpoint)
+    if steps is None:
+        return f"an unknown number of {'compiled ' * attempt.has_compiled_steps}steps"
     return f"about {steps:,} step{'' if steps == 1 else 's'}" if steps else "no step"
 
 

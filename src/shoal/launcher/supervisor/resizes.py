@@ -22,10 +22,10 @@ from shoal.launcher.membership.registry import NO_LIMIT, WorkerRecord, WorkerReg
 from shoal.launcher.membership.restart_policy import USER_ERROR
 from shoal.launcher.outputs.display import count_workers
 from shoal.launcher.resume_arguments import Checkpoint
+from shoal.launcher.script_checkpoints import ScriptCheckpoints
 from shoal.launcher.supervisor import resize_policy
 from shoal.launcher.supervisor.checkpoint_wait import CheckpointWait, describe_unsaved
 from shoal.launcher.supervisor.resize_policy import Ending, Trial, Verdict
-from shoal.launcher.supervisor.script_checkpoints import ScriptCheckpoints
 
 _SCHEDULE_COUNTS_WORKERS = (
     "Accelerate steps the script's scheduler once per worker, so the schedule in its checkpoints is wrong "

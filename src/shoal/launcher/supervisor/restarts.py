@@ -27,12 +27,15 @@ from shoal.launcher.membership.restart_policy import (
     USER_ERROR,
     RestartPolicy,
 )
+from shoal.launcher.outputs.attempts import list_attempts
 from shoal.launcher.outputs.writer import RunOutputs
+from shoal.launcher.resume_arguments import CLOCK_SLACK_SECONDS
 from shoal.launcher.rundir import read_events
+from shoal.launcher.script_checkpoints import ScriptCheckpoints
+from shoal.launcher.supervisor.checkpoint_wait import count_unsaved
 from shoal.launcher.supervisor.exit_handler import FAILURE_DRAIN_SECONDS, ExitHandler
 from shoal.launcher.supervisor.resize_policy import Ending, Verdict
 from shoal.launcher.supervisor.resizes import ResizeCoordinator, find_trained_size
-from shoal.launcher.supervisor.script_checkpoints import ScriptCheckpoints
 from shoal.launcher.supervisor.stalls import StallDetector
 from shoal.launcher.worker.processes import last_traceback
 from shoal.launcher.worker_group import WorkerGroup
@@ -91,10 +94,19 @@ class RestartCoordinator:
         self._had_stepped = False  # when it was told to end
         self._lacking_since: float | None = None
         self._returning: dict[str, float] = {}  # until when each machine is awaited
-        self._checkpoints = ScriptCheckpoints(config)
+        events = read_events(config.run_dir)
+        self._checkpoints = ScriptCheckpoints(
+            config.resume_options, config.run_dir, config.started_at
+        )
+        self._checkpoints.begin(events)
+        if ownership := self._checkpoints.ownership:
+            modes.claimed_pattern = config.resume_pattern
+            modes.claim = ownership.claim
+        self.describe_checkpoint = self._checkpoints.describe
+        self._earlier_attempt = next(reversed(list_attempts(events, counts_open=True)), {})
         self._earlier_checkpoint = None if config.takeover else self._checkpoints.find_newest()
         self._has_stepped = config.takeover  # in an attempt that has ended
-        trained = find_trained_size(read_events(config.run_dir))
+        trained = find_trained_size(events)
         self._resizes = ResizeCoordinator(
             config, registry, modes, self._checkpoints, outputs.record, trained, wall_clock
         )
@@ -430,11 +442,20 @@ class RestartCoordinator:
     def _record_attempt(self, reason: str) -> None:
         attempt = self.modes.attempt
         self._has_stepped |= attempt.has_stepped
+        newest = self._checkpoints.find_newest()
+        lost_steps = count_unsaved(attempt, newest) if self.config.resume_pattern else None
+        # A rank that is killed may take steps with it that it has not reported.
+        has_report = attempt.steps > 0 or (bool(attempt.errors) and not attempt.has_compiled_steps)
+        if reason == "finish" or (has_report and not attempt.steps):
+            lost_steps = 0
         self.outputs.record(
             "attempt_end",
             number=attempt.number,
             workers=attempt.size,
-            steps=attempt.steps,
+            steps=attempt.steps if has_report else None,
+            lost_steps=lost_steps,
+            newest_checkpoint=newest and newest.path,
+            newest_checkpoint_time=newest and newest.modified_at,
             duration_seconds=round(self.registry.clock() - self._began_at, 3),
             checkpoint=self._checkpoints.resumed and self._checkpoints.resumed.path,
             reason=reason,
@@ -477,12 +498,30 @@ class RestartCoordinator:
                 return self.exits.fail(USER_ERROR, str(error))
             arguments = list(attempt.arguments)
             self.outputs.record("restart", number=attempt.number, arguments=arguments, text=text)
+            if not attempt.number:
+                self._warn_if_overwritten()
         self._phase = AttemptPhase.RUNNING
         self._began_at = now
         self._lacking_since = None
         self._stalls.restart(now)
         self._resizes.begin(attempt, is_resize=self._is_resize)
         self.modes.begin(Mode.RESTART, attempt)
+
+    def _warn_if_overwritten(self) -> None:
+        """A claim is for a path, which another experiment may have used while this run was stopped."""
+        resumed = self._checkpoints.resumed
+        earlier = self._earlier_attempt
+        if (
+            resumed is None
+            or resumed.path != earlier.get("newest_checkpoint")
+            or self.config.bucket_url
+        ):
+            return
+        if resumed.modified_at > earlier["newest_checkpoint_time"] + CLOCK_SLACK_SECONDS:
+            self.outputs.note(
+                f"Warning: {resumed.path} was written again after this run had stopped. Unless you "
+                "have copied or edited it, it is another run's."
+            )
 
     def _await_workers(self, now: float) -> None:
         """Wait for other machines, because the present workers fill no size that the run can have."""

@@ -6,11 +6,14 @@ they are listed in ``_NATIVE_WRITERS``, and other processes are not seen.
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import os
+import shlex
 import sys
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -39,8 +42,10 @@ _CACHES = {
 _FILE_EVENTS = Patch(
     "An audit hook, and the save functions of torch, safetensors, tokenizers and OpenCV",
     active="During the set-up of a worker that enters a run in progress, while a sharded model has "
-    "stand-ins for its weights, and in the processes of `shoal check` and of a study's trials",
-    purpose="Keeps a file before the script overwrites or deletes it, and stops uploads after a check.",
+    "stand-ins for its weights, with a wildcard in `--resume-from`, and in the processes of `shoal check` "
+    "and of a study's trials",
+    purpose="Keeps a file before the script overwrites or deletes it, tells which checkpoints are the "
+    "run's own, and stops uploads after a check.",
 )
 
 
@@ -75,18 +80,36 @@ class _ThreadState(threading.local):
 
 
 _listeners: list[FileListener] = []
+_observers: list[Callable[[Change], None]] = []
 _thread = _ThreadState()
 NATIVE_WRITE_BEGINS = "shoal.native_write_begins"
 NATIVE_WRITE_ENDS = "shoal.native_write_ends"
+# The position of the command in each event's arguments.
+_COMMAND_EVENTS = {"subprocess.Popen": 1, "os.system": 0}
+_OBSERVED_EVENTS = {"open", "os.mkdir", "os.symlink", "os.link", "os.rename", NATIVE_WRITE_BEGINS}
+_OBSERVED_EVENTS |= _COMMAND_EVENTS.keys()
 
 
 def add_listener(listener: FileListener) -> None:
     """Notify ``listener`` from now on, ahead of the earlier ones."""
-    is_first = not _listeners
     _listeners.insert(0, listener)
-    if is_first:
+    _patch_for_first()
+
+
+def add_observer(observer: Callable[[Change], None]) -> None:
+    """Call ``observer`` before each write. Unlike a listener it is reentrant, so it sees a signal handler's.
+
+    Each argument of a child process's command is reported as a path that the child may create.
+    """
+    _observers.append(observer)
+    _patch_for_first()
+
+
+def _patch_for_first() -> None:
+    if len(_listeners) + len(_observers) == 1:
         _add_audit_hook()
         _FILE_EVENTS.track(_listeners.clear)
+        _FILE_EVENTS.track(_observers.clear)
         for module, *function in _NATIVE_WRITERS:
             after_import(module, functools.partial(_wrap_writer, *function))
 
@@ -94,7 +117,7 @@ def add_listener(listener: FileListener) -> None:
 def remove_listener(listener: FileListener) -> None:
     if listener in _listeners:
         _listeners.remove(listener)
-    if not _listeners:
+    if not (_listeners or _observers):
         _FILE_EVENTS.undo()
 
 
@@ -115,6 +138,8 @@ def _add_audit_hook() -> None:
 
 
 def _notify(event: str, arguments: tuple[Any, ...]) -> None:
+    if _observers and event in _OBSERVED_EVENTS:
+        _notify_observers(event, arguments)
     if not _listeners or _thread.is_notifying:
         return
     _thread.is_notifying = True
@@ -126,6 +151,25 @@ def _notify(event: str, arguments: tuple[Any, ...]) -> None:
                 listener.before_change(change)
     finally:
         _thread.is_notifying = False
+
+
+def _notify_observers(event: str, arguments: tuple[Any, ...]) -> None:
+    with contextlib.suppress(OSError, ValueError, TypeError):  # The call itself reports a bad path.
+        if event in _COMMAND_EVENTS:
+            changes = _parse_command(*arguments[_COMMAND_EVENTS[event] :][:2])
+        else:
+            changes = filter(None, [_parse_change(event, arguments)])
+        for change in changes:
+            for observer in _observers:
+                observer(change)
+
+
+def _parse_command(command: Any, directory: Any = None) -> list[Change]:
+    words = list(map(os.fsdecode, command if isinstance(command, list) else [command]))
+    with contextlib.suppress(ValueError):
+        words += shlex.split(words[-1]) if words else []  # It may be a shell's command.
+    paths = (os.path.join(os.fsdecode(directory or ""), word) for word in words[1:])
+    return [Change(Action.CREATE, _entry(path, None)) for path in paths]
 
 
 def _parse_change(event: str, arguments: tuple[Any, ...]) -> Change | None:
@@ -168,7 +212,7 @@ def _entry(path: Any, dir_fd: int | None) -> Path:
 def _wrap_writer(name: str, position: int, keyword: str, module: Any) -> None:
     class_name, _, name = name.rpartition(".")
     owner = getattr(module, class_name, module)
-    if not _listeners or (write := getattr(owner, name, None)) is None:
+    if not (_listeners or _observers) or (write := getattr(owner, name, None)) is None:
         return
 
     @functools.wraps(write)

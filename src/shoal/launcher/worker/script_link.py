@@ -14,6 +14,8 @@ import os
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.first_use import on_first_use
@@ -22,6 +24,7 @@ from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
 from shoal.errors import ResumableStop, ShoalError
+from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.size_placeholders import fill_placeholders
 from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
@@ -72,6 +75,8 @@ class ScriptLink:
         self._has_compiled_steps = False
         self._schedule_counts_workers = False
         self._optimizer_id: int | None = None
+        self._stepped_parts: set[int] = set()
+        self._send_claims: Callable[[], None] = lambda: None
         self._stop_noting_reads: Undo = lambda: None
         self._stop_counting: Undo = lambda: None
         self._reporter: BackgroundCaller | None = None
@@ -130,10 +135,18 @@ class ScriptLink:
             after_import("torch.optim.optimizer", self._count_steps)
         if reply["mode"] == "restart":
             self._enter_restart_mode()
+        if pattern := reply.get("claimed_pattern"):
+            self._claim_checkpoints(pattern)
         # An adapter has to keep its framework from creating a process group, before it is called.
         after_import("shoal.integrations.base", lambda _module: self._become_elastic())
         arguments = [*arguments, *reply["arguments"]]
         return [fill_placeholders(argument, reply["placeholders"]) for argument in arguments]
+
+    def _claim_checkpoints(self, pattern: str) -> None:
+        from shoal.launcher.worker.checkpoint_claims import CheckpointClaims
+
+        control = os.environ["SHOAL_CONTROL"], os.environ["SHOAL_TOKEN"]
+        self._send_claims = CheckpointClaims(CheckpointPattern(pattern, Path.cwd()), *control).send
 
     def _note_use(self) -> None:
         self._become_elastic()
@@ -177,7 +190,7 @@ class ScriptLink:
             if self._optimizer_id is None:
                 self._optimizer_id = id(optimizer)
                 self._warn_if_alone()
-            if id(optimizer) == self._optimizer_id:
+            if id(optimizer) == self._optimizer_id and self._begins_step(optimizer):
                 self._step_times.append((self._steps + 1, time.time()))
                 self._steps += 1
             else:
@@ -186,6 +199,17 @@ class ScriptLink:
         if not self.uses_shoal:
             hook = module.register_optimizer_step_post_hook(count)
             self._stop_counting = _STEPS.track(hook.remove)
+
+    def _begins_step(self, optimizer: Any) -> bool:
+        """DeepSpeed's ZeRO steps its optimizer once per part of the model, so a step ends when one repeats."""
+        if "deepspeed" not in sys.modules:
+            return True
+        parts = {id(first) for group in optimizer.param_groups for first in group["params"][:1]}
+        if self._stepped_parts and self._stepped_parts.isdisjoint(parts):
+            self._stepped_parts |= parts
+            return False
+        self._stepped_parts = parts
+        return True
 
     def _warn_if_alone(self) -> None:
         size = int(os.environ.get("WORLD_SIZE", "1"))
@@ -215,10 +239,11 @@ class ScriptLink:
         if self._reporter is not None and self._pid == os.getpid():
             self._reporter.close()
 
-    def _report(self, client: ControlClient) -> float:
+    def _report(self, client: ControlClient, *, is_last: bool = False) -> float:
         from shoal.distributed.control.failover import check_lease
 
         check_lease()
+        self._send_claims()
         steps = self._steps
         body = {"name": os.environ["SHOAL_WORKER"], "steps": steps, "writes": self.writes}
         if self._is_rank_zero:
@@ -229,13 +254,15 @@ class ScriptLink:
                 "handles_sigterm": script_traits.handles_sigterm(),
                 "schedule_counts_workers": self._schedule_counts_workers,
             }
+        elif is_last:  # Rank 0 may have been killed before its report.
+            body["times"] = [at for step, at in self._step_times.copy() if step <= steps]
         client.call("script_progress", body)
         self._reported_steps = steps
         return _REPORT_SECONDS
 
     def _flush(self, client: ControlClient) -> None:
         with contextlib.suppress(OSError, ShoalError):
-            self._report(client)
+            self._report(client, is_last=True)
 
     def _ask_to_continue(self, route: str) -> None:
         """Report an event. If this worker may not continue, it waits here for the supervisor to end it."""
