@@ -4,6 +4,7 @@ A case is ``FRAMEWORK-FEATURE-...``. With ``plain`` it is the framework alone, i
 two replicas of two workers, or with ``single`` one. An epoch's last step has fewer batches than workers.
 With ``whole`` a replica is one worker. With ``default`` the run has the default batch policy and may shrink.
 With ``replicated`` it has no ``--replica-size``. With ``bf16`` it uses mixed precision.
+With ``large`` the model does not fit on one worker after training.
 """
 
 import contextlib
@@ -21,6 +22,7 @@ from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM
 
+from shoal.integrations import unsharding
 from shoal.integrations.accelerate import Accelerator
 from shoal.integrations.lightning import ShoalStrategy
 from shoal.integrations.transformers import elastic
@@ -53,6 +55,8 @@ def make_model():
 
     def count_pass(layer, _):
         passes.append(layer.training)
+        if layer.training:
+            assert isinstance(layer, FSDPModule) == bool(WORKER and "replicated" not in FEATURES)
         if passes.count(True) == 8:
             die_once("kill", 0)
         if passes.count(True) == 2:  # This stops a single replica, which is then resumed.
@@ -61,7 +65,7 @@ def make_model():
             die_once("killeval", 1)
 
     def check_dtype(layer, _):
-        is_cast = WORKER and "bf16" in FEATURES
+        is_cast = isinstance(model.model.layers[1], FSDPModule) and "bf16" in FEATURES
         assert layer.weight.dtype == (torch.bfloat16 if is_cast else torch.float32)
 
     def check_other_inputs(_layer, _args, kwargs):
@@ -227,6 +231,8 @@ def run_case(case):
     FEATURES[:] = case.split("-")
     if "default" in FEATURES:
         POLICY.clear()
+    if "large" in FEATURES:
+        unsharding._measure_room_bytes = lambda _: 0
     save = torch.save
 
     def save_or_die(*args, **kwargs):
@@ -235,8 +241,8 @@ def run_case(case):
 
     torch.save = save_or_die
     model, scores = globals()[f"run_{FEATURES[0]}"]()
-    is_sharded = WORKER and "replicated" not in FEATURES
-    assert sum(isinstance(m, FSDPModule) for m in model.modules()) == (3 if is_sharded else 0)
+    stays_sharded = "own" in FEATURES or "large" in FEATURES
+    assert sum(isinstance(m, FSDPModule) for m in model.modules()) == (3 if stays_sharded else 0)
     save(scores, f"scores-{WORKER}.pt")
 
 

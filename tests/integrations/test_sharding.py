@@ -90,7 +90,7 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
     "cases",
     [
         pytest.param(
-            [f"{name}-load-killterm-single" for name in FRAMEWORKS],
+            [f"{name}-load-killterm-single-large" for name in FRAMEWORKS],
             id="resume",
         ),
         pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
@@ -114,6 +114,18 @@ def test_a_short_step_is_split_as_between_unsharded_workers(tmp_path):
         expected = read_files(tmp_path / f"{case}-replicated/out")
         assert len(expected) >= 3
         assert_close(read_files(tmp_path / case / "out"), expected)
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+def test_own_saves_are_whole_or_refused_with_a_call_that_works(tmp_path):
+    options = "run --workers 2:2 --replica-size 2 --max-restarts 1 --no-report --run-dir run"
+    script = Path(__file__).with_name("own_saves.py")
+    command = [sys.executable, "-m", "shoal", *options.split(), script]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert (tmp_path / "all.pt").exists() and (tmp_path / "merged").exists()
 
 
 def test_layers_are_the_outermost_blocks_that_share_no_weights():

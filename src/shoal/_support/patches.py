@@ -56,7 +56,8 @@ class Patch:
             if (current := reference()) is None:
                 return
             if previous is _MISSING:
-                delattr(current, name)
+                if name in vars(current):
+                    delattr(current, name)
             else:
                 setattr(current, name, previous)
 

@@ -11,7 +11,7 @@ import pkgutil
 import sys
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from types import SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
@@ -261,6 +261,59 @@ def list_hooks_without_fsdp(module: nn.Module) -> dict[str, Any]:
         )
         for name, table in tables.items()
     }
+
+
+_HOOK_TABLES = (
+    "_forward_pre_hooks",
+    "_forward_hooks",
+    "_state_dict_pre_hooks",
+    "_load_state_dict_pre_hooks",
+    "_load_state_dict_post_hooks",
+)
+
+
+def remove_fsdp(module: nn.Module, hook_modules: tuple[str, ...]) -> Callable[[], None]:
+    """Take FSDP's class, state and hooks from one module, and return the function that puts them back.
+
+    The parameters stay. The hooks that ``hook_modules`` define are removed too.
+    """
+    from torch.distributed.fsdp import FSDPModule
+
+    package = "torch.distributed.fsdp."
+    contract = pkgutil.resolve_name("torch.distributed._composable.contract:")
+    composable = pkgutil.resolve_name("torch.distributed._composable_state:")
+    states = _attribute("_module_state_mapping")(composable)
+    kind = type(module)
+    names = {"_is_fsdp_managed_module", "_fsdp_use_orig_params"}
+    state = None
+    if issubclass(kind, FSDPModule):
+        names |= {contract.STATE_KEY, contract.REGISTRY_KEY, *vars(FSDPModule)}
+        state = states.pop(module)
+        module.__class__ = kind.__bases__[1]
+    attributes = {name: vars(module).pop(name) for name in names & vars(module).keys()}
+    for name, method in list(vars(module).items()):  # from register_fsdp_forward_method
+        if isinstance(method, MethodType):
+            scope = getattr(method, "__globals__", {})
+            if scope.get("__name__", "").startswith(package):
+                attributes[name] = method
+                vars(module)[name] = _attribute("__wrapped__")(method)
+    removed: list[tuple[Any, list[int], dict[int, Any]]] = []
+    for table in (_attribute(name)(module) for name in _HOOK_TABLES):
+        origins = {key: str(getattr(hook, "__module__", "")) for key, hook in table.items()}
+        keys = [key for key in table if origins[key].startswith((package, *hook_modules))]
+        removed.append((table, list(table), {key: table.pop(key) for key in keys}))
+
+    def restore() -> None:
+        module.__class__ = kind
+        vars(module).update(attributes)
+        if state is not None:
+            states[module] = state
+        for table, order, hooks in removed:
+            table.update(hooks)
+            for key in filter(table.__contains__, reversed(order)):
+                table.move_to_end(key, last=False)
+
+    return restore
 
 
 def all_gather_of(backend: Any) -> Any:

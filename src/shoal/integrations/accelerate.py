@@ -27,6 +27,7 @@ require_extra("accelerate", "accelerate")
 import json
 import math
 import shutil
+import sys
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -54,14 +55,19 @@ from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.state.packing import PackedState, capture_files, extracted, read_files
-from shoal.fleet.step.sharded import list_fsdp_modules
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
 from shoal.integrations.sharding import end_evaluation, shard_model, shard_optimizer
-from shoal.integrations.whole_state import showing_ties, write_gathered, write_unsharded
+from shoal.integrations.unsharding import unshard
+from shoal.integrations.whole_state import (
+    needs_gather,
+    showing_ties,
+    write_gathered,
+    write_unsharded,
+)
 from shoal.integrations.workers import Workers
 
 __all__ = ["Accelerator"]
@@ -76,6 +82,10 @@ _ZERO_GRAD = Patch(
 )
 # Save hooks usually write the trained weights. For more than this, not every worker should do that.
 _MAX_COMPARED_BYTES = 2**26
+_SAVE_CALL = (
+    "accelerator.save(state, path), or model.save_pretrained(directory, "
+    "is_main_process=accelerator.is_main_process, state_dict=accelerator.get_state_dict(model))"
+)
 _plain_zero_grad = nn.Module.zero_grad
 _keeping_zeros: WeakSet[nn.Module] = WeakSet()
 
@@ -146,6 +156,9 @@ class Accelerator(FleetAccelerator):
         self._last_rank = max(self.processes - 1, self.rank)
         self._tracker_settings: list[Any] | None = None
         self._missing_checkpoint: object = None
+        self._loaded_checkpoint: Path | None = None
+        self._has_left_epochs = False
+        self._while_whole = ExitStack()
         self._is_fast_forwarding = False
 
     @property
@@ -235,7 +248,13 @@ class Accelerator(FleetAccelerator):
         for model in objects:
             if isinstance(model, nn.Module) and not trained.isdisjoint(model.parameters()):
                 uses_bf16 = self.mixed_precision == "bf16"
-                shard_model(model, self.device, self._shard_layers, uses_bf16=uses_bf16)
+                shard_model(
+                    model,
+                    self.device,
+                    self._shard_layers,
+                    uses_bf16=uses_bf16,
+                    save_call=_SAVE_CALL,
+                )
         for optimizer in optimizers:
             shard_optimizer(optimizer)
 
@@ -338,6 +357,10 @@ class Accelerator(FleetAccelerator):
                 epochs at the starting size, the run trains those epochs at any size.
         """
         run = self._open()
+        self._while_whole.close()
+        self._has_left_epochs = False
+        if self._loaded_checkpoint is not None:
+            run.files.start_from(self._loaded_checkpoint)
         if start and not (run.fleet.step_count or self._missing_checkpoint):
             steps = 0 if run.epoch_batches == math.inf else start * run.epoch_steps
             run.start_at(steps, start)
@@ -360,7 +383,11 @@ class Accelerator(FleetAccelerator):
             self.workers.follow()
             self._is_epoch_open = True
             self._has_broken_out = False
-            yield run.position.epoch
+            try:
+                yield run.position.epoch
+            except GeneratorExit:
+                self._has_left_epochs = True
+                raise
             self._is_epoch_open = False
             self._stop_after_break()
             if self._has_broken_out and given_steps != max_steps:
@@ -372,6 +399,16 @@ class Accelerator(FleetAccelerator):
                     "a Subset or a sampler. In a zip(), put the training loader first, and repeat a "
                     "loader that is shorter."
                 )
+        self._while_whole = unshard(run, self._prepared.optimizers)
+
+    def _finish_epochs(self) -> None:
+        """End the run if the script has broken out of the epochs. All workers must call it."""
+        self._stop_after_break()
+        if self._epochs is not None and self._epochs.gi_suspended:  # pyright: ignore
+            self.fleet.stop()
+            self._epochs.close()
+            if sys.exception() is None:
+                self._while_whole = unshard(self._open(), self._prepared.optimizers)
 
     def _equals_epochs(self, run: TrainerRun, total: int | None, max_steps: int | None) -> bool:
         """Whether the step limit is that of all epochs, at the run's first size or at this launch's."""
@@ -625,6 +662,11 @@ class Accelerator(FleetAccelerator):
             return self._rounds.gather(value, drop_repeats=False)
         return super().gather_values(value, call)
 
+    def wait_for_everyone(self) -> None:
+        if self._has_left_epochs and is_sharded_run():  # A save of the final model usually follows.
+            self._finish_epochs()
+        super().wait_for_everyone()
+
     def gather(self, tensor: Any) -> Any:
         self._warn_about_totals()
         return super().gather(tensor)
@@ -689,7 +731,7 @@ class Accelerator(FleetAccelerator):
     ) -> None:
         """Run ``action`` on the primary. It reads ``models`` and ``optimizers``, which may be sharded."""
         self._stop_after_break()
-        if is_sharded_run() and any(map(list_fsdp_modules, models)):
+        if is_sharded_run() and needs_gather(models, optimizers):
             return write_unsharded(
                 self._joined_workers, models, optimizers, partial(self._write, action)
             )
@@ -704,8 +746,20 @@ class Accelerator(FleetAccelerator):
 
         workers.write(write)
 
+    def _recording(self, root: Path, spare: Path) -> AbstractContextManager[None]:
+        # Save hooks also run for the run's own state, in a temporary directory.
+        if self._run is None or self.is_local:
+            return nullcontext()
+        return self._run.files.recording(root, spare)
+
     def save(self, obj: Any, f: Any, safe_serialization: bool = False) -> None:
-        save = partial(super().save, f=f, safe_serialization=safe_serialization)
+        write = partial(super().save, f=f, safe_serialization=safe_serialization)
+
+        def save(whole: Any) -> None:
+            is_path = isinstance(f, str | Path)
+            with self._recording(Path(f), Path(f).parent) if is_path else nullcontext():
+                write(whole)
+
         if is_sharded_run() and any(is_sharded(leaf) for _, leaf in walk(obj)):
             self._stop_after_break()
             write_gathered(self._joined_workers, lambda: obj, save)
@@ -722,9 +776,14 @@ class Accelerator(FleetAccelerator):
         write_unsharded(self._joined_workers, [model], [], lambda: states.append(read()))
         return states[-1] if states else {}
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        model = args[0] if args else kwargs["model"]
-        self._write(partial(super().save_model, *args, **kwargs), [model])
+    def save_model(self, model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
+        save = super().save_model
+
+        def write() -> None:
+            with self._recording(Path(save_directory), Path(save_directory)):
+                save(model, save_directory, *args, **kwargs)
+
+        self._write(write, [model])
 
     def save_state(self, output_dir: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Write Accelerate's checkpoint on the primary. Under a sync rule it holds the output model."""
@@ -734,11 +793,18 @@ class Accelerator(FleetAccelerator):
             output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{iteration}")
 
         def write() -> None:
-            if is_repeated and project.automatic_checkpoint_naming:
-                # The last primary's may be incomplete.
-                shutil.rmtree(output_dir, ignore_errors=True)
+            root = spare = Path(output_dir)
+            if project.automatic_checkpoint_naming:
+                if self._epochs is None and may_join_a_run() and root.exists():
+                    return  # The run's first set-up has written it.
+                # total_limit removes other checkpoints, and takes any file beside them for one.
+                root = root.parent
+                spare = root.resolve().parent
             alone = patching(self, wait_for_everyone=lambda: None)
-            with patching(project, iteration=iteration), alone:
+            with self._recording(root, spare), patching(project, iteration=iteration), alone:
+                if is_repeated and project.automatic_checkpoint_naming:
+                    # The last primary's may be incomplete.
+                    shutil.rmtree(output_dir, ignore_errors=True)
                 save(output_dir, *args, **kwargs)
 
         self._write(write, self._prepared.models, self._prepared.optimizers)
@@ -753,6 +819,7 @@ class Accelerator(FleetAccelerator):
                     stack.enter_context(showing_ties(model))
                 super().load_state(input_dir, *args, **kwargs)
             self._is_fast_forwarding = self.workers is None
+            self._loaded_checkpoint = Path(input_dir or Path(self.project_dir, "checkpoints"))
         except (OSError, ValueError):
             if self.workers is not None or not may_join_a_run():
                 raise
@@ -765,10 +832,7 @@ class Accelerator(FleetAccelerator):
 
     def end_training(self) -> None:
         """Finish the trackers and close the fleet."""
-        self._stop_after_break()
-        if self._epochs is not None and self._epochs.gi_suspended:  # pyright: ignore
-            self.fleet.stop()  # The script has broken out of the epochs.
-            self._epochs.close()
+        self._finish_epochs()
         if self._run is not None:
             close_unless_sharded(self._run.fleet)
         self.workers = None

@@ -41,6 +41,7 @@ from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
 from shoal.fleet.step.batch_policy import Growing, batch_policy, find_imposed_policy
 from shoal.fleet.training_step import TrainingStep
+from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.rank_entries import Framework, RankEntries
 from shoal.integrations.workers import Workers
@@ -349,6 +350,8 @@ class TrainerRun:
                 self.fleet._session.leave_epoch_end_to_trainer()
             self.fleet._joins_when_read = False
             self.workers = Workers(self.fleet, optimizers, self._schedulers)
+            may_continue = may_join_a_run() or bool(self._options.get("resume"))
+            self.files = FrameworkFiles(self.fleet, may_continue=may_continue)
             if self.updates is not None:
                 self.updates.attach(self.fleet._session)
             self.use_loader(self.loader)
@@ -412,6 +415,7 @@ class TrainerRun:
             self.position = EpochPosition(epoch - 1, batches=whole)
         self._first_position = copy.copy(self.position)
         self._first_step = step
+        self.files.start_at(step)
         length = self.source.length or 0
         progress.samples = reader.size
         progress.step = step
@@ -487,11 +491,16 @@ class TrainerRun:
         fleet = self.fleet
         if max_steps is not None and fleet.step_count >= max_steps:
             fleet.stop()
-        for epoch in fleet.epochs(total, max_steps=max_steps):
-            is_under_way = epoch == self.position.epoch
-            if not is_under_way:
-                self.position = EpochPosition(epoch)
-            yield is_under_way
+        self.files.begin()
+        try:
+            for epoch in fleet.epochs(total, max_steps=max_steps):
+                is_under_way = epoch == self.position.epoch
+                if not is_under_way:
+                    self.position = EpochPosition(epoch)
+                yield is_under_way
+        finally:
+            if not sys.is_finalizing():
+                self.files.end()
         # Only the primary knows which checkpoint files exist. Under a sync rule the hooks' state differs.
         if self.workers.can_gather:
             with patching(self, has_started=self.has_started and not self.workers.step_together):
@@ -709,6 +718,7 @@ class TrainerRun:
             "planned_workers": self.planned_workers,
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
+            "moment": self.files.read_moment(),
             "trainer": pack(self._trainer.state_dict()),
             "checkpoint": self.run_save_hooks() if self.has_started else self._received,
         }
@@ -739,6 +749,7 @@ class TrainerRun:
         self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
         self.extra_steps = state_dict.get("extra_steps", 0)
         self.zeroed = set(state_dict.get("zeroed", ()))
+        self.files.load_moment(state_dict.get("moment"))
         self._trainer.load_state_dict(unpack(state_dict["trainer"]))
         # Up to 0.3, no hooks were run, and "trainer" held the callbacks' states.
         self._received = state_dict.get("checkpoint", {"released": state_dict["trainer"]})
@@ -758,6 +769,13 @@ class TrainerRun:
 
     def carried_objects(self) -> Iterable[object]:
         return self._trainer.carried_objects()
+
+    def read_script_states(self) -> list[Any]:
+        """Return the states of the callbacks and the registered objects, without a copy."""
+        parts = self.fleet._session.replica.parts.list_shared(Origin.SCRIPT)
+        with self.isolating():
+            states = [one.state_dict() for one in self._trainer.list_stateful().values()]
+            return [*states, save_parts(part for part in parts if part.name != _PART_NAME)]
 
     def read_hook_results(self) -> Any:
         # The framework would not have called the hooks yet. A checkpoint reports their error.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
+from weakref import WeakSet, WeakValueDictionary
 
 import torch
 import torch.distributed as dist
@@ -21,6 +22,7 @@ from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.sharded import reshard_models
 from shoal.integrations.base import is_sharded_run
+from shoal.integrations.shard_saves import shard_saves
 from shoal.integrations.whole_state import accept_whole_state, accept_whole_weights
 
 _REPLACED = Patch(
@@ -28,6 +30,11 @@ _REPLACED = Patch(
     active="Under `--replica-size`",
     purpose="It stands for the sharded parameter, so an earlier list of parameters can be clipped or frozen.",
 )
+
+sharded_by_adapter: WeakSet[nn.Module] = WeakSet()
+"""The models in which the script has not called ``fully_shard`` itself."""
+# The replaced parameters that the script still holds, by the id of the sharded one.
+_originals: WeakValueDictionary[int, nn.Parameter] = WeakValueDictionary()
 
 LayerClasses = type | str | Sequence[type | str] | None
 """The adapters' option ``shard_layers``: classes of modules, or their names."""
@@ -49,12 +56,14 @@ def shard_model(
     layers: LayerClasses,
     *,
     uses_bf16: bool,
+    save_call: str,
 ) -> None:
     """Shard what the script has not sharded itself, and move it to ``device``. All workers must call it.
 
     Args:
         uses_bf16: Whether the framework runs the model under bfloat16 autocast. The blocks' weights are then
             gathered in that type, because autocast's own copies would stay until the backward pass.
+        save_call: What a script that tries to save a shard should call instead.
     """
     from torch.distributed.fsdp import (
         FSDPModule,
@@ -87,6 +96,9 @@ def shard_model(
             _shard_unit(unit, mesh, mixed if unit in cast else MixedPrecisionPolicy())
         if hasattr(model, "generate"):
             register_fsdp_forward_method(model, "generate")
+        if not has_own_units:
+            sharded_by_adapter.add(model)
+            shard_saves.refuse(save_call)
     accept_whole_weights(model)
 
 
@@ -208,13 +220,29 @@ def _shard_unit(unit: nn.Module, mesh: Any, policy: Any) -> None:
     fully_shard(unit, mesh=mesh, mp_policy=policy)
     for name, sharded in unit.named_parameters():
         if (original := originals.get(name)) is not None:
-            original.has_values = (
-                not original.requires_grad
-            )  # Another model may share a frozen one.
-            if not original.has_values:
-                original.data = original.new_empty(0)
-            original.sharded = sharded
-            _REPLACED.set(original, "__class__", _ReplacedParameter)
+            mark_replaced(original, sharded)
+
+
+def mark_replaced(original: Any, sharded: nn.Parameter) -> None:
+    """Free a whole parameter, and let it stand for the sharded one."""
+    original.has_values = not original.requires_grad  # Another model may share a frozen one.
+    if not original.has_values:
+        original.data = original.new_empty(0)
+    _originals.pop(id(vars(original).get("sharded")), None)
+    original.sharded = sharded
+    _originals[id(sharded)] = original
+    _REPLACED.set(original, "__class__", _ReplacedParameter)
+
+
+def revive_original(sharded: nn.Parameter, value: torch.Tensor) -> nn.Parameter:
+    """Return a parameter with the whole ``value``: the script's own, if it still holds that."""
+    original: Any = _originals.pop(id(sharded), None)
+    if original is None:
+        return nn.Parameter(value, sharded.requires_grad)
+    _REPLACED.set(original, "__class__", nn.Parameter)
+    del original.sharded, original.has_values
+    original.data = value
+    return original.requires_grad_(sharded.requires_grad)
 
 
 def shard_optimizer(optimizer: Optimizer) -> None:

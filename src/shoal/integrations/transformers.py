@@ -60,6 +60,7 @@ from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bu
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
 from shoal.integrations.transformers_state import AddedAttributes, TransformersState
+from shoal.integrations.unsharding import unshard
 from shoal.integrations.whole_state import accept_whole_weights, write_unsharded
 from shoal.integrations.workers import SharedPass
 
@@ -234,7 +235,13 @@ class ShoalTrainer(Trainer):
         run.framework_trainer = self
         if is_sharded_run():
             uses_bf16 = self.accelerator.mixed_precision == "bf16"
-            shard_model(self.model, args.device, self._shard_layers, uses_bf16=uses_bf16)
+            shard_model(
+                self.model,
+                args.device,
+                self._shard_layers,
+                uses_bf16=uses_bf16,
+                save_call="trainer.save_model(directory)",
+            )
             if self.optimizer is not None:
                 shard_optimizer(self.optimizer)
         args.gradient_accumulation_steps = run.accumulation
@@ -272,6 +279,7 @@ class ShoalTrainer(Trainer):
         stack.enter_context(run.workers.sharing(True))
         with patching(self, _is_fleet_open=True):
             self._run_epochs(self._epochs)
+        unshard(run, [self.optimizer])
         stack.enter_context(run.fleet.long_operation())
         best = self.state.best_model_checkpoint
         checkpoint = self._find_best_checkpoint()
@@ -603,7 +611,8 @@ class ShoalTrainer(Trainer):
         output, step = workers.latest_output_model(), state.global_step
 
         def write() -> None:
-            with workers.showing(output), patching(self.state, global_step=step):
+            recording = self._run.files.recording(self._output_dir, self._output_dir)
+            with recording, workers.showing(output), patching(self.state, global_step=step):
                 save()
             bucket_files.keep(path)
             protected = [str(path), self.state.best_model_checkpoint]
@@ -645,7 +654,7 @@ class ShoalTrainer(Trainer):
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save as ``Trainer`` does. If the run is in a bucket, the files are uploaded too.
 
-        All workers must call it for a sharded model.
+        All workers must call it while the model is sharded.
         """
         save = partial(self._save_whole_model, output_dir, _internal_call)
         if not is_sharded_run():

@@ -77,10 +77,12 @@ def write_unsharded(
     write: Callable[[], object],
 ) -> None:
     """Like :func:`write_gathered`, for a ``write`` that reads the models and optimizers themselves."""
-    parameters = _list_sharded(models)
-    if not parameters:  # An enclosing call has gathered them.
+    if not needs_gather(
+        models, optimizers
+    ):  # Training has ended, or an enclosing call has gathered.
         write()
         return
+    parameters = _list_sharded(models) or list(nn.ModuleList(models).parameters())
     optimizers = [_unwrap(optimizer) for optimizer in optimizers]
 
     def read() -> Any:
@@ -100,6 +102,13 @@ def write_unsharded(
             write()
 
     write_gathered(workers, read, write_whole)
+
+
+def needs_gather(models: Sequence[nn.Module], optimizers: Sequence[Optimizer]) -> bool:
+    """After training, an optimizer's state can be sharded although its model is whole."""
+    entries = (entry for optimizer in optimizers for entry in optimizer.state.values())
+    values = (value for entry in entries for value in entry.values())
+    return bool(_list_sharded(models)) or any(map(is_sharded, values))
 
 
 def _list_sharded(models: Sequence[nn.Module]) -> list[nn.Parameter]:
@@ -178,7 +187,9 @@ def _shard_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shard_like(value: Any, parameter: Any) -> Any:
-    """Shard a whole tensor that has the shape of a sharded parameter. Return anything else as it is."""
+    """Give a tensor of the parameter's shape its layout too. Return anything else as it is."""
+    if is_sharded(value) and not is_sharded(parameter):  # The script has kept it during training.
+        return value.full_tensor()
     is_whole = isinstance(value, Tensor) and not is_sharded(value)
     if not (is_whole and is_sharded(parameter) and value.shape == parameter.shape):
         return value

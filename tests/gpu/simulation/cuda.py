@@ -129,6 +129,7 @@ def install(count: int) -> None:
         "set_rng_state": lambda value, *_: state.generator.set_state(value),
         "synchronize": lambda *_: device.wait_for_device(),
         "empty_cache": lambda: None,
+        "mem_get_info": lambda device=None: (2**34, 2**34),
         "get_sync_debug_mode": lambda: state.sync_debug_mode,
         "set_sync_debug_mode": _set_sync_debug_mode,
         "current_stream": Stream,

@@ -37,6 +37,7 @@ from shoal.integrations.lightning.package import (
     is_overridden,
 )
 from shoal.integrations.lightning.validation import BatchFetcher
+from shoal.integrations.unsharding import unshard
 
 _MANUAL_ADVICE = (
     "shoal takes one backward pass and then one optimizer step for each batch. Any other order needs "
@@ -122,6 +123,7 @@ class ElasticFitLoop(_FitLoop):
             self.on_run_start()
         if run.is_at_start:  # The script's objects hold all state, also that of ckpt_path.
             run.start()
+        self.trainer.strategy.rewind_files()
         if run.position.is_validation_pending and run.batches_left:
             with run.fleet.long_operation():  # The checkpoint is from the middle of a validation.
                 loop.validate()
@@ -131,6 +133,7 @@ class ElasticFitLoop(_FitLoop):
             for is_under_way in epochs:
                 self._run_epoch(run, loop, is_under_way=is_under_way)
         loop.follow_fleet()
+        unshard(run, self.trainer.optimizers)
         _ = self.done  # It logs why training has ended.
         with run.fleet.long_operation():
             self.on_run_end()

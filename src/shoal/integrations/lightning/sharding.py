@@ -7,14 +7,18 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import MethodType
 from typing import Any
-from weakref import WeakSet
 
 import torch
 from torch import nn
 
 from shoal._support.dtensors import is_sharded, local_part
 from shoal._support.patches import Patch
-from shoal._support.torch_internals import list_fsdp_groups, list_hooks_without_fsdp, pair_gathered
+from shoal._support.torch_internals import (
+    forward_pre_hooks_of,
+    list_fsdp_groups,
+    list_hooks_without_fsdp,
+    pair_gathered,
+)
 from shoal.integrations.base import patching, refuse
 from shoal.integrations.lightning.package import PACKAGE, callbacks
 from shoal.integrations.whole_state import select_part
@@ -24,7 +28,6 @@ _PART_HOOKS = Patch(
     active="Under `--replica-size`",
     purpose="They gather the weights when a hook of the script calls such a layer.",
 )
-_hooked: WeakSet[nn.Module] = WeakSet()
 
 
 def materialize(module: Any, device: torch.device) -> None:
@@ -90,11 +93,11 @@ def make_layers_callable(root: nn.Module) -> None:
     layers = list(root.children()) if isinstance(root, FSDPModule) else []
     while layers:
         layer = layers.pop()
-        if isinstance(layer, FSDPModule) or layer in _hooked:
+        if isinstance(layer, FSDPModule):
             continue
-        _hooked.add(layer)
         layers += layer.children()
-        if list(layer.parameters(recurse=False)):
+        owners = (getattr(hook, "__self__", None) for hook in forward_pre_hooks_of(layer).values())
+        if list(layer.parameters(recurse=False)) and _RootGather not in map(type, owners):
             hooks = _RootGather(root)
             _PART_HOOKS.track(layer.register_forward_pre_hook(hooks.before, prepend=True).remove)
             _PART_HOOKS.track(layer.register_forward_hook(hooks.after, always_call=True).remove)

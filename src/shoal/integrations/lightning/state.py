@@ -15,6 +15,8 @@ from shoal.fleet.evaluation.metrics import MetricMerger
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import TrainerRun, patching, refuse
+from shoal.integrations.framework_files import FrameworkFiles
+from shoal.integrations.lightning.csv_log import count_rows, rewind_csv
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
     PACKAGE,
@@ -51,6 +53,51 @@ class TrainerState:
         }
         self.loadings: tuple[Any, Any] = trainer.fit_loop.loading, None
         self.is_joining = True
+        self._csv_loggers = [one for one in self._loggers if isinstance(one, loggers.CSVLogger)]
+        # The logs' lengths in the state that has arrived. None once the files have followed it.
+        self._arrived_rows: list[int] | None = []
+
+    def _count_rows(self) -> list[int]:
+        if self._arrived_rows is not None:
+            return self._arrived_rows
+        # Only a checkpoint needs them, and another worker may not see the files.
+        is_checkpoint = self._trainer.strategy.fleet._session.is_saving_checkpoint
+        is_counted = is_checkpoint and self._trainer.is_global_zero
+        return [*map(count_rows, self._csv_loggers)] if is_counted else []
+
+    def _describe_files(self) -> dict[str, Any]:
+        return {
+            "versions": [logger.version for logger in self._loggers],
+            "files": sorted(self.files),
+            "rows": self._count_rows(),
+        }
+
+    def _follow_files(self, described: dict[str, Any]) -> None:
+        if not self._trainer.strategy.has_opened_logs:
+            for logger, version in zip(self._loggers, described["versions"], strict=False):
+                logger._version = version
+        self.files = set(described.get("files", self.files))
+        if self._arrived_rows is not None:
+            self._arrived_rows = described.get("rows", [])
+
+    def repeat_start(self, files: FrameworkFiles) -> None:
+        """Use the directories of an attempt that ended before the run's first checkpoint."""
+        if (start := files.read_start()) is not None:
+            self._follow_files(start)
+            for saver, directory in zip(self._savers, start["directories"], strict=False):
+                saver.dirpath = directory
+
+    def rewind_files(self, run: TrainerRun) -> None:
+        run.files.begin()
+        rows, self._arrived_rows = self._arrived_rows or [], None
+        if not (run.fleet.is_primary and run.files.has_gone_back):
+            return
+        for logger, count in zip(self._csv_loggers, rows, strict=False):
+            rewind_csv(logger, count, run.files)
+        if run.is_at_start:
+            directories = [saver.dirpath and str(saver.dirpath) for saver in self._savers]
+            start = {"directories": directories, "rows": [*map(count_rows, self._csv_loggers)]}
+            run.files.write_start(self._describe_files() | start)
 
     def state_dict(self) -> dict[str, Any]:
         trainer, validation = self._trainer, self._trainer.fit_loop.epoch_loop.val_loop
@@ -63,6 +110,7 @@ class TrainerState:
                 saver.state_key: {
                     "own": callbacks.ModelCheckpoint.state_dict(saver),
                     "saved_step": saver._last_global_step_saved,
+                    "saved_path": saver._last_checkpoint_saved,
                 }
                 for saver in self._savers
             },
@@ -71,8 +119,7 @@ class TrainerState:
             "loadings": self.loadings,
             # A request that has ended the run must not end its resume too.
             "waits_to_stop": trainer.should_stop and not trainer.fit_loop.epoch_loop.is_stopping,
-            "versions": [logger.version for logger in self._loggers],
-            "files": sorted(self.files),
+            **self._describe_files(),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -83,6 +130,7 @@ class TrainerState:
             if state := state_dict["callbacks"].get(saver.state_key):
                 saver.dirpath = state["own"]["dirpath"]
                 saver._last_global_step_saved = state["saved_step"]
+                saver._last_checkpoint_saved = state.get("saved_path", "")
                 callbacks.ModelCheckpoint.load_state_dict(saver, state["own"])
         trainer._logger_connector._callback_metrics.update(state_dict["metrics"])
         for name, state in state_dict.get("summaries", {}).items():
@@ -90,10 +138,7 @@ class TrainerState:
             trainer.fit_loop.epoch_loop.val_loop.summary_names.add(name)
         trainer.should_stop |= state_dict.get("waits_to_stop", False)
         self.loadings = state_dict.get("loadings", self.loadings)
-        if not trainer.strategy.has_opened_logs:
-            for logger, version in zip(self._loggers, state_dict["versions"], strict=False):
-                logger._version = version
-        self.files = set(state_dict.get("files", self.files))
+        self._follow_files(state_dict)
 
     @contextmanager
     def as_primary(self) -> Iterator[None]:

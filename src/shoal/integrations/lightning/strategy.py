@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import csv
 import logging
 import math
 import os
@@ -11,7 +10,7 @@ import signal
 import sys
 import warnings
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -37,12 +36,14 @@ from shoal.integrations.base import (
     is_first_worker,
     is_launched,
     is_sharded_run,
+    may_join_a_run,
     patching,
     read_start_rank,
     refuse,
     taking_turns,
 )
 from shoal.integrations.framework_names import check_names
+from shoal.integrations.lightning.csv_log import continue_csv
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
 from shoal.integrations.lightning.package import (
@@ -176,8 +177,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._loader_size: int | None = None
         self._reads: set[str] = set()
         self.global_rank = read_start_rank()
-        # Rank 0's replacement opens no logs before it knows those of the run.
-        self.has_opened_logs = self.is_global_zero and is_first_worker()
+        # A replaced or resumed rank 0 opens no logs before it knows those of the run.
+        self.has_opened_logs = self.is_global_zero and not may_join_a_run()
         vars(rank_zero_only)["rank"] = self.global_rank or int(not self.has_opened_logs)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
@@ -282,6 +283,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._progress_bar = bar if getattr(bar, "is_enabled", False) else None
         self._until_teardown.enter_context(self._turn)
         self._turn.enter_context(taking_turns())  # Every worker prepares the data.
+        if may_join_a_run():  # The files are the run's own.
+            warnings.filterwarnings("ignore", "Checkpoint directory .* exists and is not empty")
         if not is_first_worker():
             _skip_saving_config(trainer)
 
@@ -334,12 +337,23 @@ class ShoalStrategy(SingleDeviceStrategy):
         module = self.lightning_module
         return is_sharded_run() and module is not None and bool(list_fsdp_modules(module))
 
+    @property
+    def _may_have_shards(self) -> bool:
+        """After ``fit()``, the optimizer's state can be sharded although the model is whole."""
+        return self._is_sharded or (is_sharded_run() and self.fleet is not None)
+
     def model_to_device(self) -> None:
         module: Any = self.lightning_module
         if self._is_sharded or (is_sharded_run() and module.trainer.state.fn == "fit"):
             materialize(module, self.root_device)
             uses_bf16 = self.precision_plugin.precision == "bf16-mixed"
-            shard_model(module, self.root_device, self._shard_layers, uses_bf16=uses_bf16)
+            shard_model(
+                module,
+                self.root_device,
+                self._shard_layers,
+                uses_bf16=uses_bf16,
+                save_call="trainer.save_checkpoint(path)",
+            )
             make_layers_callable(module)
             if module.device == self.root_device:  # Even a move in place swaps sharded tensors.
                 return
@@ -428,6 +442,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         planned = run.planned_workers
         start_from_counters(run, trainer, checkpoint)
         run.join(resume_option="ckpt_path" if checkpoint else None)
+        if run.is_at_start:
+            self._state.repeat_start(run.files)
         self._workers = run.workers
         plugin = self.precision_plugin
         self._patch(plugin, backward=partial(self._backward, plugin.backward))
@@ -445,6 +461,8 @@ class ShoalStrategy(SingleDeviceStrategy):
         for callback in trainer.callbacks:
             if isinstance(callback, callbacks.ModelCheckpoint):
                 self._patch(callback, file_exists=partial(self._file_exists, callback.file_exists))
+                link = partial(self._link_checkpoint, callback._link_checkpoint)
+                self._patch(callback, _link_checkpoint=link)
         self.update_rank(is_training=False)
         run.workers.on_rank_change = self.update_rank
 
@@ -471,7 +489,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         if self.is_global_zero and not (was_primary and self.has_opened_logs):
             for logger in self._loop.trainer.loggers:
                 if isinstance(logger, loggers.CSVLogger):
-                    _continue_csv(logger, is_open=self.has_opened_logs)
+                    continue_csv(logger, is_open=self.has_opened_logs)
             self.has_opened_logs = True
         if self.is_global_zero == was_primary:
             return
@@ -490,7 +508,7 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._until_teardown.close()
         if self.fleet is not None:
             close_unless_sharded(self.fleet)
-        if not self._is_sharded:
+        if not self._may_have_shards:
             return super().teardown()
         # The shards stay on their device, where FSDP gathers them.
         assert self.accelerator is not None
@@ -621,6 +639,22 @@ class ShoalStrategy(SingleDeviceStrategy):
 
     # Files
 
+    def rewind_files(self) -> None:
+        """Bring the checkpoints and logs to the run's state, before its first step on this worker."""
+        self._state.rewind_files(self._loop.trainer_run)
+
+    def _record(self, path: Any, change: Callable[..., None], *args: Any) -> None:
+        with self._loop.trainer_run.files.recording(Path(path), Path(path).parent):
+            change(*args)
+
+    def _link_checkpoint(
+        self, link: Callable[..., None], trainer: Any, target: str, path: str
+    ) -> None:
+        self._state.files.add(path)
+        self._loop.trainer_run.workers.write(
+            partial(self._record, path, link, trainer, target, path)
+        )
+
     def lightning_module_state_dict(self) -> dict[str, Any]:
         if self._workers is None or self._workers.step_together:
             return super().lightning_module_state_dict()
@@ -638,7 +672,8 @@ class ShoalStrategy(SingleDeviceStrategy):
                     "batches": run.position.batches,
                 }
             self._state.files.add(str(filepath))
-        if self._is_sharded:
+            save = partial(self._record, filepath, save)
+        if self._may_have_shards:
             workers = None if self.fleet is None else self._loop.trainer_run.workers
             write_gathered(workers, lambda: checkpoint, save)
         elif self._workers is None:
@@ -651,13 +686,16 @@ class ShoalStrategy(SingleDeviceStrategy):
         if self._workers is None:
             return remove()
         self._state.files.discard(str(filepath))
-        self._workers.write(remove)
+        self._workers.write(partial(self._record, filepath, remove))
 
     def _file_exists(self, check: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
         """Answer as the primary does, which may be writing the file now, so that names agree."""
-        is_known = not self.is_global_zero and str(filepath) in self._state.files
         with patching(self, broadcast=lambda exists: exists):
-            return check(filepath, trainer) or is_known
+            exists = check(filepath, trainer)
+        if self.is_global_zero:
+            return exists
+        is_foreign = exists and not self._loop.trainer_run.files.has_created(Path(filepath))
+        return is_foreign or str(filepath) in self._state.files
 
 
 class _AllGather(torch.autograd.Function):
@@ -736,16 +774,3 @@ def _check_options(trainer: Any) -> None:
             },
         }
     )
-
-
-def _continue_csv(logger: loggers.CSVLogger, *, is_open: bool) -> None:
-    """Keep the last primary's rows, which opening the logger would delete, and its columns."""
-    path, rows = Path(logger.log_dir) / "metrics.csv", []
-    with suppress(FileNotFoundError), path.open(newline="") as file:
-        rows: list[Any] = list(csv.DictReader(file))
-    if is_open:
-        logger.experiment.metrics_keys = list(rows[0] if rows else ())
-        return
-    with warnings.catch_warnings(action="ignore"):
-        logger.experiment.metrics.extend(rows)
-    logger.save()

@@ -1,0 +1,262 @@
+"""Record what a framework's saves do to its files, so that they can be undone.
+
+Each save has one journal, with a row for every path that it changes. A file that it overwrites or removes
+is kept as a hard link, so nothing is copied.
+
+Invariant: a row is written before its link, and both before the change. The journal is removed last. So a
+save, or an undo, that is killed at any point can still be undone.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+import threading
+import uuid
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from shoal._support import journal
+from shoal._support.fs import atomic_path
+from shoal._support.patches import Patch, Undo
+from shoal.launcher.worker.file_events import Action, Change, add_listener, remove_listener
+
+# These are beside the framework's files, if the run directory is on another file system.
+_KEPT_PREFIX = ".shoal-kept-"
+_OTHER_VERSIONS = ".shoal-other-versions"
+_LISTENER = Patch(
+    "The same audit hook and save functions as in a repeated set-up",
+    active="On an adapter's primary, from the framework's first save until training ends",
+    purpose="They keep what a save overwrites or removes, in case the run goes back.",
+)
+
+
+class Moment(NamedTuple):
+    """Orders saves and checkpoints. The clock decides only within a step, where one worker makes both."""
+
+    step: int
+    time_ns: int
+
+
+@dataclass
+class _Save:
+    moment: Moment
+    root: Path
+    spare: Path
+    thread: int = field(default_factory=threading.get_ident)
+    links: dict[Path, Path | None] = field(default_factory=dict[Path, Path | None])
+
+
+@dataclass
+class Undone:
+    """The paths that an undo has changed, and the directories to which it has moved their later versions."""
+
+    withdrawn: list[Path] = field(default_factory=list[Path])
+    restored: list[Path] = field(default_factory=list[Path])
+    places: set[Path] = field(default_factory=set[Path])
+
+
+class SaveJournal:
+    """The saves of one fleet, in ``directory``."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self._open: _Save | None = None
+        self._in_background: dict[Path, _Save] = {}
+        # No checkpoint needs the present version of these paths.
+        self._changed: set[Path] = set()
+        self._stop_listening: Undo | None = None
+
+    def list_saves(self) -> list[Moment]:
+        names = (file.stem.split("-") for file in self.directory.glob("*.jsonl"))
+        return sorted(Moment(int(step), int(time_ns)) for step, time_ns in names)
+
+    def list_changes(self, saves: Iterable[Moment]) -> dict[Path, dict[str, Any]]:
+        """Return the first row for each path, with the ``version`` that the last save has left there."""
+        changes: dict[Path, dict[str, Any]] = {}
+        for moment in saves:
+            with suppress(FileNotFoundError):
+                for row in journal.read(self._locate(moment)):
+                    changes.setdefault(Path(str(row["path"])), row)["version"] = row.get("version")
+        return changes
+
+    def note_checkpoint(self) -> None:
+        """Keep the present files from now on, because the run may go back to them."""
+        self._changed.clear()
+
+    @contextmanager
+    def recording(self, moment: Moment, root: Path, spare: Path) -> Iterator[None]:
+        """Record this thread's changes at or below ``root``.
+
+        Args:
+            spare: a directory on the file system of ``root``, in which the framework ignores hidden files.
+        """
+        if self._open is not None:
+            yield
+            return
+        if self._stop_listening is None:
+            add_listener(self)
+            self._stop_listening = _LISTENER.track(lambda: remove_listener(self))
+        save = self._open = _Save(moment, resolve_entry(root), spare.resolve())
+        self._in_background[save.root] = save  # as with Lightning's AsyncCheckpointIO
+        try:
+            yield
+        finally:
+            self._open = None
+        if save.root not in self._in_background:
+            for path in save.links:
+                self._append(save, {"path": str(path), "version": _read_version(path)})
+
+    def close(self) -> None:
+        """Stop listening until the next save."""
+        if self._stop_listening is not None:
+            self._stop_listening()
+            self._stop_listening = None
+
+    def on_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        """Only the changes matter."""
+
+    def before_change(self, change: Change) -> None:
+        save = self._open
+        if save is None or save.thread != threading.get_ident():
+            save = self._in_background.get(change.path)
+        elif change.path.is_relative_to(save.root):
+            self._in_background.pop(save.root, None)
+        if save is None:
+            return
+        if change.action is Action.RENAME and change.source is not None:
+            for path in (change.source, *change.source.rglob("*")):
+                self._prepare(save, path, Action.REMOVE)
+        self._prepare(save, change.path, change.action)
+
+    def _prepare(self, save: _Save, path: Path, action: Action) -> None:
+        exists = os.path.lexists(path)
+        harmless = (Action.WRITE, Action.CREATE) if exists else (Action.REMOVE,)
+        if action in harmless or not path.is_relative_to(save.root):
+            return
+        if path not in save.links:
+            save.links[path] = self._record(save, path, exists=exists)
+        link = save.links[path]
+        is_in_place = exists and action in (Action.OVERWRITE, Action.TRUNCATE)
+        if is_in_place and link is not None and link.exists() and path.samefile(link):
+            with atomic_path(path, fsync=False) as draft:  # The write must not reach the kept file.
+                if action is Action.TRUNCATE:
+                    shutil.copyfile(link, draft)
+            shutil.copymode(link, path)
+
+    def _record(self, save: _Save, path: Path, *, exists: bool) -> Path | None:
+        """Write the path's row, and return where its present version is kept."""
+        is_kept = exists and path not in self._changed and not _is_directory(path)
+        self._changed.add(path)
+        name = f"{_KEPT_PREFIX}{uuid.uuid4().hex}"
+        links = [self.directory / name, save.spare / name] if is_kept else []
+        row = {
+            "path": str(path),
+            "is_new": not exists,
+            "is_root": path == save.root,
+            "spare": str(save.spare),
+            "links": list(map(str, links)),
+            "parent_ns": path.parent.stat().st_mtime_ns if is_kept else None,
+        }
+        self._append(save, row)
+        for link in links:
+            with suppress(OSError):
+                os.link(path, link, follow_symlinks=False)
+                return link
+        if links:  # The file system has no hard links.
+            with atomic_path(links[-1], fsync=False) as draft:
+                shutil.copy2(path, draft)
+        return None
+
+    def undo(self, saves: list[Moment], other_versions: Path) -> Undone:
+        """Return the files to their state before ``saves``, except those that something else has rewritten."""
+        changes = self.list_changes(saves)
+        versions = {path: _read_version(path) for path, row in changes.items() if row["version"]}
+        foreign = {p for p, now in versions.items() if now not in (None, changes[p]["version"])}
+        new = {path for path, row in changes.items() if row["is_new"]}
+        undone = Undone()
+        for path, row in changes.items():
+            files = {file for file in versions if file.is_relative_to(path)}
+            link = next(filter(os.path.lexists, row["links"]), None)
+            if (files and files <= foreign) or not (row["is_new"] or link):
+                continue
+            if row["is_root"] and _is_directory(path):  # Others may write there too.
+                continue
+            if os.path.lexists(path):
+                undone.places.add(_move_aside(path, other_versions, Path(row["spare"])))
+                undone.withdrawn.append(path)
+            if link and new.isdisjoint(path.parents):
+                path.parent.mkdir(parents=True, exist_ok=True)
+                os.replace(link, path)
+                undone.restored.append(path)
+        for path, row in reversed(changes.items()):
+            with suppress(OSError):
+                if path in undone.restored:  # Trainer rotates its checkpoints by this time.
+                    os.utime(path.parent, ns=(row["parent_ns"], row["parent_ns"]))
+                elif row["is_new"]:
+                    path.rmdir()
+        self.forget(reversed(saves))
+        return undone
+
+    def release(self, saves: Iterable[Moment]) -> None:
+        """Complete the framework's removals. The files that ``saves`` created can still be withdrawn."""
+        for moment in saves:
+            for row in self.list_changes([moment]).values():
+                for link in row["links"]:
+                    Path(link).unlink(missing_ok=True)
+
+    def forget(self, saves: Iterable[Moment]) -> None:
+        for moment in saves:
+            self.release([moment])
+            self._locate(moment).unlink(missing_ok=True)
+
+    def _locate(self, moment: Moment) -> Path:
+        return self.directory / f"{moment.step}-{moment.time_ns}.jsonl"
+
+    def _append(self, save: _Save, row: dict[str, Any]) -> None:
+        self.directory.mkdir(parents=True, exist_ok=True)
+        with self._locate(save.moment).open("a", encoding="utf-8") as file:
+            file.write(f"{journal.encode(row)}\n")
+
+
+def resolve_entry(path: Path) -> Path:
+    """Return the path as a journal has it. A link to a file, such as ``last.ckpt``, is not followed."""
+    return path.resolve() if path.is_dir() else path.parent.resolve() / path.name
+
+
+def shorten(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+
+
+def name_version(path: Path, directory: Path) -> Path:
+    """Return the place of ``path`` in a directory of other versions, and create its parents."""
+    target = directory / str(shorten(path)).lstrip(os.sep)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    return target
+
+
+def _move_aside(path: Path, directory: Path, spare: Path) -> Path:
+    """Return the directory that took the file. The run's own disk may be too small for a copy."""
+    try:
+        os.rename(path, name_version(path, directory))
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        directory = spare / _OTHER_VERSIONS / directory.name
+        shutil.move(path, name_version(path, directory))
+    return directory
+
+
+def _is_directory(path: Path) -> bool:
+    return path.is_dir() and not path.is_symlink()
+
+
+def _read_version(path: Path) -> list[int] | None:
+    if not os.path.lexists(path) or _is_directory(path):
+        return None
+    status = path.lstat()
+    return [status.st_size, status.st_mtime_ns]

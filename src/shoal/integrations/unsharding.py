@@ -1,0 +1,154 @@
+"""Give the script its whole model back when training ends, if an adapter has sharded it.
+
+Every worker then has an ordinary module, so that any of them can save, merge or run it alone.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from shoal._support.dtensors import is_sharded, local_part
+from shoal._support.limits import available_memory_bytes
+from shoal._support.torch_internals import own_parameters, remove_fsdp
+from shoal.distributed.control.checkpoint_store import CheckpointDirectory, name_step
+from shoal.fleet.sequence import FinishedWorld
+from shoal.fleet.session import Lifecycle, WorkerSession
+from shoal.fleet.state.dcp_files import open_checkpoint
+from shoal.fleet.state.weights import unwrap_compiled
+from shoal.fleet.step.sharded import reshard_models
+from shoal.integrations.base import TrainerRun
+from shoal.integrations.shard_saves import DURING_TRAINING, has_shards, shard_saves
+from shoal.integrations.sharding import (
+    mark_replaced,
+    revive_original,
+    shard_optimizer,
+    sharded_by_adapter,
+)
+from shoal.integrations.whole_state import select_part
+
+# The rest is left for an evaluation, a merge, or the copy that a save makes.
+_MEMORY_SHARE = 0.5
+_HOOK_MODULES = ("shoal.integrations.sharding", "shoal.integrations.lightning.sharding")
+
+
+def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
+    """Make the model whole where it fits, and then the optimizers' state. All workers must call it.
+
+    Returns:
+        A stack that shards them again when it is closed, for more training in the same fleet.
+    """
+    undo = ExitStack()
+    session = run.fleet._session
+    models = nn.ModuleList(m for m in session.executor.model.modules() if m in sharded_by_adapter)
+    is_passing = isinstance(session.world, FinishedWorld)
+    if not models or not (is_passing or session.lifecycle is Lifecycle.FINISHED):
+        return undo
+    reshard_models()
+    parameters = [p for p in models.parameters() if is_sharded(p)]
+    if not parameters:
+        return undo
+    # The order of an optimizer's state depends on whether this worker has loaded it.
+    moments = [
+        (optimizer.state[p], key)
+        for optimizer in optimizers
+        for p in parameters
+        for key, value in sorted(optimizer.state.get(p, {}).items())
+        if is_sharded(value) and value.shape == p.shape
+    ]
+    model_bytes = sum(map(_count_bytes, parameters))
+    total_bytes = model_bytes + sum(_count_bytes(state[key]) for state, key in moments)
+    own = _measure_room_bytes(session.device), has_shards(run.read_script_states())
+    rooms, have_copies = zip(*run.workers.gather(own), strict=True)
+    room_bytes = min(rooms)
+    undo.callback(setattr, shard_saves, "reason", DURING_TRAINING)
+    if any(have_copies):  # The script may copy them into the parameters, which must then match.
+        shard_saves.reason = (
+            "The model stays sharded after training, because a callback or a registered object holds "
+            "sharded tensors too."
+        )
+        return undo
+    if model_bytes > room_bytes:
+        shard_saves.reason = _describe_shortage("The whole model", model_bytes, room_bytes)
+        return undo
+    shard_saves.reason = "They were taken from the model during training."
+    if total_bytes > room_bytes:
+        subject = "The model with its optimizer's state"
+        shard_saves.reason = _describe_shortage(subject, total_bytes, room_bytes)
+    read = _open_final_weights(session) if is_passing else _gather
+    with run.fleet.long_operation():
+        values = {parameter: read(parameter) for parameter in parameters}
+        if total_bytes <= room_bytes and not is_passing:
+            for state, key in moments:
+                state[key] = _gather(state[key])
+    whole = {sharded: revive_original(sharded, value) for sharded, value in values.items()}
+    _replace(models, optimizers, whole, undo)
+    names = session.executor.managed_optimizer.names  # The open fleet can still read its state.
+    for sharded, parameter in whole.items():
+        names[parameter] = names[sharded]
+        undo.callback(names.pop, parameter)
+    return undo
+
+
+def _replace(
+    models: nn.Module, optimizers: Sequence[Optimizer], whole: dict[Any, Any], undo: ExitStack
+) -> None:
+    for optimizer in optimizers:
+        undo.callback(shard_optimizer, optimizer)
+        for group in optimizer.param_groups:
+            group["params"][:] = [whole.get(p, p) for p in group["params"]]
+        for sharded in [p for p in optimizer.state if p in whole]:
+            optimizer.state[whole[sharded]] = optimizer.state.pop(sharded)
+    for sharded, parameter in whole.items():
+        undo.callback(_copy_to_shard, parameter, sharded)
+    for module in models.modules():
+        undo.callback(remove_fsdp(module, _HOOK_MODULES))
+        for name, sharded in list(own_parameters(module).items()):
+            if sharded in whole:
+                undo.callback(setattr, module, name, sharded)
+                setattr(module, name, whole[sharded])
+
+
+def _copy_to_shard(parameter: nn.Parameter, sharded: nn.Parameter) -> None:
+    local_part(sharded.detach()).copy_(select_part(parameter.detach(), sharded))
+    sharded.requires_grad_(parameter.requires_grad)
+    mark_replaced(parameter, sharded)
+
+
+def _gather(tensor: Any) -> Tensor:
+    # The result can be a view of a padded buffer, which safetensors would refuse.
+    return tensor.detach().full_tensor().clone()
+
+
+def _open_final_weights(session: WorkerSession) -> Callable[[Any], Tensor]:
+    """A worker that passes through a finished fleet has no replica to gather from."""
+    assert session.checkpoints is not None
+    store = CheckpointDirectory(session.checkpoints.directory)
+    stored = open_checkpoint(store, name_step(session.progress.step))[0]["model"]
+    entries = unwrap_compiled(session.executor.model).state_dict(keep_vars=True)
+    names = {id(value): name for name, value in entries.items()}
+    return lambda parameter: stored[names[id(parameter)]].read().to(session.device)
+
+
+def _count_bytes(tensor: Tensor) -> int:
+    return tensor.numel() * tensor.element_size()
+
+
+def _measure_room_bytes(device: torch.device) -> float:
+    if device.type == "cuda":
+        torch.cuda.empty_cache()
+        return _MEMORY_SHARE * torch.cuda.mem_get_info(device)[0]
+    return _MEMORY_SHARE * available_memory_bytes() / int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+
+
+def _describe_shortage(subject: str, needed_bytes: float, room_bytes: float) -> str:
+    return (
+        f"{subject} needs {needed_bytes / 1e9:.1f} GB, and a worker has room for "
+        f"{room_bytes / 1e9:.1f} GB."
+    )
