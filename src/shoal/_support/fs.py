@@ -6,8 +6,10 @@ import contextlib
 import json
 import os
 import stat
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import IO
 
 from shoal._support.console import strip_styles
 
@@ -83,3 +85,10 @@ def last_line(path: Path) -> str:
     """Return the last non-blank line of a file, or ``""`` if it has none or cannot be read."""
     lines = read_tail(path).strip().splitlines()
     return lines[-1].strip() if lines else ""
+
+
+def open_nameless_file(label: str) -> IO[bytes]:
+    """Return a file without a name, in memory if possible, so that a full disk does not matter."""
+    if hasattr(os, "memfd_create"):  # Builds for an old glibc lack it, such as conda's.
+        return os.fdopen(os.memfd_create(label), "ab")
+    return tempfile.TemporaryFile()

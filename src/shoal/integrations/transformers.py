@@ -50,6 +50,7 @@ from transformers.trainer_utils import (
 )
 
 from shoal._support.patches import Patch
+from shoal._support.start_seeds import read_start_seed
 from shoal.errors import UsageError
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.state import bucket_files
@@ -67,7 +68,9 @@ from shoal.integrations.workers import SharedPass
 __all__ = ["ShoalTrainer", "elastic"]
 
 _log = logging.getLogger(__name__)
-if is_launched():  # The worker has done so, unless the script trains in a subprocess.
+# A worker has done so, unless the script trains in a subprocess. Unlike `is_launched`, this test has the
+# same result in a fork server.
+if read_start_seed() is not None:
     use_own_gpu(transformers.training_args)
 
 TrainerT = TypeVar("TrainerT", bound=Trainer)

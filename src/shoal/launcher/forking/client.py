@@ -14,11 +14,11 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO, ClassVar, NoReturn
 
+from shoal._support.fs import open_nameless_file
 from shoal._support.processes import LoggedTerminal, adopt_orphans
 from shoal.launcher.forking.preload import is_per_process
 from shoal.launcher.forking.server import RESTART_MARK, RUN_FILES_VARIABLE, SERVER_VARIABLE
@@ -30,13 +30,6 @@ KILL_SECONDS = 60.0
 
 # This process adopts orphans only while it waits for a fork, because it reaps no others.
 _waiting: set[ChildProcess] = set()
-
-
-def _open_server_log() -> IO[bytes]:
-    """Return a file without a name, in memory if possible, so that a full disk stops no worker."""
-    if hasattr(os, "memfd_create"):  # Builds for an old glibc lack it, such as conda's.
-        return os.fdopen(os.memfd_create("fork-server"), "ab")
-    return tempfile.TemporaryFile()
 
 
 class _Child:
@@ -310,7 +303,7 @@ class ForkServer:
     def _open(self) -> socket.socket:
         """Create the log and the connection of a new server, and return its end."""
         self.close()
-        self._log = self._owned.enter_context(_open_server_log())
+        self._log = self._owned.enter_context(open_nameless_file("fork-server"))
         self._requests, theirs = socket.socketpair()
         self._owned.enter_context(self._requests).setblocking(False)
         return theirs

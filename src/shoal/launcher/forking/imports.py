@@ -107,6 +107,13 @@ def _is_library(name: str) -> bool:
     if (spec := find_spec(top)) is None:
         raise ImportError(name)
     place = spec.origin or next(iter(spec.submodule_search_locations or ()), "")
+    return is_library_file(name, place)
+
+
+def is_library_file(name: str, place: str) -> bool:
+    """Return whether a module at this place is installed, and not one of the script's own."""
+    if name.partition(".")[0] == "shoal":
+        return True
     is_standard = not os.path.isabs(place) or place.startswith(sysconfig.get_path("stdlib"))
     return is_standard or not {"site-packages", "dist-packages"}.isdisjoint(Path(place).parts)
 

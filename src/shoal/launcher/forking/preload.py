@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import itertools
 import logging
@@ -17,9 +18,10 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from shoal._support.patches import Patch
+from shoal.launcher.forking.late_imports import LateImport
 
 _log = logging.getLogger(__name__)
 # jemalloc, which pyarrow uses, stops using its thread in a fork.
@@ -43,6 +45,8 @@ ARGUMENT_MACROS = {"${local_rank}": "LOCAL_RANK", "${SHOAL_RUN_DIR}": "SHOAL_RUN
 """What a worker replaces in the script's arguments, and the variable that it puts there."""
 # In torch 2.9, its temporary directory serves only RPC's remote modules.
 _UNUSED_DIRECTORY_OWNER = "torch.distributed.nn.jit.instantiator"
+# These use their ``TemporaryDirectory`` only through that object, so a fork can give it another path.
+_DIRECTORY_HOLDERS = {"wandb.sdk.data_types._private", "wandb.sdk.artifacts.artifact"}
 _PROBE_SECONDS = 120
 NEVER = -1
 
@@ -53,8 +57,8 @@ _WATCHES = Patch(
     purpose="Finds imports whose result differs between workers, and keeps CUDA's driver from starting.",
 )
 _FORK = Patch(
-    '`os.putenv`, `os.unsetenv`, `sys.modules["__mp_main__"]`, and `rank_zero_only.rank` of Lightning '
-    "and torchmetrics",
+    '`os.putenv`, `os.unsetenv`, `sys.modules["__mp_main__"]`, `rank_zero_only.rank` of Lightning '
+    "and torchmetrics, and the temporary directories of wandb",
     active="In a forked worker",
     purpose="Gives the worker what it would have if it had imported its libraries itself.",
 )
@@ -109,8 +113,8 @@ class Preload:
 
     A statement is unsafe if it fails, reads a variable or argument that differs between forks, or leaves
     behind a thread, an open file, a temporary directory, a copy of the environment or an unseeded NumPy
-    generator. So is one of ``ahead`` that reads a variable with ``assignments``. The forks run it, and
-    all that follow, themselves.
+    generator. So is one of ``ahead`` that reads a variable with ``assignments``, and a late import that
+    depends on the code before it. The forks run it, and all that follow, themselves.
     """
 
     def __init__(
@@ -130,9 +134,12 @@ class Preload:
         # The variables that were read ahead of the program's own order.
         self._read_ahead: set[str] = set()
         self._is_ahead = False
+        # The variables that the script changes before the late import that is running.
+        self._set_earlier: set[str] = set()
         self._unseeded: list[random.Random] = []
         self._entropy: set[int] = set()
         self._directories: list[str] = []
+        self._held_directories: list[tempfile.TemporaryDirectory[str]] = []
         self._copying_at: _Caller | None = None
         self._copies: weakref.WeakSet[_CopiedValue] = weakref.WeakSet()
         self._hazard = ""
@@ -147,6 +154,26 @@ class Preload:
         if self._count > before and not _can_fork_use_gpu():
             raise UnsafeImport("Workers are not forked, because a fork cannot use the GPU.", NEVER)
 
+    def run_late(self, imports: list[LateImport]) -> None:
+        """Repeat a worker's imports up to the limit, or raise :class:`UnsafeImport`. Call it once."""
+        before = self._count
+        self._ahead = iter(())
+        self._is_ahead = False
+        for late in imports[: max(self.limit - before, 0)]:
+            statement = f"import {late.module}"
+            variables = {k: v for k, v in late.variables.items() if not is_per_process(k)}
+            self._set_earlier = set(variables)
+            self._hazard = late.hazard
+            # Native code reads variables unseen, so it gets the values that the worker had.
+            with _set_variables(variables), self._watch():
+                self._run_checked(statement)
+            if module := late.find_different_module():
+                self._refuse(statement, f"gives {module} other values outside the script")
+            self._count += 1
+        if self._count > before and not _can_fork_use_gpu():
+            text = "Each worker runs the script's later imports itself, because one starts CUDA."
+            raise UnsafeImport(text, before)
+
     def _list_statements(self) -> Iterator[str]:
         yield from self.statements
         # Native code reads variables unseen, so torch itself is never imported ahead.
@@ -158,6 +185,8 @@ class Preload:
         """Correct what the imports have copied. Call it in a fork that has its own environment."""
         for generator in self._unseeded:
             generator.seed()
+        for directory in self._held_directories:
+            directory.__init__()
         correct_rank_holders()
         if "__mp_main__" in sys.modules:
             # multiprocessing made this an alias of ``__main__``, which is not yet the script.
@@ -204,6 +233,8 @@ class Preload:
         if _has_numpy_generator(self._entropy):
             self._hazard = "keeps an unseeded NumPy generator"
         self._entropy.clear()
+        for directory in self._held_directories:
+            directory.cleanup()
         if any(map(os.path.isdir, self._directories)):
             self._hazard = "keeps a temporary directory"
         if opened := _list_open_files() - files:
@@ -212,8 +243,11 @@ class Preload:
         if _has_threads() and _succeeds_in_fork(lambda: None) and _has_threads():
             self._hazard = "starts a thread"
         if self._hazard:
-            text = f"Each worker runs `{statement}` itself, because it {self._hazard}."
-            raise UnsafeImport(text, self._count)
+            self._refuse(statement, self._hazard)
+
+    def _refuse(self, statement: str, hazard: str) -> NoReturn:
+        text = f"Each worker runs `{statement}` itself, because it {hazard}."
+        raise UnsafeImport(text, self._count)
 
     @contextlib.contextmanager
     def _watch(self) -> Iterator[None]:
@@ -237,8 +271,8 @@ class Preload:
                 return value
             if self._is_ahead:
                 self._read_ahead.add(name)
-                if self.assignments.get(name):
-                    self._hazard = f"reads {name}, which the script sets"
+            if name in self._set_earlier or (self._is_ahead and self.assignments.get(name)):
+                self._hazard = f"reads {name}, which the script sets"
             if is_per_process(name) and caller.module not in _RANK_HOLDERS:
                 self._hazard = f"reads {name} in {caller.module}"
             return read(environment, key)
@@ -255,9 +289,14 @@ class Preload:
             self._entropy.add(int.from_bytes(data))
             return data
 
+        @functools.wraps(mkdtemp)
         def create_directory(*arguments: Any, **options: Any) -> Any:
             path = mkdtemp(*arguments, **options)
-            if _find_caller(sys._getframe(1)).module != _UNUSED_DIRECTORY_OWNER:
+            module = _find_caller(sys._getframe(1)).module
+            holder = sys._getframe(1).f_locals.get("self")
+            if module in _DIRECTORY_HOLDERS and type(holder) is tempfile.TemporaryDirectory:
+                self._held_directories.append(holder)
+            elif module != _UNUSED_DIRECTORY_OWNER:
                 self._directories.append(path)
             return path
 
@@ -288,6 +327,25 @@ class Preload:
             )  # It stays, since an import may keep a reference.
         if isinstance(arguments := sys.argv, _WatchedArguments):
             _WATCHES.set(arguments, "on_read", note_read)
+
+
+@contextlib.contextmanager
+def _set_variables(values: Mapping[str, str | None]) -> Iterator[None]:
+    """Set these environment variables in the block. None deletes one."""
+
+    def apply(values: Mapping[str, str | None]) -> None:
+        for name, value in values.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+    previous = {name: os.environ.get(name) for name in values}
+    apply(values)
+    try:
+        yield
+    finally:
+        apply(previous)
 
 
 class _Caller(NamedTuple):

@@ -15,16 +15,17 @@ import gc
 import os
 import pickle
 import random
+import select
 import signal
 import socket
 import sys
 import time
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import NoReturn
 
 from shoal._support.processes import die_with_parent
 from shoal.launcher.forking.imports import LeadingImports
+from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import NEVER, Preload, UnsafeImport
 
 # The owner's pid, the socket, and after a restart the number of statements that are safe.
@@ -35,12 +36,14 @@ RUN_FILES_VARIABLE = "SHOAL_RUN_FILES"
 RESTART_MARK = b"\0shoal\0"
 # Forking a process with torch is slow on a busy machine, so batches of this size are forked in parallel.
 _BATCH = 8
+_REPORT_POLL_SECONDS = 0.25
 
 
 def serve(
     statements: Iterable[str] = (),
     ahead: Iterable[str] = (),
     script: LeadingImports | None = None,
+    late: LateImports | None = None,
 ) -> None:
     """In a fork server, run the statements and then return once in each fork. Otherwise do nothing.
 
@@ -51,19 +54,29 @@ def serve(
             before each fork, and may then yield more.
         ahead: Imports that it will probably need later.
         script: The source of the statements. Once it is edited, a fork starts a new interpreter.
+        late: It is opened, so that a fork can report further imports. Each fork must record or close it.
     """
     if (setting := os.environ.pop(SERVER_VARIABLE, None)) is None:
         return
     owner, descriptor, *limit = map(int, setting.split())
     die_with_parent(owner)
+    if late is None:
+        late = LateImports()
+    else:
+        late.open()
+    awaits_report = late.is_open
     original = dict(os.environ)
     directory = os.getcwd()
     script = script or LeadingImports()
     preload = Preload(statements, ahead, script.assignments, *limit)
 
     def load() -> None:
+        nonlocal awaits_report
         try:
             preload.run()
+            if awaits_report and (imports := late.read()) is not None:
+                awaits_report = False
+                preload.run_late(imports)
         except UnsafeImport as error:
             # An import cannot be undone.
             with contextlib.suppress(OSError):
@@ -73,7 +86,21 @@ def serve(
         sys.stdout.flush()
         gc.freeze()  # A collection in a fork would copy the shared pages.
 
-    with _fork_on_request(socket.socket(fileno=descriptor), owner, load) as channel:
+    def wait_for_request() -> bool:
+        """Return False once the owner has closed the socket."""
+        poller = select.poll()
+        poller.register(requests, select.POLLIN)
+        while awaits_report and not poller.poll(1000 * _REPORT_POLL_SECONDS):
+            if late.read() is not None:
+                load()
+        # The request stays in the socket while ``load`` may start the server again.
+        if not requests.recv(1, socket.MSG_PEEK):
+            return False
+        load()
+        return True
+
+    requests = socket.socket(fileno=descriptor)
+    with _fork_on_request(requests, owner, wait_for_request) as channel:
         try:
             channel.send(b"%d" % os.getpid())
             os.kill(owner, signal.SIGCHLD)  # This wakes a launcher.
@@ -92,7 +119,11 @@ def serve(
         os.environ.pop(name, None)
     os.environ.update({k: v for k, v in environment.items() if original.get(k) != v})
     sys.orig_argv = command
-    start_afresh = partial(_start_afresh, command, environment, directory)
+
+    def start_afresh() -> NoReturn:
+        late.close()
+        _start_afresh(command, environment, directory)
+
     if script.is_outdated():
         start_afresh()
     with contextlib.suppress(OSError):  # The disk may be full.
@@ -108,13 +139,11 @@ def _start_afresh(command: list[str], environment: dict[str, str], directory: st
 
 
 def _fork_on_request(
-    requests: socket.socket, owner: int, load: Callable[[], None]
+    requests: socket.socket, owner: int, wait_for_request: Callable[[], bool]
 ) -> socket.socket:
     """Return, in a new child of ``owner``, the socket that was sent for it."""
     with requests:
-        # The request stays in the socket while ``load`` may start the server again.
-        while requests.recv(1, socket.MSG_PEEK):
-            load()
+        while wait_for_request():
             state = random.getstate()
             descriptors = _receive_requests(requests)
             middles = []

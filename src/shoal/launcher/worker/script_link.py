@@ -59,12 +59,14 @@ class ScriptLink:
         uses_shoal: The run is elastic, or this worker's script has called shoal.
         is_restart_mode: The script has torch's own process group, or the user has declared that mode.
         writes: How often the script has written to its standard output or error.
+        on_first_step: Called after the first optimizer step of a script that has not called shoal.
     """
 
     def __init__(self) -> None:
         self.uses_shoal = False
         self.is_restart_mode = False
         self.writes = 0
+        self.on_first_step: Callable[[], None] = lambda: None
         self._pid: int | None = None
         self._seed: int | None = None
         self._port: str | None = None
@@ -190,6 +192,7 @@ class ScriptLink:
             if self._optimizer_id is None:
                 self._optimizer_id = id(optimizer)
                 self._warn_if_alone()
+                self.on_first_step()
             if id(optimizer) == self._optimizer_id and self._begins_step(optimizer):
                 self._step_times.append((self._steps + 1, time.time()))
                 self._steps += 1

@@ -23,12 +23,13 @@ from shoal._support import loader_signals
 from shoal._support.heap import list_instances, list_types
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
-from shoal._support.setup_end import end_setup
+from shoal._support.setup_end import end_setup, on_setup_end
 from shoal._support.stand_ins import on_stand_ins
 from shoal._support.start_seeds import read_start_seed
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
+from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
 from shoal.launcher.forking.server import serve
 from shoal.launcher.worker.generators import seed_generators
@@ -222,7 +223,7 @@ def find_import_root(script: str) -> str:
     return os.getcwd() if directory.startswith(_PACKAGE + os.sep) else directory
 
 
-def preload_and_fork(command: list[str]) -> None:
+def preload_and_fork(command: list[str], late: LateImports) -> None:
     """In a fork server, import what the script will, and return once in each worker."""
     # The runner of `shoal check` takes a command, and that of `-m` a module.
     command = command[command[0] == os.path.join(_PACKAGE, "check", "worker_script.py") :]
@@ -234,7 +235,26 @@ def preload_and_fork(command: list[str]) -> None:
     else:
         sys.argv = command
         statements = imports.read_script(command[0])
-    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports)
+    serve(statements, [f"import {name}" for name in TRAINING_MODULES], imports, late)
+
+
+def report_late_imports(late: LateImports) -> None:
+    """Have one worker tell the fork server what else it has imported when training begins.
+
+    That is not rank 0 if there is another. A module that stores its rank then differs from the server's.
+    """
+    size = int(os.environ.get("LOCAL_WORLD_SIZE", "0"))
+    if os.environ.get("LOCAL_RANK") != str(min(1, size - 1)):
+        late.close()
+        return
+    report = late.record()
+
+    def report_unless_restart_mode() -> None:
+        if not _link.is_restart_mode:  # There, set-up counts as over before the first step.
+            report()
+
+    _link.on_first_step = report
+    on_setup_end.append(report_unless_restart_mode)
 
 
 def prepare() -> None:
@@ -263,7 +283,8 @@ def main(script: str, arguments: list[str]) -> int:
     """Run the script and return the exit code. ``SystemExit`` propagates."""
     prepare()
     protect_run_files()  # A fork server runs the script's imports, which may write files too.
-    preload_and_fork([script, *arguments])
+    late = LateImports()
+    preload_and_fork([script, *arguments], late)
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
     sys.path[0] = find_import_root(script)
     protect_run_files()
@@ -274,6 +295,7 @@ def main(script: str, arguments: list[str]) -> int:
             correct_rank_holders()
         # In place, because the fork server's imports may refer to this list.
         sys.argv[:] = [script, *map(expand_macros, arguments)]
+        report_late_imports(late)
         run_as_main(script)
     except BaseException as error:
         if not isinstance(error, SystemExit) or error.code not in (None, 0):
@@ -300,6 +322,7 @@ def main(script: str, arguments: list[str]) -> int:
         return status
     finally:
         _link.close()
+        late.close()
         end_setup()  # if the script has not trained
         skip_final_collections()
     return 0

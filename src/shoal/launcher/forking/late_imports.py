@@ -1,0 +1,248 @@
+"""Let a fork server learn the libraries that a script imports after other code, as inside ``main()``.
+
+One worker records its imports until training begins, and reports them through a file that it shares with
+the server. The server repeats them while the workers train, so that later workers are forked with them.
+
+The code before an import may have influenced it, as by replacing a function that the library copies. So
+the worker also reports a checksum of each new module's globals, which the server's import must reproduce.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import pickle
+import random
+import re
+import sys
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from types import FunctionType, ModuleType
+from typing import Any
+
+from shoal._support.fs import open_nameless_file
+from shoal._support.patches import Patch
+from shoal.launcher.forking.imports import is_library_file
+
+# The shared file's descriptor, for a server that starts itself again.
+_FILE_VARIABLE = "SHOAL_LATE_IMPORTS"
+# The last imports are left to the workers while they load fewer modules than this, which takes little time.
+MIN_MODULES = 100
+# A value with so many digits is an id or a time, which differs between any two imports.
+_UNIQUE_VALUE = re.compile(r"[0-9a-f]{8}")
+
+_RECORDER = Patch(
+    "`sys.meta_path`",
+    active="In one forked worker per machine, until training begins",
+    purpose="Records the imports that the fork server has not made, so that it can make them.",
+)
+
+
+@dataclasses.dataclass(frozen=True)
+class LateImport:
+    """An import of a library's module that was not part of another one.
+
+    Attributes:
+        variables: The environment variables that the script had changed by then. None means deleted.
+        checksums: The result of :func:`checksum_globals` for each module that it loaded.
+        hazard: Why the server must not make it, as the rest of a sentence that begins with "it".
+    """
+
+    module: str
+    variables: dict[str, str | None]
+    checksums: dict[str, int]
+    hazard: str
+
+    def find_different_module(self) -> str | None:
+        """Name a module that is not the same in this process as in the worker."""
+        names = (name for name, value in self.checksums.items() if checksum_globals(name) != value)
+        return next(names, None)
+
+
+class LateImports:
+    """The file that a fork server shares with its forks. Only its first report counts."""
+
+    def __init__(self) -> None:
+        self._descriptor: int | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._descriptor is not None
+
+    def open(self) -> None:
+        """Create the file, or find it again after the server has restarted."""
+        with contextlib.suppress(OSError):  # The disk may be full.
+            if _FILE_VARIABLE not in os.environ:
+                with open_nameless_file("late-imports") as file:
+                    os.environ[_FILE_VARIABLE] = str(os.dup(file.fileno()))
+            self._descriptor = int(os.environ[_FILE_VARIABLE])
+            os.set_inheritable(self._descriptor, True)
+
+    def read(self) -> list[LateImport] | None:
+        """Return None until a report is complete."""
+        if self._descriptor is None:
+            return None
+        data = os.pread(self._descriptor, os.fstat(self._descriptor).st_size, 0)
+        for line in data.splitlines():
+            with contextlib.suppress(ValueError):  # Its writer has not finished, or was killed.
+                return [LateImport(**fields) for fields in json.loads(line)]
+        return None
+
+    def record(self) -> Callable[[], None]:
+        """In a fork, start to record. Return the function that stops and reports."""
+        if self._descriptor is None or os.fstat(self._descriptor).st_size:
+            self.close()
+            return lambda: None
+        os.set_inheritable(self._descriptor, False)
+        recorder = _Recorder()
+        sys.meta_path.insert(0, recorder)
+        stop = _RECORDER.track(recorder.remove)
+
+        def report() -> None:
+            if self._descriptor is None:
+                return
+            stop()
+            rows = [dataclasses.asdict(each) for each in _drop_quick_end(recorder.imports)]
+            with contextlib.suppress(OSError):
+                os.write(self._descriptor, f"\n{json.dumps(rows)}\n".encode())
+            self.close()
+
+        return report
+
+    def close(self) -> None:
+        if self._descriptor is not None:
+            with contextlib.suppress(OSError):
+                os.close(self._descriptor)
+        self._descriptor = None
+
+
+def _drop_quick_end(imports: list[LateImport]) -> list[LateImport]:
+    modules = 0
+    for index in reversed(range(len(imports))):
+        modules += len(imports[index].checksums)
+        if modules >= MIN_MODULES:
+            return imports[: index + 1]
+    return []
+
+
+class _Recorder:
+    """An import finder that records the main thread's outermost imports of libraries."""
+
+    def __init__(self) -> None:
+        self.imports: list[LateImport] = []
+        self._is_importing = False
+        # The environment with the imports' changes, but without the script's.
+        self._environment: dict[str, str | None] = dict(os.environ)
+
+    def remove(self) -> None:
+        if self in sys.meta_path:
+            sys.meta_path.remove(self)
+
+    def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
+        if self._is_importing or threading.current_thread() is not threading.main_thread():
+            return None
+        self._is_importing = True  # Another finder may ask all finders in turn.
+        try:
+            finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+            specs = (f.find_spec(name, path, target) for f in finders if hasattr(f, "find_spec"))
+            spec = next(filter(None, specs), None)
+        finally:
+            self._is_importing = False
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return spec
+        if _is_standard(name) or not is_library_file(name, spec.loader.path):
+            return spec
+        if not all(part.isidentifier() for part in name.split(".")):
+            return spec
+        execute = spec.loader.exec_module
+
+        def execute_and_record(module: ModuleType) -> None:
+            with self._record(name):
+                execute(module)
+
+        spec.loader.exec_module = execute_and_record
+        return spec
+
+    @contextlib.contextmanager
+    def _record(self, name: str) -> Iterator[None]:
+        environment = dict(os.environ)
+        variables = _list_changes(self._environment, environment)
+        known = set(sys.modules) - {name}
+        generators = _read_generators()
+        was_importing = self._is_importing
+        self._is_importing = True
+        try:
+            yield
+        finally:
+            self._is_importing = was_importing
+        self._environment |= _list_changes(environment, dict(os.environ))
+        loaded = [each for each in list(sys.modules) if each not in known and _find_file(each)]
+        checksums = {each: checksum_globals(each) for each in loaded if not _is_standard(each)}
+        has_drawn = not generators.items() <= _read_generators().items()
+        hazard = "uses a global random generator" if has_drawn else ""
+        self.imports.append(LateImport(name, variables, checksums, hazard))
+
+
+def _list_changes(old: Mapping[str, str | None], new: Mapping[str, str]) -> dict[str, str | None]:
+    return {name: new.get(name) for name in {*old, *new} if old.get(name) != new.get(name)}
+
+
+def _read_generators() -> dict[str, object]:
+    """Return the states of the global generators whose libraries are imported."""
+    states: dict[str, object] = {"random": random.getstate()}
+    if get_state := _read_globals("numpy.random").get("get_state"):
+        states["numpy"] = pickle.dumps(get_state(legacy=False))
+    if get_state := _read_globals("torch").get("get_rng_state"):
+        states["torch"] = bytes(get_state().tolist())
+    return states
+
+
+def _is_standard(name: str) -> bool:
+    return name.partition(".")[0] in sys.stdlib_module_names or name.startswith("_sysconfigdata")
+
+
+def _read_globals(name: str) -> dict[str, Any]:
+    """Avoid the module's own attribute access, which imports more if the module is lazy."""
+    module = sys.modules.get(name)
+    if not issubclass(type(module), ModuleType):
+        return {}
+    return object.__getattribute__(module, "__dict__")
+
+
+def _find_file(name: str) -> str | None:
+    """Return None for a module without a file, and for another module's alias."""
+    values = _read_globals(name)
+    return values.get("__file__") if values.get("__name__") == name else None
+
+
+def checksum_globals(name: str) -> int:
+    """Summarize which functions, classes and constants a module's globals hold."""
+    values = _read_globals(name).copy()
+    lines = [
+        f"{key} {_describe(key, value)}"
+        for key, value in values.items()
+        if key != "__warningregistry__" and not issubclass(type(value), ModuleType)
+    ]
+    return zlib.crc32("\n".join(sorted(lines)).encode(errors="replace"))
+
+
+def _describe(key: str, value: Any) -> str:
+    kind = type(value)
+    if kind is FunctionType:
+        if value.__globals__.get("__package__") == __package__:  # The server watches this function.
+            value = getattr(value, "__wrapped__", value)
+        return f"{value.__code__.co_filename} {value.__code__.co_qualname}"
+    if issubclass(kind, type):
+        return " ".join(map(type.__repr__, type.__getattribute__(value, "__mro__")))
+    if kind is bool or key == "__file__":
+        return str(value)
+    # Another string may be the variable of a loop over a set, whose order varies.
+    if kind in (int, float) or (kind is str and key.isupper()):
+        text = hex(value) if kind is int else str(value)
+        if not _UNIQUE_VALUE.search(text):
+            return text
+    return kind.__qualname__
