@@ -12,6 +12,8 @@ from typing import Any
 from shoal._support.patches import Patch, Undo
 
 VARIABLES = {"RANK": "rank", "WORLD_SIZE": "world size"}
+MAYBE_RANK = "maybe the rank"
+"""Marks a read of ``LOCAL_RANK``, also in a copy of the environment. Either may supply the rank."""
 # A copy of the environment and a test for a name come from the first three. Adapters correct the rest.
 _NOT_THE_SCRIPT = (
     *("os", "collections", "_collections_abc", "torch", "shoal"),
@@ -40,6 +42,10 @@ def add_read(places: Places, what: str, line: FrameType, reader: FrameType) -> N
     places.setdefault((what, place), set()).add(owner)
 
 
+def _name_package(frame: FrameType) -> str:
+    return frame.f_globals.get("__name__", "").partition(".")[0]
+
+
 def watch_reads(places: Places) -> Undo:
     """Add the script's reads to ``places`` until the result is called."""
     read: Callable[[Any, str], str] = type(os.environ).__getitem__
@@ -57,9 +63,15 @@ def watch_reads(places: Places) -> Undo:
             frame = sys._getframe(1)
             while frame.f_code.co_name in ("get", "getenv") and frame.f_back:
                 frame = frame.f_back
-            package = frame.f_globals.get("__name__", "").partition(".")[0]
+            package = _name_package(frame)
             if package not in _NOT_THE_SCRIPT and (frame.f_code, frame.f_lasti) not in copies:
                 add_read(places, VARIABLES[name], frame, frame)
+        elif name == "LOCAL_RANK":
+            frame = sys._getframe(1)
+            while _name_package(frame) in sys.stdlib_module_names and frame.f_back:
+                frame = frame.f_back
+            if _name_package(frame) not in ("torch", "shoal"):
+                add_read(places, MAYBE_RANK, frame, frame)
         return read(environment, name)
 
     patches = ExitStack()

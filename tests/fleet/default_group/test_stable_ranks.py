@@ -208,6 +208,7 @@ def test_a_warning_at_a_fixed_size_does_not_advise_a_fixed_size(tmp_path):
 
 DIES_BEFORE_BARRIER = """
 import os, torch, shoal, torch.distributed as dist
+environment = dict(os.environ)
 shoal.init_process_group()
 model = torch.nn.Linear(2, 1)
 fleet = shoal.init(model, torch.optim.SGD(model.parameters(), lr=0.1))
