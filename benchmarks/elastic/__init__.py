@@ -16,6 +16,7 @@ from benchmarks.elastic.long_run import history_rows, survivor_rows
 from benchmarks.elastic.machines import machines_rows
 from benchmarks.elastic.membership import kill_and_join_rows, leave_rows
 from benchmarks.elastic.restart import restart_rows
+from benchmarks.elastic.restart_trl import restart_trl_rows
 from benchmarks.elastic.scale import scale_rows, start_rows
 from benchmarks.elastic.takeover import takeover_rows
 from benchmarks.elastic.upload import upload_rows
@@ -37,6 +38,7 @@ GROUPS = (
     "upload",
     "kill",
     "restart",
+    "restart_trl",
     "leave",
     "join",
     "takeover",
@@ -156,6 +158,8 @@ def run(groups: Sequence[str] = GROUPS, *, quick: bool = False) -> list[dict[str
             results += restart_rows(
                 out, step_pairs=4 if quick else 30, kill_pairs=2 if quick else 8
             )
+        if "restart_trl" in groups:
+            results += restart_trl_rows(out, pairs=1 if quick else 3)
         if "leave" in groups:
             results += leave_rows(out, leaves=2 if quick else 8)
         if "scale" in groups:
