@@ -9,13 +9,13 @@ STAMP := $(VENV)/.installed
 INSTALL := $(BIN)/uv pip install --quiet --constraint constraints.txt
 # Distribute whole files, so that module fixtures such as worker processes start only once.
 PYTEST := $(BIN)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
-REGULAR := not (nightly or gpu or install)
+REGULAR := not (nightly or gpu or install or frameworks)
 SLOW := (slow or processes)
 export OMP_NUM_THREADS ?= 1
 # The tests start hundreds of processes, which would each compile shoal again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: install demo demo-leader study test test-slow test-all test-install test-oldest test-versions test-newest-python test-gpu test-slurm test-kubernetes nightly mutation bench docs lint clean
+.PHONY: install demo demo-leader study test test-slow test-all test-frameworks test-install test-oldest test-versions test-newest-python test-gpu test-slurm test-kubernetes nightly mutation bench docs lint clean
 
 install: $(STAMP)
 
@@ -51,6 +51,15 @@ test-slow: install
 
 test-all: install
 	$(PYTEST) -m "$(REGULAR)"
+
+# These frameworks stay off the other tests' path, because other libraries would import them.
+$(VENV)/%/site-packages: tests/frameworks/requirements-%.txt | $(STAMP)
+	$(INSTALL) --python $(VENV) --no-deps --target $@ --requirement $<
+	touch $@
+
+# PART=N runs only that part of the cells, and CELLS selects them by name, as `pytest -k` does.
+test-frameworks: install $(VENV)/trl/site-packages $(VENV)/deepspeed/site-packages
+	$(PYTEST) --dist loadgroup tests/frameworks -k "$(CELLS)" $(if $(PART),--frameworks-part $(PART))
 
 test-install: install test-oldest
 	$(BIN)/python -m pytest tests/install -m "not (versions or nightly)"
@@ -105,7 +114,7 @@ bench: install
 	$(INSTALL) --python $(VENV) --editable '.[bench,lightning,transformers]'
 	PYTHONPATH=$(CURDIR)/tests/startup $(BIN)/python -m benchmarks whole-job
 	$(BIN)/python -m benchmarks resize
-	$(BIN)/python -m benchmarks elastic
+	PYTHONPATH=$(CURDIR)/tests/startup $(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync
 	$(BIN)/python -m benchmarks recipes

@@ -4,6 +4,7 @@ site_dir: build/site
 use_directory_urls: false
 exclude_docs: |
   *.py
+  *.template
   __pycache__/
 hooks:
   - docs/hooks.py
@@ -47,6 +48,7 @@ nav:
       - failure.md
       - gpu.md
       - restart.md
+      - Frameworks: frameworks.md
       - torchrun.md
       - resizing.md
   - Porting guide:

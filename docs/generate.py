@@ -1,9 +1,11 @@
-"""Generate cli.md, api.md, api/, combinations.md and patches.md from the source. ``make docs`` runs this."""
+"""Generate the reference pages, and frameworks.md from its tests. ``make docs`` runs this."""
 
 import importlib
 import inspect
 import pkgutil
 import re
+import runpy
+import string
 import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -311,6 +313,27 @@ def describe_patches() -> Iterator[str]:
     yield "\n".join(dict.fromkeys(rows))
 
 
+def describe_frameworks() -> str:
+    here = Path(__file__).parent
+    table = runpy.run_path(str(here.parent / "tests" / "frameworks" / "table.py"))
+    events, modes, frameworks = table["Event"], table["Mode"], table["FRAMEWORKS"]
+    rows = [["Script", *(event.value for event in events)], ["---"] * (len(events) + 1)]
+    for framework, mode in table["ROWS"]:
+        cells = ["Keeps its size" if framework.refuses(event) else "Same" for event in events]
+        rows.append([f"{framework.title}, {mode.value}", *cells])
+    unedited = [
+        f"### {framework.title}\n\n```sh\n{framework.format_command(modes.UNEDITED)}\n```"
+        for framework in frameworks
+    ]
+    ported = [frameworks[0].format_command(mode) for mode in (modes.PORTED, modes.SHARDED)]
+    template = string.Template((here / "frameworks.template").read_text().strip())
+    return template.substitute(
+        table="\n".join(f"| {' | '.join(row)} |" for row in rows),
+        unedited="\n\n".join(unedited),
+        ported="\n".join(["```sh", *ported, "```"]),
+    )
+
+
 def render_pages() -> dict[str, str]:
     command = typer.main.get_command(shoal.cli.application())
     _, *exit_codes = format_docstring(shoal.cli.__doc__)
@@ -325,6 +348,7 @@ def render_pages() -> dict[str, str]:
         ],
         **describe_api(),
         "combinations.md": ["# What combines", NOTICE, *describe_conflicts()],
+        "frameworks.md": ["# What works with each framework", NOTICE, describe_frameworks()],
         "patches.md": ["# What shoal patches", NOTICE, *describe_patches()],
     }
     return {name: "\n\n".join(blocks) + "\n" for name, blocks in pages.items()}

@@ -1,11 +1,13 @@
-"""A pytest plugin with the options that select the fast tests, and a slice of the nightly ones."""
+"""A pytest plugin with the options that select the fast tests, and a part of the long ones."""
 
 import ast
 
 import pytest
 
-NOT_FAST = {"slow", "processes", "nightly", "gpu", "install"}
+NOT_FAST = {"slow", "processes", "nightly", "gpu", "install", "frameworks"}
 NIGHTLY_SLICES = 50
+# A row of the table, whose cells share their undisturbed run.
+FRAMEWORK_TESTS_PER_PART = 5
 NIGHTLY_TIMEOUT_SECONDS = 3600
 
 
@@ -16,6 +18,12 @@ def pytest_addoption(parser):
         type=int,
         metavar="N",
         help=f"of the nightly tests, keep only slice N modulo {NIGHTLY_SLICES}",
+    )
+    parser.addoption(
+        "--frameworks-part",
+        type=int,
+        metavar="N",
+        help="of the frameworks' tests, keep only part N modulo the number of parts",
     )
 
 
@@ -51,5 +59,10 @@ def pytest_collection_modifyitems(config, items):
     elif (number := config.getoption("nightly_slice")) is not None:
         # A stride spreads the cases of an expensive test over the slices.
         left_out = set(nightly) - set(nightly[number % NIGHTLY_SLICES :: NIGHTLY_SLICES])
+    elif (number := config.getoption("frameworks_part")) is not None:
+        tests = [item for item in items if item.get_closest_marker("frameworks")]
+        starts = range(0, len(tests), FRAMEWORK_TESTS_PER_PART)
+        start = starts[number % len(starts)]
+        left_out = set(tests) - set(tests[start : start + FRAMEWORK_TESTS_PER_PART])
     config.hook.pytest_deselected(items=[item for item in items if item in left_out])
     items[:] = [item for item in items if item not in left_out]

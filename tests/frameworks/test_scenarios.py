@@ -1,0 +1,193 @@
+"""Each cell of the table must end with the weights, files and exit code of an undisturbed run."""
+
+import contextlib
+import functools
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from shoal.launcher.forking.client import ForkServer
+from shoal.launcher.outputs.status import read_status
+from tests.frameworks.files import assert_same_files, list_logged_steps
+from tests.frameworks.job import Job
+from tests.frameworks.table import FRAMEWORKS, ROWS, Event, Mode
+
+pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(900)]
+
+# The scripts save after every fourth step.
+AFTER_SAVE = 8
+MID_EPOCH = 10
+LAST_STEP = 23
+WARNING = re.compile(r"(?i)shoal.*\bwarning|\bwarning.*shoal|Each worker runs")
+
+
+@pytest.fixture(scope="module")
+def server():
+    with contextlib.closing(ForkServer()) as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def run_undisturbed(tmp_path_factory, server):
+    """The reference is torchrun, or the unsharded port if an adapter has another order of samples."""
+
+    @functools.cache
+    def run(framework, mode):
+        directory = tmp_path_factory.mktemp(f"{framework.script}-{mode.value}")
+        job = Job(directory, framework, mode, server)
+        try:
+            if mode is Mode.UNEDITED:
+                job.start_torchrun()
+            else:
+                job.start()
+            job.wait()
+        finally:
+            job.kill()
+        assert list_warnings(job) == []
+        return directory
+
+    def choose(framework, mode):
+        is_comparable = mode is Mode.UNEDITED or framework.is_plain_loop
+        return run(framework, Mode.UNEDITED if is_comparable else Mode.PORTED)
+
+    return choose
+
+
+def list_warnings(job):
+    return [line for line in job.output.splitlines() if WARNING.search(line)]
+
+
+@contextlib.contextmanager
+def start_and_hold(job, step, *options, workers=2):
+    """All workers wait before this step until the block ends."""
+    hold = job.control / f"hold-{step}"
+    hold.touch()
+    job.start(*options, workers=workers)
+    job.wait_until(lambda: len(job.list_pids(step)) == workers, f"step {step}")
+    yield
+    hold.unlink()
+
+
+def resume(job):
+    job.start("--resume", "--run-dir", str(job.run_dir))
+
+
+def kill_rank_zero(job):
+    with start_and_hold(job, MID_EPOCH):
+        pids = job.list_pids(MID_EPOCH)
+        os.kill(pids[0], signal.SIGKILL)
+    job.wait()
+    if job.mode is Mode.PORTED:
+        assert pids[1] in job.list_pids(LAST_STEP), "The survivor has restarted."
+
+
+def kill_everything(job):
+    with start_and_hold(job, AFTER_SAVE):
+        job.kill()
+    resume(job)
+    job.wait()
+
+
+def stop_by_signal(job):
+    # Unedited Lightning may hang after SIGTERM until it is killed, as under torchrun.
+    with start_and_hold(job, MID_EPOCH, "--drain-seconds", "20"):
+        (job.control / "slow").touch()
+        job.process.send(signal.SIGTERM)
+    job.wait(exit_code=75)
+    (job.control / "slow").unlink()
+    resume(job)
+    job.wait()
+
+
+def resize(job, old, new):
+    if job.framework.is_plain_loop and job.mode is Mode.SHARDED:
+        job.further_arguments = ["--batch", "4"]  # for four workers
+    with start_and_hold(job, MID_EPOCH, workers=old):
+        (job.control / "slow").touch()
+        job.wait_until(lambda: read_status(job.run_dir)["workers"][0]["step"], "a report")
+        command = [sys.executable, "-m", "shoal", "resize", str(job.run_dir), str(new)]
+        subprocess.run(command, check=True)
+    job.wait_until(
+        lambda: job.list_events("attempt_end") or f"makes {new} worker" in job.output, "the resize"
+    )
+    (job.control / "slow").unlink()
+    job.wait()
+    if job.framework.can_resize:
+        assert len(job.list_pids(LAST_STEP)) == new
+    else:
+        assert f"The run returns to {old} workers" in job.output
+
+
+def shrink(job):
+    resize(job, *((4, 2) if job.mode is Mode.SHARDED else (2, 1)))
+
+
+def grow(job):
+    # A run that keeps its size needs the reference's, because its checkpoints have a file per rank.
+    resize(job, *((1, 2) if job.mode is not Mode.SHARDED and job.framework.can_resize else (2, 4)))
+
+
+DISTURBANCES = {
+    Event.KILL: kill_rank_zero,
+    Event.KILL_ALL: kill_everything,
+    Event.SIGNAL: stop_by_signal,
+    Event.SHRINK: shrink,
+    Event.GROW: grow,
+}
+CELLS = [
+    pytest.param(
+        framework,
+        mode,
+        event,
+        id=f"{framework.script}-{mode.value}-{event.name.lower()}",
+        marks=pytest.mark.xdist_group(framework.script),
+    )
+    for framework, mode in ROWS
+    for event in Event
+]
+
+
+@pytest.mark.parametrize(("framework", "mode", "event"), CELLS)
+def test_cell(tmp_path_factory, server, run_undisturbed, framework, mode, event):
+    reference = run_undisturbed(framework, mode)
+    directory = tmp_path_factory.mktemp(f"{framework.script}-{mode.value}-{event.name.lower()}")
+    # One cell of each row starts a new interpreter, so that shoal's own fork server makes the imports.
+    job = Job(directory, framework, mode, None if event is Event.KILL else server)
+    try:
+        DISTURBANCES[event](job)
+    finally:
+        job.kill()
+        print(job.output)
+    assert_same_files(directory, reference)
+    if mode is not Mode.UNEDITED:  # An unedited script starts a new log whenever it restarts.
+        assert list_logged_steps(directory) == list_logged_steps(reference)
+    warnings = list_warnings(job)
+    if framework.is_plain_loop and event in (Event.KILL, Event.SHRINK, Event.GROW):
+        # Such a loop is slower while it holds its batch on fewer workers, and should say so.
+        warnings = [line for line in warnings if "several micro-batches per step" not in line]
+    assert warnings == []
+
+
+def test_a_variable_replaces_an_option_of_accelerate_launch(tmp_path):
+    """One worker, because that launcher starts several CPU workers only through MPI."""
+    (framework,) = (each for each in FRAMEWORKS if each.title == "Accelerate")
+    theirs, ours = (Job(tmp_path / name, framework, Mode.UNEDITED) for name in ("theirs", "ours"))
+    with (ours.directory / "train.py").open("a") as script:
+        script.write("assert accelerator.mixed_precision == 'bf16'\n")
+    options = (
+        "--cpu --num_processes 1 --mixed_precision bf16 train.py --gradient_accumulation_steps 4"
+    )
+    try:
+        theirs.start_module("accelerate.commands.launch", *options.split())
+        theirs.wait()
+        ours.environment["ACCELERATE_MIXED_PRECISION"] = "bf16"
+        ours.start(workers=1)
+        ours.wait()
+    finally:
+        theirs.kill()
+        ours.kill()
+    assert_same_files(ours.directory, theirs.directory)
