@@ -110,11 +110,12 @@ mutation: install
 	$(INSTALL) --python $(VENV) --editable '.[mutation]'
 	$(BIN)/python -m tests.mutation $(AREAS)
 
-bench: install
+bench: install $(VENV)/trl/site-packages
 	$(INSTALL) --python $(VENV) --editable '.[bench,lightning,transformers]'
 	PYTHONPATH=$(CURDIR)/tests/startup $(BIN)/python -m benchmarks whole-job
 	$(BIN)/python -m benchmarks resize
-	PYTHONPATH=$(CURDIR)/tests/startup $(BIN)/python -m benchmarks elastic
+	PYTHONPATH=$(CURDIR)/tests/startup:$(CURDIR)/$(VENV)/trl/site-packages \
+		$(BIN)/python -m benchmarks elastic
 	$(BIN)/python -m benchmarks study
 	$(BIN)/python -m benchmarks sync
 	$(BIN)/python -m benchmarks recipes

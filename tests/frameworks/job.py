@@ -1,6 +1,7 @@
 """A framework's script in a directory of its own, and its launches."""
 
 import contextlib
+import itertools
 import json
 import os
 import shlex
@@ -36,6 +37,7 @@ class Job:
         self.run_dir = directory / "runs" / "train-1"
         self.control = directory / "control"
         self.process = None
+        self.first_pids = set()
         self.further_arguments = []
         self._server = server
         self._log = directory / "output.txt"
@@ -95,6 +97,13 @@ class Job:
         """Return, by rank, the workers that last began this step."""
         texts = [path.read_text() for path in sorted(self.control.glob(f"step-{step}-rank-*"))]
         return [int(text) for text in texts if text]
+
+    def count_kept_steps(self):
+        """Return the first step that a later worker than ``first_pids`` has begun, or the run's length."""
+        for step in itertools.count():
+            pids = set(self.list_pids(step))
+            if not pids or not pids <= self.first_pids:
+                return step
 
     def list_events(self, kind):
         return [event for event in read_events(self.run_dir) if event["kind"] == kind]

@@ -22,7 +22,11 @@ pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(900)]
 AFTER_SAVE = 8
 MID_EPOCH = 10
 LAST_STEP = 23
-WARNING = re.compile(r"(?i)shoal.*\bwarning|\bwarning.*shoal|Each worker runs")
+LATER_SAVE = 20
+RESUME = ("--resume", "--run-dir", "runs/train-1")
+WARNING = re.compile(
+    r"shoal warning|WARNING:shoal|Each worker runs|(src/shoal/\S+|\btrain)\.py:\d+: "
+)
 
 
 @pytest.fixture(scope="module")
@@ -68,12 +72,9 @@ def start_and_hold(job, step, *options, workers=2):
     hold.touch()
     job.start(*options, workers=workers)
     job.wait_until(lambda: len(job.list_pids(step)) == workers, f"step {step}")
+    job.first_pids = job.first_pids or set(job.list_pids(step))
     yield
     hold.unlink()
-
-
-def resume(job):
-    job.start("--resume", "--run-dir", str(job.run_dir))
 
 
 def kill_rank_zero(job):
@@ -83,23 +84,37 @@ def kill_rank_zero(job):
     job.wait()
     if job.mode is Mode.PORTED:
         assert pids[1] in job.list_pids(LAST_STEP), "The survivor has restarted."
+    if job.framework.title == "TRL":
+        assert list(job.control.glob("preloaded-*")), "The imports inside main() were repeated."
 
 
 def kill_everything(job):
-    with start_and_hold(job, AFTER_SAVE):
-        job.kill()
-    resume(job)
+    if job.mode is Mode.UNEDITED:
+        with start_and_hold(job, AFTER_SAVE):
+            job.kill()
+    else:
+        start_and_stop(
+            job
+        )  # This leaves a checkpoint of shoal's that is older than the last saves.
+        with start_and_hold(job, LATER_SAVE, *RESUME):
+            job.kill()
+    job.start(*RESUME)
     job.wait()
 
 
-def stop_by_signal(job):
+def start_and_stop(job):
     # Unedited Lightning may hang after SIGTERM until it is killed, as under torchrun.
-    with start_and_hold(job, MID_EPOCH, "--drain-seconds", "20"):
+    options = ["--drain-seconds", "20"] if job.mode is Mode.UNEDITED else []
+    with start_and_hold(job, MID_EPOCH, *options):
         (job.control / "slow").touch()
         job.process.send(signal.SIGTERM)
     job.wait(exit_code=75)
     (job.control / "slow").unlink()
-    resume(job)
+
+
+def stop_by_signal(job):
+    start_and_stop(job)
+    job.start(*RESUME)
     job.wait()
 
 
@@ -163,6 +178,11 @@ def test_cell(tmp_path_factory, server, run_undisturbed, framework, mode, event)
         job.kill()
         print(job.output)
     assert_same_files(directory, reference)
+    # Training again from the start would give the same files.
+    if mode is Mode.UNEDITED:
+        assert job.count_kept_steps() >= AFTER_SAVE
+    elif (mode, event) != (Mode.SHARDED, Event.KILL):  # Its only replica has no checkpoint yet.
+        assert job.count_kept_steps() >= MID_EPOCH
     if mode is not Mode.UNEDITED:  # An unedited script starts a new log whenever it restarts.
         assert list_logged_steps(directory) == list_logged_steps(reference)
     warnings = list_warnings(job)

@@ -70,7 +70,8 @@ def watch_reads(places: Places) -> Undo:
             frame = sys._getframe(1)
             while _name_package(frame) in sys.stdlib_module_names and frame.f_back:
                 frame = frame.f_back
-            if _name_package(frame) not in ("torch", "shoal"):
+            is_getter = frame.f_code.co_name == "get_node_local_rank"
+            if is_getter or _name_package(frame) not in ("torch", "shoal"):
                 add_read(places, MAYBE_RANK, frame, frame)
         return read(environment, name)
 

@@ -10,6 +10,7 @@ def begin(step, rank):
     Path(f"control/step-{step}-rank-{rank}").write_text(str(os.getpid()))
     while Path(f"control/hold-{step}").exists():
         time.sleep(0.02)
-    # shoal acts on a request in the background, and the remaining steps would take milliseconds.
-    if Path("control/slow").exists():
-        time.sleep(1)
+    # shoal needs further steps to act on a request, but all that remain would take milliseconds.
+    deadline = time.monotonic() + max(step - 9, 0)
+    while Path("control/slow").exists() and time.monotonic() < deadline:
+        time.sleep(0.02)

@@ -1,5 +1,11 @@
 """Like TRL's own scripts, it imports inside ``main``, and parses its arguments in between."""
 
+import os
+import sys
+
+if "trl.trainer.sft_trainer" in sys.modules:
+    os.mkdir(f"control/preloaded-{os.getpid()}")
+
 
 def main():
     from trl import SFTConfig, TrlParser

@@ -36,6 +36,8 @@ def install(workers, before, library, modules=MIN_MODULES):
     imports = "".join(f"import {name.replace('/', '.')}\n" for name in parts)
     source = f"import base, ctypes, os, random\n{imports}{library}"
     workers.install({"base": BASE, "large/__init__": source, **parts})
+    for folder in ("site-packages", "vendored"):
+        workers.install({"twin": f"NAME = {folder!r}"}, folder)
     workers.install({"train": SCRIPT.format(before=before)}, ".")
 
 
@@ -85,6 +87,17 @@ def test_a_later_worker_is_forked_with_the_imports_of_main(workers, before, libr
             "other values",
         ),
         ("os.environ['SETTING'] = 'on'", "read = [os.getenv('SETTING')].pop", "reads SETTING"),
+        (
+            "if os.environ['LOCAL_RANK'] == '2': os.environ['SETTING'] = 'on'",
+            "read = [os.getenv('SETTING')].pop",
+            "reads SETTING",
+        ),
+        ("base.LEVEL = 1 / 3", "LEVEL = base.LEVEL / 1\ndef read(): return LEVEL", "other values"),
+        (
+            "sys.path.insert(0, os.path.abspath('vendored')); import twin",
+            "import twin\ndef read(): return twin.NAME",
+            "twin other values",
+        ),
         ("random.seed(3)", "read = [random.random()].pop", "random generator"),
         ("pass", "read = [os.environ['LOCAL_RANK']].pop", "reads LOCAL_RANK"),
     ],
@@ -95,6 +108,25 @@ def test_an_import_that_depends_on_the_script_is_left_to_the_workers(
     install(workers, before, library)
     was_preloaded, notes = compare(workers)
     assert not was_preloaded and note in notes
+
+
+def test_a_variable_that_only_a_later_worker_sets_gives_a_warning(workers):
+    before = "if os.environ['LOCAL_RANK'] == '2': os.environ['setting'.upper()] = 'on'"
+    install(workers, before, "read = [os.getenv('SETTING')].pop")
+    run(workers, 1)
+    assert run(workers, 2)[1].startswith("shoal warning: SETTING is set after")
+
+
+@pytest.mark.nightly
+def test_the_imports_before_a_compiled_step_are_learned(workers):
+    script = """
+        import sys
+        print("torch" in sys.modules)
+        import torch
+        torch.compile(torch.nn.Linear(2, 2), backend="aot_eager")(torch.ones(2)).sum().backward()
+        """
+    workers.install({"train": script}, ".")
+    assert [run(workers, rank) for rank in (1, 2)] == [["False"], ["True"]]
 
 
 def test_a_small_library_is_not_worth_preloading(workers):

@@ -18,6 +18,7 @@ import random
 import re
 import sys
 import threading
+import traceback
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from importlib.machinery import ModuleSpec, SourceFileLoader
@@ -32,8 +33,10 @@ from shoal.launcher.forking.imports import is_library_file
 _FILE_VARIABLE = "SHOAL_LATE_IMPORTS"
 # The last imports are left to the workers while they load fewer modules than this, which takes little time.
 MIN_MODULES = 100
-# A value with so many digits is an id or a time, which differs between any two imports.
-_UNIQUE_VALUE = re.compile(r"[0-9a-f]{8}")
+# A larger number, or a text with so many digits, may be a time or an id, which differs in every import.
+_MAX_SETTING = 10**8
+_UNIQUE_TEXT = re.compile(r"[0-9a-f]{8}")
+_TORCH_SETTINGS = ("<class 'torch.dtype'>", "<class 'torch.device'>")
 
 _RECORDER = Patch(
     "`sys.meta_path`",
@@ -48,17 +51,22 @@ class LateImport:
 
     Attributes:
         variables: The environment variables that the script had changed by then. None means deleted.
+        files: Where the worker has its top-level modules from, since the script may change ``sys.path``.
         checksums: The result of :func:`checksum_globals` for each module that it loaded.
-        hazard: Why the server must not make it, as the rest of a sentence that begins with "it".
+        uses_generator: It changed the state of a global random generator.
     """
 
     module: str
     variables: dict[str, str | None]
+    files: dict[str, str | None]
     checksums: dict[str, int]
-    hazard: str
+    uses_generator: bool
 
     def find_different_module(self) -> str | None:
         """Name a module that is not the same in this process as in the worker."""
+        for name in self.files.keys() & sys.modules.keys() - {"__main__", "__mp_main__"}:
+            if _find_file(name) != self.files[name]:
+                return name
         names = (name for name, value in self.checksums.items() if checksum_globals(name) != value)
         return next(names, None)
 
@@ -94,13 +102,10 @@ class LateImports:
 
     def record(self) -> Callable[[], None]:
         """In a fork, start to record. Return the function that stops and reports."""
-        if self._descriptor is None or os.fstat(self._descriptor).st_size:
+        if self._descriptor is None or self.read() is not None:
             self.close()
             return lambda: None
         os.set_inheritable(self._descriptor, False)
-        recorder = _Recorder()
-        sys.meta_path.insert(0, recorder)
-        stop = _RECORDER.track(recorder.remove)
 
         def report() -> None:
             if self._descriptor is None:
@@ -111,6 +116,9 @@ class LateImports:
                 os.write(self._descriptor, f"\n{json.dumps(rows)}\n".encode())
             self.close()
 
+        recorder = _Recorder(on_compile=report)
+        sys.meta_path.insert(0, recorder)
+        stop = _RECORDER.track(recorder.remove)
         return report
 
     def close(self) -> None:
@@ -132,18 +140,24 @@ def _drop_quick_end(imports: list[LateImport]) -> list[LateImport]:
 class _Recorder:
     """An import finder that records the main thread's outermost imports of libraries."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_compile: Callable[[], None]) -> None:
         self.imports: list[LateImport] = []
+        self._on_compile = on_compile
         self._is_importing = False
         # The environment with the imports' changes, but without the script's.
         self._environment: dict[str, str | None] = dict(os.environ)
 
     def remove(self) -> None:
-        if self in sys.meta_path:
-            sys.meta_path.remove(self)
+        # An import may be iterating over the old list.
+        sys.meta_path = [finder for finder in sys.meta_path if finder is not self]
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
         if self._is_importing or threading.current_thread() is not threading.main_thread():
+            return None
+        if (
+            _is_compiling()
+        ):  # The compiler's imports depend on its state, and may hide the first step.
+            self._on_compile()
             return None
         self._is_importing = True  # Another finder may ask all finders in turn.
         try:
@@ -170,7 +184,6 @@ class _Recorder:
     @contextlib.contextmanager
     def _record(self, name: str) -> Iterator[None]:
         environment = dict(os.environ)
-        variables = _list_changes(self._environment, environment)
         known = set(sys.modules) - {name}
         generators = _read_generators()
         was_importing = self._is_importing
@@ -179,12 +192,24 @@ class _Recorder:
             yield
         finally:
             self._is_importing = was_importing
+        modules = [each for each in list(sys.modules) if not _is_standard(each)]
+        loaded = [each for each in modules if each not in known and _find_file(each)]
+        record = LateImport(
+            name,
+            variables=_list_changes(self._environment, environment),
+            files={each: _find_file(each) for each in modules if "." not in each},
+            checksums={each: checksum_globals(each) for each in loaded},
+            uses_generator=not generators.items() <= _read_generators().items(),
+        )
+        self.imports.append(record)
         self._environment |= _list_changes(environment, dict(os.environ))
-        loaded = [each for each in list(sys.modules) if each not in known and _find_file(each)]
-        checksums = {each: checksum_globals(each) for each in loaded if not _is_standard(each)}
-        has_drawn = not generators.items() <= _read_generators().items()
-        hazard = "uses a global random generator" if has_drawn else ""
-        self.imports.append(LateImport(name, variables, checksums, hazard))
+
+
+def _is_compiling() -> bool:
+    modules = (
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+    return "torch._dynamo.convert_frame" in modules
 
 
 def _list_changes(old: Mapping[str, str | None], new: Mapping[str, str]) -> dict[str, str | None]:
@@ -197,7 +222,8 @@ def _read_generators() -> dict[str, object]:
     if get_state := _read_globals("numpy.random").get("get_state"):
         states["numpy"] = pickle.dumps(get_state(legacy=False))
     if get_state := _read_globals("torch").get("get_rng_state"):
-        states["torch"] = bytes(get_state().tolist())
+        with contextlib.suppress(Exception):  # The script may be working with fake tensors.
+            states["torch"] = bytes(get_state().tolist())
     return states
 
 
@@ -216,7 +242,8 @@ def _read_globals(name: str) -> dict[str, Any]:
 def _find_file(name: str) -> str | None:
     """Return None for a module without a file, and for another module's alias."""
     values = _read_globals(name)
-    return values.get("__file__") if values.get("__name__") == name else None
+    file = values.get("__file__")
+    return file if isinstance(file, str) and values.get("__name__") == name else None
 
 
 def checksum_globals(name: str) -> int:
@@ -231,18 +258,25 @@ def checksum_globals(name: str) -> int:
 
 
 def _describe(key: str, value: Any) -> str:
+    # The server and the worker each wrap some functions, only to watch their calls.
+    while _is_launchers_wrapper(value):
+        value = value.__wrapped__
     kind = type(value)
     if kind is FunctionType:
-        if value.__globals__.get("__package__") == __package__:  # The server watches this function.
-            value = getattr(value, "__wrapped__", value)
         return f"{value.__code__.co_filename} {value.__code__.co_qualname}"
     if issubclass(kind, type):
         return " ".join(map(type.__repr__, type.__getattribute__(value, "__mro__")))
-    if kind is bool or key == "__file__":
+    if kind is bool or key == "__file__" or type.__repr__(kind) in _TORCH_SETTINGS:
+        return str(value)
+    if kind in (int, float) and abs(value) < _MAX_SETTING:
         return str(value)
     # Another string may be the variable of a loop over a set, whose order varies.
-    if kind in (int, float) or (kind is str and key.isupper()):
-        text = hex(value) if kind is int else str(value)
-        if not _UNIQUE_VALUE.search(text):
-            return text
+    if kind is str and key.isupper() and not _UNIQUE_TEXT.search(value):
+        return value
     return kind.__qualname__
+
+
+def _is_launchers_wrapper(value: Any) -> bool:
+    if type(value) is not FunctionType or not hasattr(value, "__wrapped__"):
+        return False
+    return str(value.__globals__.get("__name__")).startswith("shoal.launcher.")

@@ -21,6 +21,7 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
 from shoal._support.patches import Patch
+from shoal.launcher.forking.imports import is_library_file
 from shoal.launcher.forking.late_imports import LateImport
 
 _log = logging.getLogger(__name__)
@@ -133,6 +134,7 @@ class Preload:
         self._count = 0
         # The variables that were read ahead of the program's own order.
         self._read_ahead: set[str] = set()
+        self._read_late: set[str] = set()  # those of them that only late imports have read
         self._is_ahead = False
         # The variables that the script changes before the late import that is running.
         self._set_earlier: set[str] = set()
@@ -158,18 +160,22 @@ class Preload:
         """Repeat a worker's imports up to the limit, or raise :class:`UnsafeImport`. Call it once."""
         before = self._count
         self._ahead = iter(())
-        self._is_ahead = False
+        self._is_ahead = True
+        read_before = set(self._read_ahead)
         for late in imports[: max(self.limit - before, 0)]:
             statement = f"import {late.module}"
             variables = {k: v for k, v in late.variables.items() if not is_per_process(k)}
             self._set_earlier = set(variables)
-            self._hazard = late.hazard
+            if late.uses_generator:
+                print(f"shoal: {_describe_refusal(statement, 'uses a global random generator')}")
+                break
             # Native code reads variables unseen, so it gets the values that the worker had.
             with _set_variables(variables), self._watch():
                 self._run_checked(statement)
             if module := late.find_different_module():
                 self._refuse(statement, f"gives {module} other values outside the script")
             self._count += 1
+        self._read_late = self._read_ahead - read_before
         if self._count > before and not _can_fork_use_gpu():
             text = "Each worker runs the script's later imports itself, because one starts CUDA."
             raise UnsafeImport(text, before)
@@ -211,6 +217,8 @@ class Preload:
                 and not _is_clearing_environment()
                 and _find_caller(sys._getframe(1)).module.partition(".")[0]
                 not in ("torch", "shoal")
+                # The reporting worker has shown that libraries set these only after the imports.
+                and not (name in self._read_late and _is_in_library(_find_caller(sys._getframe(1))))
             ):
                 self._read_ahead.remove(name)
                 _log.warning(
@@ -246,8 +254,7 @@ class Preload:
             self._refuse(statement, self._hazard)
 
     def _refuse(self, statement: str, hazard: str) -> NoReturn:
-        text = f"Each worker runs `{statement}` itself, because it {hazard}."
-        raise UnsafeImport(text, self._count)
+        raise UnsafeImport(_describe_refusal(statement, hazard), self._count)
 
     @contextlib.contextmanager
     def _watch(self) -> Iterator[None]:
@@ -327,6 +334,15 @@ class Preload:
             )  # It stays, since an import may keep a reference.
         if isinstance(arguments := sys.argv, _WatchedArguments):
             _WATCHES.set(arguments, "on_read", note_read)
+
+
+def _describe_refusal(statement: str, hazard: str) -> str:
+    return f"Each worker runs `{statement}` itself, because it {hazard}."
+
+
+def _is_in_library(caller: _Caller) -> bool:
+    file = getattr(sys.modules.get(caller.module), "__file__", None)
+    return caller.module != "__main__" and is_library_file(caller.module, file or "")
 
 
 @contextlib.contextmanager
