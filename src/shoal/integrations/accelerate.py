@@ -776,12 +776,14 @@ class Accelerator(FleetAccelerator):
         write_unsharded(self._joined_workers, [model], [], lambda: states.append(read()))
         return states[-1] if states else {}
 
-    def save_model(self, model: Any, save_directory: Any, *args: Any, **kwargs: Any) -> None:
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        model = args[0] if args else kwargs["model"]
+        directory = Path(args[1] if args[1:] else kwargs["save_directory"])
         save = super().save_model
 
         def write() -> None:
-            with self._recording(Path(save_directory), Path(save_directory)):
-                save(model, save_directory, *args, **kwargs)
+            with self._recording(directory, directory):
+                save(*args, **kwargs)
 
         self._write(write, [model])
 
