@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 from tests.schedulers import kubernetes, slurm
+from tests.schedulers.training import MODES
 
 SCHEDULERS = {"slurm": slurm, "kubernetes": kubernetes}
 # The shell is the namespace's init, and reaps the orphans.
@@ -21,9 +22,11 @@ ISOLATE = ["unshare", "--net", "--uts", "--pid", "--kill-child", "--mount-proc"]
 ISOLATE += ["bash", "-c", '"$@" & wait $!', "bash"]
 
 
-def run_isolated(scheduler, scenario):
+def run_isolated(scheduler, scenario, mode):
     directory = tempfile.mkdtemp(prefix=f"shoal-{scheduler}-")
-    program = f"from tests.schedulers.{scheduler} import *; {scenario}(Cluster({directory!r}))"
+    program = (
+        f"from tests.schedulers.{scheduler} import *; {scenario}(Cluster({directory!r}, {mode!r}))"
+    )
     started = time.monotonic()
     has_passed = subprocess.run([*ISOLATE, sys.executable, "-c", program]).returncode == 0
     if has_passed:
@@ -31,7 +34,10 @@ def run_isolated(scheduler, scenario):
     for log in sorted(Path(directory).glob("*.out")):
         print(f"The end of {log}:\n{log.read_text()[-4000:]}")
     verdict = "passed" if has_passed else f"FAILED, see {directory}"
-    print(f"{scheduler} {scenario} ({time.monotonic() - started:.0f} s): {verdict}", flush=True)
+    print(
+        f"{scheduler} {scenario}, {mode} ({time.monotonic() - started:.0f} s): {verdict}",
+        flush=True,
+    )
     return has_passed
 
 
@@ -39,6 +45,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("scheduler", choices=SCHEDULERS)
     parser.add_argument("scenarios", nargs="*", help="by default all")
+    parser.add_argument("--mode", choices=MODES, help="by default both")
     arguments = parser.parse_args()
     scheduler = SCHEDULERS[arguments.scheduler]
     known = [scenario.__name__ for scenario in scheduler.SCENARIOS]
@@ -50,7 +57,9 @@ def main():
         )
     scheduler.download()
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    results = [run_isolated(arguments.scheduler, name) for name in arguments.scenarios or known]
+    modes = [arguments.mode] if arguments.mode else MODES
+    names = arguments.scenarios or known
+    results = [run_isolated(arguments.scheduler, name, mode) for mode in modes for name in names]
     return not all(results)
 
 

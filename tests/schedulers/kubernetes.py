@@ -4,6 +4,7 @@ import contextlib
 import http.client
 import json
 import secrets
+import shlex
 import shutil
 import ssl
 from pathlib import Path
@@ -12,7 +13,7 @@ import yaml
 
 from tests.schedulers.kubelet import CORE, Kubelet
 from tests.schedulers.nodes import CACHE, EXAMPLES, HEAD_ADDRESS, call, create_network, start
-from tests.schedulers.training import Training, until
+from tests.schedulers.training import MODES, until
 
 PROGRAMS = CACHE / "kubernetes" / "bin"
 JOBS = "/apis/batch/v1/namespaces/default/jobs"
@@ -31,7 +32,7 @@ def download():
 
 
 class Cluster:
-    def __init__(self, directory):
+    def __init__(self, directory, mode):
         self.directory = Path(directory)
         self._token = secrets.token_hex(16)
         create_network()
@@ -41,7 +42,7 @@ class Cluster:
         self._tls = ssl.create_default_context(cafile=CERTIFICATE)
         self._start_server()
         self._start_controller()
-        self.training = Training(self.directory, "train-1")
+        self.training = MODES[mode](self.directory, "train-1")
         self.kubelet = Kubelet(self.request, self.directory)
 
     def _start(self, program, *options):
@@ -100,6 +101,8 @@ class Cluster:
         self.request("POST", f"{CORE}/secrets", secret)
         text = (EXAMPLES / "kubernetes.yaml").read_text()
         self.request("POST", f"{JOBS}?dryRun=All&fieldValidation=Strict", yaml.safe_load(text))
+        if options := self.training.options:
+            text = text.replace('--scaling "auto:$REFERENCE_BATCH"', shlex.join(options))
         job = yaml.safe_load(text.replace("4 --workers 4", "2 --workers 2 --no-report"))
         job["spec"] |= {"completions": 2, "parallelism": 2}
         self.request("POST", JOBS, job)
@@ -124,7 +127,7 @@ def check_replacement(cluster, *, failures):
     cluster.training.until_training(4)
     cluster.finish(failures=failures)
     assert len(cluster.training.events("takeover")) == 1
-    assert not cluster.training.events("resume")
+    cluster.training.check_recovery()
 
 
 def eviction(cluster):
@@ -150,7 +153,7 @@ def suspension(cluster):
     step = cluster.training.check_graceful_stop()
     cluster.request("PATCH", f"{JOBS}/shoal", {"spec": {"suspend": False}})
     cluster.training.until_training(4)
-    assert [row["step"] for row in cluster.training.events("resume")] == [step]
+    cluster.training.check_resumed_from(step)
     cluster.finish(failures=0)
 
 

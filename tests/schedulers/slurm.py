@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from tests.schedulers.nodes import CACHE, EXAMPLES, Node, call, create_network, start
-from tests.schedulers.training import Training, until
+from tests.schedulers.training import MODES, until
 
 PROGRAMS = CACHE / "slurm"
 PACKAGES = ("slurmctld", "slurmd", "slurm-client", "slurm-wlm-basic-plugins", "munge")
@@ -62,7 +62,7 @@ def download():
 
 
 class Cluster:
-    def __init__(self, directory):
+    def __init__(self, directory, mode):
         self.directory = directory = Path(directory)
         create_network()
         call("mount", "-t", "overlay", "overlay", "-o", f"lowerdir={PROGRAMS}/usr:/usr", "/usr")
@@ -88,11 +88,13 @@ class Cluster:
         until(
             lambda: call("sinfo", "-h", "-p", "main", "-t", "idle", "-o", "%D") == "3", "idle nodes"
         )
-        self.training = Training(directory, f"slurm-{JOB}")
+        self.training = MODES[mode](directory, f"slurm-{JOB}")
 
-    def submit(self, *options):
+    def submit(self):
         """Submit the recipe, and wait until all its workers train."""
-        recipe = [EXAMPLES / "slurm.sh", "--no-report", *options, "train.py"]
+        recipe = [EXAMPLES / "slurm.sh", "--no-report", *self.training.options, "train.py"]
+        if (name := self.training.time_limit_signal) != "TERM":
+            recipe.insert(0, f"--signal={name}@120")
         assert call("sbatch", "--parsable", "--time=60", *recipe, cwd=self.directory) == JOB
         self.training.until_training(4)
 
@@ -118,7 +120,7 @@ class Cluster:
     def resume_without_loss(self):
         step = self.training.check_graceful_stop()
         self.training.until_training(4)
-        assert [row["step"] for row in self.training.events("resume")] == [step]
+        self.training.check_resumed_from(step)
         self.finish(restarts=1)
 
 
@@ -160,7 +162,7 @@ def lost_node(cluster):
     until(lambda: call("sinfo", "-h", "-t", "down", "-o", "%N"), "Slurm noticing the loss")
     cluster.training.until_training(2)
     cluster.finish(restarts=0)
-    assert not cluster.training.events("resume")
+    cluster.training.check_recovery()
 
 
 def lost_first_node(cluster):

@@ -1,4 +1,4 @@
-"""Observe a run of ``train.py`` through its files."""
+"""Observe a run of ``train.py`` or ``unedited.py`` through its files."""
 
 import json
 import shutil
@@ -21,10 +21,14 @@ def until(condition, what):
 
 
 class Training:
+    script = "train.py"
+    options = ()
+    time_limit_signal = "TERM"
+
     def __init__(self, directory, name):
         self.directory = directory
         self.run_dir = directory / "runs" / name
-        shutil.copy(Path(__file__).with_name("train.py"), directory)
+        shutil.copy(Path(__file__).with_name(self.script), directory / "train.py")
         (directory / "steps").touch()
 
     def list_steps(self):
@@ -54,8 +58,16 @@ class Training:
         step = max(self.list_steps())[0]
         assert self.find_checkpoint() == step, (self.find_checkpoint(), step)
         assert self.events("end")[-1]["exit_code"] == 75
+        assert self.events("end")[-1]["has_progressed"]
         self.check_logs()
         return step
+
+    def check_resumed_from(self, step):
+        assert [row["step"] for row in self.events("resume")] == [step]
+
+    def check_recovery(self):
+        """The survivors of a failure have trained on."""
+        assert not self.events("resume")
 
     def check_logs(self):
         for log in self.run_dir.glob("logs/*.log"):
@@ -71,3 +83,40 @@ class Training:
         counts = load_file(self.run_dir / "model.safetensors")["weight"]
         assert summary["exit_code"] == 0, summary
         assert set(counts.flat) == {summary["samples_used"] / counts.size}, (counts, summary)
+
+
+class UneditedTraining(Training):
+    script = "unedited.py"
+    options = ("--resume-args={checkpoint}", "--resume-from=out/step-*/state.pt")
+    time_limit_signal = "USR1"
+
+    def until_training(self, workers):
+        super().until_training(workers)
+        until(self.find_checkpoint, "a checkpoint")
+
+    def find_checkpoint(self):
+        paths = self.directory.glob("out/step-*/state.pt")
+        return max((int(path.parent.name.removeprefix("step-")) for path in paths), default=0)
+
+    def check_resumed_from(self, step):
+        assert (self.directory / "resumes").read_text().split()[-4:] == [str(step)] * 4
+
+    def check_recovery(self):
+        """Each restart had a checkpoint, and no doubt about it."""
+        texts = [row["text"] for row in self.events("restart")]
+        assert texts and all(
+            text.endswith("state.pt.") and "with out/" in text for text in texts
+        ), texts
+
+    def check_result(self):
+        import torch
+
+        assert self.events("end")[-1]["exit_code"] == 0
+        state = torch.load(self.directory / f"out/step-{self.find_checkpoint()}/state.pt")
+        size = len(state["counts"])
+        expected = torch.bincount(torch.arange(state["samples"]) % size, minlength=size)
+        assert state["counts"].tolist() == expected.tolist()
+        assert [size for step, size in self.list_steps() if step == 1] == [4] * 4
+
+
+MODES = {"elastic": Training, "restart": UneditedTraining}

@@ -1,0 +1,45 @@
+"""A script in restart mode resumes from its own checkpoint on a new machine."""
+
+import pytest
+
+from shoal.cli import main
+from tests.launcher.supervised import until
+
+SCRIPT = """
+import os, sys, time
+from pathlib import Path
+
+if sys.argv[2:]:
+    Path("loaded").write_text(Path(sys.argv[2]).read_text())
+else:
+    os.makedirs(f"{sys.argv[1]}/v1")
+    Path(sys.argv[1], "v1/last").write_text("own")
+    Path("saved").touch()
+    time.sleep(100)
+"""
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.parametrize("is_in_bucket", [True, False])
+def test_a_new_machine_knows_the_runs_checkpoint(
+    run, url, tmp_path, monkeypatch, capsys, is_in_bucket
+):
+    out = "${SHOAL_RUN_DIR}" if is_in_bucket else str(tmp_path)
+
+    def launch(machine):
+        (tmp_path / machine).mkdir()
+        monkeypatch.chdir(tmp_path / machine)
+        options = ("--auto-resume", "--resume-args={checkpoint}", f"--resume-from={out}/v*/last")
+        return run(SCRIPT, *options, run_dir=url, arguments=[out])
+
+    first = launch("first")
+    until((tmp_path / "first/saved").exists, "the checkpoint")
+    first.process.terminate()
+    assert first.wait() == 75
+    (tmp_path / "v2").mkdir()
+    (tmp_path / "v2/last").write_text("another run's")
+    assert main(["status", url]) == 0
+    assert "v1/last, written" in capsys.readouterr().out
+    assert launch("second").wait() == 0
+    assert (tmp_path / "second/loaded").read_text() == "own"
