@@ -101,6 +101,12 @@ test-gpu: install
 test-slurm test-kubernetes: test-%: install
 	$(BIN)/python -m tests.schedulers $* $(SCENARIOS)
 
+# SkyPilot's requirements conflict with those of .venv.
+.PHONY: test-schemas
+test-schemas: install
+	$(BIN)/uv pip install --quiet --python $(VENV) --target $(VENV)/schemas -r tests/examples/schemas/requirements.txt
+	PYTHONPATH=$(VENV)/schemas $(BIN)/python -S tests/examples/schemas/validate.py
+
 nightly: install
 	$(PYTEST) -n 3 --dist worksteal -m nightly --ignore $(CAMPAIGN)
 	$(PYTEST) -n 0 -m nightly $(CAMPAIGN)

@@ -1,0 +1,30 @@
+# One run on four spot machines. NOT RUN: it is only validated against SkyPilot's schema.
+#     sky jobs launch examples/skypilot.yaml --env RUN_DIR=s3://my-bucket/runs/first
+# Launch it from a directory with train.py and a checkout of shoal. The machines need access to the bucket.
+# For a script that does not call shoal, say how it resumes instead of --scaling:
+#     --resume-args '--resume {checkpoint}' --resume-from '${SHOAL_RUN_DIR}/out/*.pt' train.py --out '${SHOAL_RUN_DIR}/out'
+name: shoal
+num_nodes: 4
+workdir: .
+
+resources:
+  accelerators: L4:4
+  use_spot: true
+  job_recovery:
+    recover_on_exit_codes: [75] # stopped and resumable
+
+envs:
+  RUN_DIR: null
+  REFERENCE_BATCH: "512" # the global batch that the script's learning rate is tuned for
+
+setup: |
+  pip install uv
+  uv venv --allow-existing --python 3.11 ~/shoal-env
+  uv pip install --python ~/shoal-env './shoal[bucket,report]'
+
+run: |
+  export PATH=~/shoal-env/bin:$PATH
+  address=$(echo "$SKYPILOT_NODE_IPS" | sed -n "$((SKYPILOT_NODE_RANK + 1))p")
+  shoal run --auto-resume --run-dir "$RUN_DIR" --bind "$address" \
+    --gather-machines "$SKYPILOT_NUM_NODES" --workers "$SKYPILOT_NUM_GPUS_PER_NODE" \
+    --scaling "auto:$REFERENCE_BATCH" train.py
