@@ -64,6 +64,7 @@ nav:
       - clusters.md
       - spot.md
       - schedulers.md
+      - monitoring.md
       - sync-rules.md
       - security.md
   - Choosing settings:

@@ -36,7 +36,7 @@ run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance
   --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule --batch-growth
   --scaling --batch-policy --local-batch --signals-to-handle --gather-machines --trust-resume-from
 simulate: FILE --out --json
-status: RUN --watch --json
+status: RUN --watch --json --prometheus
 study compare: STUDY... --out --goal --study --trials --train-samples --json
 study curve: STUDY --goal --study --trials --split-by --train-samples --out --noise-scale --json
 study export: STUDY DIR --csv --json

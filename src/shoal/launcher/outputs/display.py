@@ -18,6 +18,7 @@ from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
 RATE_SECONDS = 10.0
 RATE_STEPS = 20
 Row = Mapping[str, Any]
+_UNEXPECTED_EXITS = ("crash", "killed", "lost", "elsewhere")
 _CHANGES = {"join": "joined", "leave": "left", "kill": "failed"}
 # The sentences of the events that need no logic. Braces name an event's fields.
 _EVENT_SENTENCES = {
@@ -227,12 +228,19 @@ def describe_event(row: Row, minimum: int = 1) -> str:
     return sentence.format_map(defaultdict(lambda: "?", row, names=names))
 
 
+def is_worker_failure(row: Row) -> bool:
+    """Return whether an event is the exit of a worker that has crashed, hung or been lost."""
+    is_unasked = row.get("reason") in (*_UNEXPECTED_EXITS, "failed", "hang")
+    has_failed = row.get("code") not in (None, SUCCESS, RESUMABLE)
+    return row.get("kind") == "worker_exited" and is_unasked and has_failed
+
+
 def _describe_exit(row: Row) -> str:
     if row.get("reason") == "no-replica":
         return f"Worker {row['worker']} has exited, because it has lost the rest of its replica."
     if row.get("reason") == "script":
         return f"Worker {row['worker']} was killed by the event script."
-    is_unexpected = row.get("reason") in ("crash", "killed", "lost", "elsewhere")
+    is_unexpected = row.get("reason") in _UNEXPECTED_EXITS
     if row.get("code") in (None, SUCCESS, RESUMABLE) or not is_unexpected:
         return ""
     who = f"Worker {row['worker']}" + (f" on {row['host']}" if "host" in row else "")

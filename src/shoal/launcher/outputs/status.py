@@ -18,7 +18,7 @@ from shoal.errors import UsageError
 from shoal.launcher import rundir
 from shoal.launcher.membership.restart_policy import RESUMABLE, SUCCESS
 from shoal.launcher.outputs.attempts import find_mode, list_attempts
-from shoal.launcher.outputs.display import format_throughput
+from shoal.launcher.outputs.display import format_throughput, is_worker_failure
 from shoal.launcher.outputs.summary import build_summary
 from shoal.launcher.script_checkpoints import ScriptCheckpoints, find_resume_options
 
@@ -45,6 +45,7 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         )
         saved_at = script_checkpoint and script_checkpoint["time"]
         checkpoint = {"step": None, "time": saved_at} if saved_at else None
+    written = next((e for e in reversed(events) if e.get("kind") == "checkpoint"), {})
     status: dict[str, Any] = {
         "state": _describe_state(run_dir, live, is_held=uploads.get("is_held", False)),
         "step": attempts[-1]["steps"] if attempts else summary["steps"],
@@ -55,12 +56,16 @@ def read_status(run_dir: Path) -> dict[str, Any]:
         "goodput": summary["goodput"],
         "checkpoint_step": checkpoint and checkpoint["step"],
         "checkpoint_age_seconds": checkpoint and max(0.0, time.time() - checkpoint["time"]),
+        "checkpoint_write_seconds": written.get("write_seconds"),
         "upload_error": uploads["error"] or None,
         "read_error": None,
         "mode": mode,
         "script_checkpoint": script_checkpoint,
         "lost_steps": summary.get("lost_steps"),
         "restarts": sum(event.get("kind") == "restart" for event in events),
+        "worker_failures": sum(map(is_worker_failure, events)),
+        "takeovers": sum(event.get("kind") == "takeover" for event in events),
+        "has_supervisor": live is not None,
         "workers": [],
         "wanted_workers": live.get("wanted_workers") if live else None,
         "set_aside": live.get("set_aside", []) if live else [],
