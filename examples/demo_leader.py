@@ -60,7 +60,7 @@ EPOCHS = {"fashion-mnist": 4, "digits": 80}
 LEARNING_RATES = {"leader": 0.05, "allreduce": 0.05, "independent": 0.05, "local_sgd": 0.05}
 # The key of each rule's output model in `accuracy`.
 OUTPUT_MODEL = {
-    "leader": "leader",
+    "leader": "near",
     "allreduce": "own",
     "independent": "leader",
     "local_sgd": "mean",

@@ -29,7 +29,7 @@ Batch = tuple[Tensor, Tensor]
 SYNC_EVERY = 16
 LOCAL_BATCH = 32
 RULES: dict[str, Callable[[], Any]] = {
-    "leader": lambda: shoal.sync.Leader(sync_every=SYNC_EVERY, pull=0.1),
+    "leader": lambda: shoal.sync.Leader(sync_every=SYNC_EVERY, pull=0.1, output="near"),
     "allreduce": shoal.sync.AllReduce,
     "independent": shoal.sync.Independent,
     "local_sgd": lambda: shoal.sync.LocalSGD(sync_every=SYNC_EVERY),

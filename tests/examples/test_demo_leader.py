@@ -73,7 +73,7 @@ def test_every_scenario_has_a_rule_learning_rate_and_output_model() -> None:
     for scenario in demo_leader.SCENARIOS:
         rule = demo_leader_worker.RULES[scenario.rule]()
         assert scenario.rule in demo_leader.LEARNING_RATES
-        assert demo_leader.OUTPUT_MODEL[scenario.rule] in ("leader", "mean", "own")
+        assert demo_leader.OUTPUT_MODEL[scenario.rule] in ("leader", "mean", "near", "own")
         assert getattr(rule, "sync_every", demo_leader_worker.SYNC_EVERY) == 16
 
 
@@ -88,13 +88,13 @@ def test_results_are_read_from_the_run_directory(tmp_path: Path) -> None:
         evaluation_event("validation", 0.7),
         round_event("w1", 5),
         evaluation_event("validation", 0.8),
-        evaluation_event("test_leader", 0.9),
+        evaluation_event("test_near", 0.9),
         evaluation_event("test_mean", 0.6),
     ]
     late = measured(payload_bytes=96, steps=32, train_seconds=2.0, waiting_seconds=2.0)
     write_run(tmp_path, {"w0": measured(), "w4": late}, events)
     found = demo_leader.read_results(demo_leader.SCENARIOS[0], tmp_path)
-    assert found["accuracy"] == {"leader": 0.9, "mean": 0.6}
+    assert found["accuracy"] == {"near": 0.9, "mean": 0.6}
     assert found["delivered_accuracy"] == 0.9
     assert found["validation"] == [0.7, 0.8]
     assert found["rounds"] == 2

@@ -6,6 +6,7 @@ from math import nan
 import pytest
 import torch
 
+from benchmarks.sync import faulty_worker
 from shoal.errors import DivergedError, UsageError
 from shoal.simulation.config import ClusterEvent, SimulationConfig
 from shoal.simulation.faults import WorkerFault
@@ -49,6 +50,41 @@ def test_a_wide_margin_equals_diloco(workers, verify):
 )
 def test_who_is_averaged_pulled_or_replaced(weight, score, expected):
     assert one_round([1.0, 3.0, weight], [1.0, 1.2, score]) == expected
+
+
+@pytest.mark.parametrize(
+    ("weights", "scores", "center"),
+    [
+        ([1.0, 3.0, 90.0], [1.0, 1.2, 1.3], 2),
+        ([1.0, 3.0, 90.0], [1.0, 1.2, 0.9], 2),
+        ([1.0, 90.0], [1.0, 1.2], 1),
+        ([1.0, 9.0], [1.2, 1.0], 5),
+        ([0.0, 0.0, 9.0], [1.0, 1.0, 1.0], 3),
+    ],
+    ids=["follower", "leader", "two workers", "stalled worker", "idle workers"],
+)
+def test_an_outsized_update_is_dropped_whatever_its_score(weights, scores, center):
+    assert one_round(weights, scores) == [center] * len(weights)
+
+
+def test_a_worker_may_move_farther_in_a_round_in_which_it_makes_more_steps():
+    rule, exchange = LeaderGated(**AVERAGE), Stacked(3)
+    state = rule.init(torch.zeros(3, 1), exchange)
+    for extra_steps, center in (9, 4), (0, 5):
+        for counts in [[1, 1, 1]] + [[0, 0, 1]] * extra_steps:
+            state = rule.observe(state, Signals(losses=torch.ones(3), counts=torch.tensor(counts)))
+        x = state.center + torch.tensor([[1.0], [1.0], [10.0]])
+        state = rule.exchange_round(state, x, exchange, Signals()).state
+        assert state.center.item() == center
+
+
+@pytest.mark.slow
+def test_adamw_survives_a_worker_with_30_times_the_rate():
+    healthy, faulty = (faulty_worker.Job("AdamW", factor, seed=1) for factor in (1, 30))
+    loss = faulty_worker.train_center(healthy)
+    assert faulty_worker.train_with_scores_only(faulty) > 1.1 * loss
+    for scale, offset in (1, 0), (0.001, -100):
+        assert faulty_worker.train_center(faulty, LeaderGated, scale, offset) < 1.03 * loss
 
 
 def test_a_round_without_finite_weights_diverges():

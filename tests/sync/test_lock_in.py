@@ -36,5 +36,7 @@ def test_names_the_dominant_worker_not_the_reporter(tmp_path, groups, group):
     try:
         assert run.wait(200.0) == 0, run.out + run.err
         assert [(row["worker"], row["group"]) for row in run.events("lock_in")] == [("w1", group)]
+        assert "Worker w1 has led nearly all rounds" in run.out + run.err
+        assert (run.out + run.err).count('Leader(output="near")') == 1
     finally:
         run.close()

@@ -60,7 +60,10 @@ def create_fleet(recipe: Recipe, workload: Workload, model: nn.Module, **options
     if "scaling" in settings:
         given["scaling"] = scaling_rules.by_name(**settings["scaling"])
     if "rule" in settings:
-        given["sync"] = sync_rules.by_name(**settings["rule"])
+        rule = dict(settings["rule"])
+        if rule.get("name") == "leader":
+            rule.setdefault("output", settings.get("evaluate_model") or "near")
+        given["sync"] = sync_rules.by_name(**rule)
     if "schedule" in settings:
         with wrap_user_errors("The schedule"):
             schedule = schedules.from_table(

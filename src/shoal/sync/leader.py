@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import inf
+from typing import Literal
 
 import torch
 from torch import Size, Tensor
 
 from shoal.errors import UsageError
-from shoal.scaling.checks import boolean, check_multiple, choice, fraction, integer
+from shoal.scaling.checks import boolean, check_choice, check_multiple, choice, fraction, integer
 from shoal.sync.base import (
     Event,
     Exchange,
@@ -93,6 +94,10 @@ class Leader(ScoringRule[LeaderState]):
         momentum_policy: ``"keep"``, ``"reset"`` or ``"interpolate"`` a follower's momentum.
         statistics_policy: ``"own"``, ``"leader"``, ``"mean"`` or ``"recompute"``, for BatchNorm
             statistics. See :mod:`shoal.sync.policies`.
+        output: The model that the run evaluates and saves, unless ``which=`` names another. ``"mean"`` is
+            the paper's. ``"near"`` is the mean without faulty workers, and usually the best choice. The
+            default is ``"leader"``, and ``"own"`` is each worker's replica. Checkpoints and joiners always
+            get the leader, so a resume may change this argument.
 
     Raises:
         UsageError: An argument is out of range.
@@ -127,6 +132,7 @@ class Leader(ScoringRule[LeaderState]):
     anchor: float = fraction(0.0)
     momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
     statistics_policy: StatisticsPolicy = choice("own", "leader", "mean", "recompute")
+    output: Literal["leader", "mean", "near", "own"] | None = None
 
     name = "leader"
     alone = "plain SGD: the only worker leads, and a leader is not pulled"
@@ -134,6 +140,8 @@ class Leader(ScoringRule[LeaderState]):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.output is not None:
+            check_choice("Leader", "output", self.output, choices=("leader", "mean", "near", "own"))
         if (every := self.global_sync_every) is not None:
             check_multiple("Leader", "global_sync_every", every, of=self.sync_every)
         if self.anchor > 0 and self.pull == 0:
@@ -238,8 +246,10 @@ class Leader(ScoringRule[LeaderState]):
         )
 
     def settings(self) -> dict[str, object]:
-        """Return the hyperparameters, with the default global period resolved."""
-        return super().settings() | {"global_sync_every": self._rounds_per_global * self.sync_every}
+        """Return the hyperparameters of training, with the default global period resolved."""
+        settings = super().settings()
+        del settings["output"]
+        return settings | {"global_sync_every": self._rounds_per_global * self.sync_every}
 
     @property
     def _rounds_per_global(self) -> int:

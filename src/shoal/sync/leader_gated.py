@@ -1,17 +1,18 @@
-"""DiLoCo over only those workers whose loss is near the leader's."""
+"""DiLoCo over only those workers whose loss and update are like the others'."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from math import inf, isfinite, isnan, nan
-from statistics import median_high
+from statistics import median_high, median_low
 
 import torch
 from torch import Size, Tensor
 
 from shoal.scaling.checks import below_one, boolean, choice, fraction, integer, number, positive
 from shoal.sync.base import Event, Exchange, Outcome, Pull, RuleCapabilities, ScoreName, Signals
+from shoal.sync.distances import gather_rows, measure_distances
 from shoal.sync.periodic import SCORES
 from shoal.sync.pulling import interpolate
 from shoal.sync.scoring import (
@@ -25,35 +26,41 @@ from shoal.sync.top_k import TopKCodec, average_messages
 from shoal.sync.wire import average_weights, sending_changes
 
 _ERROR_DECAY = 0.95  # SparseLoCo's
+_MAX_UPDATE_RATIO = 5.0  # Healthy updates of a few small batches can differ almost fourfold.
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LeaderGatedState(ScoredState):
     """The outer weights and momentum of ``DiLoCoState``, and the loss windows.
 
-    With a ``density``, ``error`` holds the ``[rows, d]`` unsent updates.
+    With a ``density``, ``error`` holds the ``[rows, d]`` unsent updates. ``filled_at_round`` is
+    ``filled`` after the last round, from which each row's steps since then follow.
     """
 
     center: Tensor
     buffer: Tensor
     error: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
+    filled_at_round: Tensor | None = field(default=None, metadata=PER_ROW_FROM_ZERO)
 
 
 @dataclass(frozen=True, kw_only=True)
 class LeaderGated(ScoringRule[LeaderGatedState]):
     """Apply DiLoCo's outer step to the mean of the workers that score within ``margin`` of the best.
 
-    Use it on slow links when a worker may be faulty. While all workers are within the margin, it equals
+    Use it on slow links when a worker may be faulty. While all workers are admitted, it equals
     :class:`DiLoCo`, unless it has a ``density``.
 
     With scores s, outer weights c and momentum buffer b::
 
-        A = {i : s_i <= min s + margin}
+        S = {i : s_i <= min s + margin}
+        A = {i in S : |x_i - c| <= 5 median of |x_j - c| over S}
         D = c - mean of x_i over A;   b <- mu b + D;   c <- c - outer_lr (D + mu b)
-        x_i <- c                          if i is in A, or has no finite score or weights
+        x_i <- c                          if i is in S, or has no finite score or weights
         x_i <- x_i + pull (c - x_i)       otherwise
 
-    An excluded worker is not reset, because a faulty one would then score well enough to be admitted.
+    A worker outside S is not reset, because a faulty one would then score well enough to be admitted. The
+    second test stops an update that would dominate the mean although its loss looks normal, as with too high
+    a rate. A worker that has made more steps than the others may move that much farther.
 
     Args:
         sync_every: Optimizer steps between rounds, >= 1.
@@ -89,7 +96,8 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
     Note:
         - Training losses do not show damage from a period's last step. Scores from ``Fleet.probe`` do.
         - A falsely low score excludes every healthy worker, which ``verify`` prevents.
-        - Raise ``margin`` if the ``round`` events list healthy workers as ``excluded``.
+        - Raise ``margin`` if the ``round`` events list healthy workers as ``excluded``. If their
+          data differ so much that one's updates are five times as large, use :class:`DiLoCo`.
         - The output model ``"mean"`` and pooled BatchNorm statistics include excluded workers, and a
           checkpoint can hold such a worker's optimizer state.
     """
@@ -135,6 +143,7 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             buffer=torch.zeros_like(center),
             windows=torch.zeros((len(x), self.window), dtype=torch.float64),
             filled=torch.zeros(len(x), dtype=torch.int64),
+            filled_at_round=torch.zeros(len(x), dtype=torch.int64),
             error=None if self.density is None else torch.zeros_like(x),
         )
 
@@ -151,8 +160,10 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             scores = [UNKNOWN if isnan(scores[0]) else scores[0]]
         elif self.verify and signals.judge is not None:
             scores = _verify_scores(scores, x, state.center, exchange, signals.judge)
-        leader = choose_leader(scores, step=state.steps)
-        admitted = [isfinite(score) and score <= scores[leader] + self.margin for score in scores]
+        best = choose_leader(scores, step=state.steps)
+        scores_well = [isfinite(score) and score <= scores[best] + self.margin for score in scores]
+        admitted = _exclude_large_updates(scores_well, best, state, x, exchange)
+        leader = min((score, rank) for rank, score in enumerate(scores) if admitted[rank])[1]
 
         weights = x.new_tensor([admitted[rank] for rank in exchange.ranks])
         if self.density is None:
@@ -177,7 +188,7 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             if not isfinite(scores[rank]):
                 filled[row] = 0
                 replaced.append(row)
-            elif not admitted[rank] and scores[rank] != UNKNOWN:
+            elif not scores_well[rank] and scores[rank] != UNKNOWN:
                 result[row] = interpolate(x[row], center[0], self.pull)
             if scores[rank] == inf:
                 values = {"worker": members[rank], "leader": members[leader]}
@@ -191,7 +202,15 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             sources=(leader,) * exchange.workers,
             is_repairing=not all(map(isfinite, scores)),
         )
-        state = replace(state, since=0, rounds=rounds, center=center, buffer=buffer, filled=filled)
+        state = replace(
+            state,
+            since=0,
+            rounds=rounds,
+            center=center,
+            buffer=buffer,
+            filled=filled,
+            filled_at_round=filled.clone(),
+        )
         return Outcome(
             x=result,
             state=state,
@@ -200,6 +219,27 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
             is_round=True,
             leader=members[leader],
         )
+
+
+def _exclude_large_updates(
+    candidates: list[bool], best: int, state: LeaderGatedState, x: Tensor, exchange: Exchange
+) -> list[bool]:
+    """Return A, given S. The candidate with the smallest update always stays."""
+    if exchange.workers == 1:
+        return candidates
+    earlier = 0 if state.filled_at_round is None else state.filled_at_round
+    own_steps = (state.filled - earlier).clamp(min=1).cpu().double()
+    own = torch.stack([measure_distances(x, state.center), own_steps], dim=1)
+    norms, steps = gather_rows(own, exchange).T.tolist()
+    voters = [rank for rank, norm in enumerate(norms) if candidates[rank] and norm > 0]
+    if len(voters) % 2 == 0 and best in voters:
+        voters.append(best)  # Of two workers, the one that has moved less may be the faulty one.
+
+    def is_usual(rank: int) -> bool:
+        expected = [norms[other] * max(1, steps[rank] / steps[other]) for other in voters]
+        return norms[rank] <= _MAX_UPDATE_RATIO * median_low(expected or [0.0])
+
+    return [is_candidate and is_usual(rank) for rank, is_candidate in enumerate(candidates)]
 
 
 def _average_compressed(

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import inf, isfinite
-from typing import NamedTuple
+from math import inf, isfinite, nan
+from statistics import median_low, stdev
 
 import torch
 from torch import Tensor
 
 from shoal.scaling.checks import number_in
 from shoal.sync.base import Exchange
+from shoal.sync.distances import gather_rows, sketch_rows
 from shoal.sync.scoring import choose_leader, finite_rows, mark_nonfinite
+
+_MARGIN_DEVIATIONS = 2.0
+_MAX_DISTANCE_RATIO = 2.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -22,9 +26,9 @@ class OutputWeights:
     Attributes:
         leader: The weights of the worker with the lowest score.
         mean: The mean of all workers with finite weights.
-        near: The mean of the workers whose score is within the margin of the leader's.
+        near: The mean of the workers that :func:`select_near` returns.
         leader_rank: The leader's rank.
-        near_ranks: The ranks within the margin, including the leader.
+        near_ranks: Their ranks.
     """
 
     leader: Tensor
@@ -56,37 +60,61 @@ def compute_output_weights(
         (1.0, 31.0, 1.5)
     """
     number_in("compute_output_weights", "margin", margin, low=0, high=inf)
-    shares = weigh_outputs(x, own_scores, exchange, margin=margin, step=step)
-    return OutputWeights(
-        leader=exchange.from_workers(x, (shares.leader_rank,) * exchange.workers)[:1].clone(),
-        mean=exchange.mean(x, weights=shares.mean),
-        near=exchange.mean(x, weights=shares.near),
-        leader_rank=shares.leader_rank,
-        near_ranks=shares.near_ranks,
-    )
-
-
-class OutputShares(NamedTuple):
-    """The local rows' weights in the two means of :class:`OutputWeights`, and its ranks."""
-
-    mean: Tensor
-    near: Tensor
-    leader_rank: int
-    near_ranks: tuple[int, ...]
-
-
-def weigh_outputs(
-    x: Tensor, own_scores: Sequence[float], exchange: Exchange, *, margin: float = 0.1, step: int
-) -> OutputShares:
-    """Decide as :func:`compute_output_weights` does, but exchange only the scores."""
     scores = exchange.scores(mark_nonfinite(own_scores, finite_rows(x)))
     leader = choose_leader(scores, step=step)
-    near = tuple(
-        rank
-        for rank, score in enumerate(scores)
-        if isfinite(score) and score <= scores[leader] + margin
+    near = select_near(x, scores, leader, [margin] * len(x), exchange)
+    return OutputWeights(
+        leader=exchange.from_workers(x, (leader,) * exchange.workers)[:1].clone(),
+        mean=exchange.mean(x, weights=weigh_finite(x, scores, exchange)),
+        near=exchange.mean(x, weights=weigh_ranks(x, near, exchange)),
+        leader_rank=leader,
+        near_ranks=near,
     )
-    row_scores = [scores[rank] for rank in exchange.ranks]
-    finite = torch.tensor([score != inf for score in row_scores], dtype=torch.float64)
-    close = torch.tensor([rank in near for rank in exchange.ranks], dtype=torch.float64)
-    return OutputShares(finite.to(x.device), close.to(x.device), leader, near)
+
+
+def estimate_margin(losses: Sequence[float]) -> float:
+    """Return how far a healthy worker's score may be above the leader's, given its recent losses.
+
+    That is twice their standard deviation, so it holds in any unit. It is NaN if they do not tell.
+    """
+    is_known = len(losses) > 1 and all(map(isfinite, losses))
+    return _MARGIN_DEVIATIONS * stdev(losses) if is_known else nan
+
+
+def weigh_finite(x: Tensor, scores: Sequence[float], exchange: Exchange) -> Tensor:
+    """Return the local rows' weights in the mean of all workers with finite weights."""
+    return weigh_ranks(x, [rank for rank, score in enumerate(scores) if score != inf], exchange)
+
+
+def weigh_ranks(x: Tensor, ranks: Sequence[int], exchange: Exchange) -> Tensor:
+    """Return the local rows' weights in the mean of ``ranks``."""
+    return torch.tensor([rank in ranks for rank in exchange.ranks], dtype=torch.float64).to(
+        x.device
+    )
+
+
+def select_near(
+    x: Tensor,
+    scores: Sequence[float],
+    leader: int,
+    own_margins: Sequence[float],
+    exchange: Exchange,
+) -> tuple[int, ...]:
+    """Return the ranks that score near the leader, without those whose weights are far from the others'.
+
+    The margin is the workers' median. A score below the leader's has failed its verification.
+    """
+    own = torch.tensor(own_margins, dtype=torch.float64).unsqueeze(1)
+    table = gather_rows(torch.cat([own, sketch_rows(x)], dim=1), exchange)
+    margins = [margin for margin in table[:, 0].tolist() if isfinite(margin)]
+    # Without a margin only the distances decide, and between two workers they cannot.
+    margin = median_low(margins or [inf if exchange.workers > 2 else 0.0])
+    best = scores[leader]
+    ranks = [r for r, score in enumerate(scores) if isfinite(score) and 0 <= score - best <= margin]
+    sketches = table[ranks, 1:]
+    distances: list[float] = []
+    for sketch in sketches:
+        to_others = (sketches - sketch).norm(dim=1)
+        distances.append(median_low(to_others[to_others > 0].tolist() or [0.0]))
+    limit = _MAX_DISTANCE_RATIO * median_low(distances)
+    return tuple(r for r, distance in zip(ranks, distances, strict=True) if distance <= limit)

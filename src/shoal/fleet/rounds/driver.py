@@ -31,6 +31,7 @@ from shoal.fleet.rounds.transport import BroadcastTransport, LeaderLost
 from shoal.sync.asynchronous import sync_with_server
 from shoal.sync.base import Event, Exchange, Outcome, Pull, Signals, SyncRule
 from shoal.sync.conflicts import Feature, check_features, list_features
+from shoal.sync.leader import Leader
 from shoal.sync.policies import AuxiliaryState, Tensors, apply_policies, merge_statistics
 from shoal.sync.scoring import accepts_leader, choose_leader, finite_rows
 from shoal.sync.stacked import Stacked
@@ -84,6 +85,8 @@ class SyncDriver:
         """The latest leader's model. If None, snapshots hold this worker's."""
         self.is_async_leader = False
         """Whether this worker led its latest asynchronous round."""
+        self.has_advised = False
+        """Whether this worker has suggested another output model."""
         self._leader_exchange: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None
         """Broadcasts the center at a sync point, when the parameter server is asynchronous."""
@@ -106,20 +109,27 @@ class SyncDriver:
         return self._state.since if self._state is not None else 0
 
     @property
-    def default_output(self) -> Literal["leader", "mean", "center"]:
+    def default_output(self) -> Literal["leader", "mean", "near", "center", "own"]:
         """The default output model.
 
         The center lacks up to two periods, so it stands in neither for a final model nor for an early one.
         """
+        if isinstance(self.rule, Leader) and self.rule.output is not None:
+            return self.rule.output
         declared = self.rule.capabilities
         is_recent = self.steps >= _CENTER_AFTER_PERIODS * (self.rule.period or 1)
         is_center = declared.evaluates_center and is_recent and self.trains_on()
         return "center" if is_center else declared.default_output
 
     @property
+    def keeps_leader(self) -> bool:
+        """Whether checkpoints and joiners get the leader, whatever model the run evaluates."""
+        return self.rule.capabilities.default_output == "leader"
+
+    @property
     def averages(self) -> bool:
         """Whether a worker's updates reach the output model only through later rounds."""
-        return self.rule.period is not None and self.default_output != "leader"
+        return self.rule.period is not None and not self.keeps_leader
 
     @property
     def has_shared_state(self) -> bool:
@@ -428,10 +438,10 @@ class SyncDriver:
         return self.leader_snapshot if self._leader_exchange is exchange else None
 
     def set_leader(self, leader_snapshot: LeaderSnapshot | None, exchange: FleetExchange) -> None:
-        """Keep the leader snapshot, if the leader is the output model and there are several workers."""
+        """Keep the leader snapshot, if checkpoints hold the leader and there are several workers."""
         self.leader_snapshot = None
         self._leader_exchange = exchange
-        if leader_snapshot and self.default_output == "leader" and exchange.workers > 1:
+        if leader_snapshot and self.keeps_leader and exchange.workers > 1:
             # This replica may have moved toward the leader, even if the sync point fails later.
             self.coverage |= exchange.coverage
             self.leader_snapshot = replace(leader_snapshot, coverage=self.coverage)

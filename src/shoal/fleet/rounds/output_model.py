@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from math import isfinite, nan
 from typing import Any, Literal
 
 import torch
@@ -25,8 +26,9 @@ from shoal.fleet.state.weights import WeightOverlay, load_model_state, unwrap_co
 from shoal.fleet.step.buffers import BYTES
 from shoal.fleet.step.local import LocalStepExecutor
 from shoal.sync.base import Pull, SyncRule
-from shoal.sync.output_models import weigh_outputs
+from shoal.sync.output_models import estimate_margin, select_near, weigh_finite, weigh_ranks
 from shoal.sync.policies import merge_statistics
+from shoal.sync.scoring import choose_leader, finite_rows, mark_nonfinite
 from shoal.sync.wire import sending_changes
 
 _log = logging.getLogger(__name__)
@@ -92,6 +94,8 @@ class LocalModelSelector:
         """Return the latest round's leader or center if it is wanted and known, or else this worker's model."""
         rounds = self._rounds
         leader = self._rounds.leader_snapshot
+        if rounds.keeps_leader and which == rounds.default_output:
+            which = "leader"  # A mean needs an exchange, and this worker may be the faulty one.
         # The replicas of a rule that reduces are equal.
         if rounds.reduces or (leader is None and self._tracks(which)):
             return self._own
@@ -143,8 +147,8 @@ def build_output_model(
 ) -> OutputModel:
     """Build an output model on every worker, without changing the training state.
 
-    The leader keeps its own buffers. Other models pool the BatchNorm statistics and take rank 0's
-    remaining buffers. The ``"recompute"`` policy measures the statistics on the probe set instead.
+    The leader keeps its own buffers. Other models pool the BatchNorm statistics and take their first
+    worker's remaining buffers. The ``"recompute"`` policy measures the statistics on the probe set instead.
 
     Raises:
         DivergedError: No worker has a finite score and finite weights.
@@ -159,23 +163,49 @@ def build_output_model(
         put_statistics(model, leader_snapshot.statistics)
     else:
         with sending_changes(exchange, None):
+            own = rounds.auxiliary.read().statistics
+            pooled, first = own, 0
             if which == "center":
                 row = rounds.center(exchange)
             else:
-                x = rounds.flat.x
-                shares = weigh_outputs(x, [rounds.own_score()], exchange, step=step)
-                row = exchange.mean(x, weights=shares.mean if which == "mean" else shares.near)
+                row, near = _average_workers(which, rounds, exchange, step)
+                if near is not None:
+                    first = near[0]
+                    pooled = own if exchange.ranks[0] in near else _withhold(own)
             # Always filter out non-finite statistics, since workers do not know whether a peer has any.
             pull = Pull(toward="mean", fraction=1.0, rows=(0,), is_repairing=True)
-            own = rounds.auxiliary.read().statistics
-            statistics = merge_statistics("mean", own, pull, exchange)
+            statistics = merge_statistics("mean", pooled, pull, exchange)
             model = rounds.flat.copy_model(executor.model, row[0])
             buffers = {name: value for name, value in statistics.items() if name.endswith(BYTES)}
-            put_statistics(model, {**statistics, **broadcast_statistics(buffers, 0, exchange)})
+            put_statistics(model, {**statistics, **broadcast_statistics(buffers, first, exchange)})
     if rounds.rule.statistics_policy == "recompute" and rounds.auxiliary.has_norm:
         assert rounds.score.probe is not None, "refused before the first round"
         rounds.score.probe.recompute_statistics(model)
     return OutputModel(which=which, step=step, model=model)
+
+
+def _average_workers(
+    which: Which, rounds: SyncDriver, exchange: FleetExchange, step: int
+) -> tuple[Tensor, tuple[int, ...] | None]:
+    """Return the ``"mean"`` weights, or the ``"near"`` ones with their ranks."""
+    x = rounds.flat.x
+    scores = exchange.scores(mark_nonfinite([rounds.own_score()], finite_rows(x)))
+    leader = choose_leader(scores, step=step)
+    if which == "mean":
+        return exchange.mean(x, weights=weigh_finite(x, scores, exchange)), None
+    if rounds.verifies:
+        verified = exchange.members.index(broadcast_leader(rounds, exchange, step=step).worker)
+        leader = verified if isfinite(scores[verified]) else leader
+    near = select_near(x, scores, leader, [estimate_margin(rounds.score.losses)], exchange)
+    return exchange.mean(x, weights=weigh_ranks(x, near, exchange)), near
+
+
+def _withhold(statistics: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Keep a worker's statistics out of the pool, which skips those that are not finite."""
+    return {
+        name: torch.full_like(value, nan) if value.is_floating_point() else value
+        for name, value in statistics.items()
+    }
 
 
 def load_output_model(
@@ -255,7 +285,8 @@ class OutputModelCache:
         step = self.progress.step
         for which in wanted if step else ():
             self._last = build_output_model(which, self.rounds, exchange, self.executor, step)
-            if which == "mean" and self._is_final_served and self.final_state():
+            final = self.final_state() if self._is_final_served else None
+            if final and which == final.get("which", "mean"):
                 self._last = self.served[which]
             self.served[which] = self._last
         exchange.confirm()
@@ -270,7 +301,7 @@ class OutputModelCache:
             self.exchange_models(list_outputs(self.rounds.rule), exchange)
             return
         is_wanted = quorum.joiners or quorum.is_checkpoint_due or not quorum.staying
-        if self.rounds.default_output != "leader" or exchange.workers == 1 or not is_wanted:
+        if not self.rounds.keeps_leader or exchange.workers == 1 or not is_wanted:
             return
         try:
             leader_snapshot = broadcast_leader(self.rounds, exchange, step=self.progress.step)
@@ -290,17 +321,19 @@ class OutputModelCache:
         own = self.executor.model
         if self._is_final_loaded and (final := self.final_state()):
             state = {**unwrap_compiled(own).state_dict(), **final["model"]}
-            self.served["mean"] = load_output_model("mean", step, state, own)
+            which = final.get("which", "mean")
+            self.served[which] = load_output_model(which, step, state, own)
             self._is_final_served = True
             return True
         self.load_final_state(None)
-        if step and self.rounds.averages:
-            mean = self.served["mean"].model
+        which = "mean" if self.rounds.averages else self.rounds.default_output
+        if step and self.rounds.rule.period is not None and which in ("mean", "near"):
+            mean = self.served[which].model
             shared = set(own.parameters())
             values = mean.state_dict(keep_vars=True).items()
             kept = {name for name, v in values if not isinstance(v, Tensor) or v not in shared}
             state = {name: value for name, value in mean.state_dict().items() if name in kept}
-            self._final = {"step": step, "model": state}
+            self._final = {"step": step, "which": which, "model": state}
         return False
 
     def final_state(self) -> dict[str, Any] | None:

@@ -46,7 +46,7 @@ from shoal.fleet.groups.representative import GroupRepresentative
 from shoal.fleet.groups.samples import EpochStatus, GroupSamples
 from shoal.fleet.groups.stored import StoredFields, stored
 from shoal.fleet.groups.trigger import GroupTrigger
-from shoal.fleet.rounds.events import log_degenerate, log_pull, log_totals
+from shoal.fleet.rounds.events import log_default_output, log_degenerate, log_pull, log_totals
 from shoal.fleet.rounds.output_model import LocalModelSelector, Which, load_output_model
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import StopPoint
@@ -54,6 +54,7 @@ from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
 from shoal.fleet.strategies.all_reduce import ROUND_SIGNAL, AllReduceStrategy
 from shoal.sync.conflicts import Feature, check_features
+from shoal.sync.leader import Leader
 from shoal.sync.policies import AuxiliaryState
 
 _log = logging.getLogger(__name__)
@@ -526,6 +527,7 @@ class HierarchicalStrategy(AllReduceStrategy):
             self._selector.served[which] = load_output_model(cast(Which, which), step, state, model)
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
         if self.session.is_writer and self._is_first_group:
+            log_default_output(recorder, self.rounds)
             self._log_samples(Coverage.decode(result.surviving))
             if lost := self.samples.lost.size:
                 _log.warning(
@@ -615,6 +617,8 @@ class HierarchicalStrategy(AllReduceStrategy):
         if not exchange:
             is_alone = self.session.has_left
             return self._selector.for_save(which, step=self.progress.step, is_alone=is_alone)
+        if which is None and isinstance(rule := self.rounds.rule, Leader) and self._selector.served:
+            which = rule.output
         if which in (None, "own"):
             return self.session.executor.model
         if which not in self._selector.served:

@@ -45,7 +45,13 @@ from shoal.fleet.checks import consistency
 from shoal.fleet.rank_state import Place
 from shoal.fleet.rounds.accounts import SampleAccounts
 from shoal.fleet.rounds.driver import SyncDriver
-from shoal.fleet.rounds.events import log_degenerate, log_pull, log_round, log_totals
+from shoal.fleet.rounds.events import (
+    log_default_output,
+    log_degenerate,
+    log_pull,
+    log_round,
+    log_totals,
+)
 from shoal.fleet.rounds.exchange import FleetExchange
 from shoal.fleet.rounds.leases import (
     LeaseSplit,
@@ -801,6 +807,8 @@ class PeriodicStrategy(SyncStrategy):
         step = self.progress.step
         recorder.phase("user")
         log_totals(recorder, self.rounds, self._meter, step=step, trigger=self._trigger.name)
+        if self.session.is_writer and self.membership.workers > 1:
+            log_default_output(recorder, self.rounds)
         self._end_sync_point()
         self.outputs.show()
 

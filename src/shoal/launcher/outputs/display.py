@@ -49,7 +49,7 @@ _EVENT_SENTENCES = {
     "checkpoint_failed": "The checkpoint at step {step} was not written: {error}",
     "partition": "Parts of group {group} have trained the same samples apart.",
     "server_lost": "The parameter server was lost at step {step}, and a copy took over.",
-    "lock_in": "One worker has led nearly all recent rounds. Check that its score is sound.",
+    "lock_in": "Worker {worker} has led nearly all rounds. Check that its score is sound.",
     "replaced": "The weights of {worker} were not finite at step {step}, and were replaced.",
 }
 

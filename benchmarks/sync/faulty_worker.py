@@ -1,0 +1,145 @@
+"""Compare the output models of Leader, and LeaderGated with DiLoCo, with and without a faulty worker.
+
+    python -m benchmarks.sync.faulty_worker
+
+The workers are the rows of one tensor. Each trains a small MLP on fresh samples from a random teacher. The
+rules see ``scale * loss + offset``, and the tables have the plain validation loss.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from itertools import product
+from statistics import fmean
+from typing import Any
+from unittest import mock
+
+import torch
+from torch import Tensor
+from torch.nn.functional import cross_entropy
+
+from shoal.sync import DiLoCo, Leader, LeaderGated, Signals, Stacked, SyncRule
+from shoal.sync.output_models import estimate_margin, select_near
+from shoal.sync.scoring import choose_leader, window_score
+
+LAYERS = ((16, 32), (32, 32), (32, 8))
+RATES = {"SGD": 0.2, "AdamW": 0.005}
+LOCAL_BATCH = 16
+SYNC_EVERY = 32
+SEEDS = (1, 2, 3)
+UNITS = ((1.0, 0.0), (0.001, 0.0), (1000.0, 0.0), (1.0, 100.0), (0.001, -100.0))
+"""Scales and offsets of the loss."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """One training run. Worker 0 has ``factor`` times the rate, so a negative one climbs the loss."""
+
+    optimizer: str
+    factor: float = 1.0
+    seed: int = 0
+    workers: int = 8
+    steps: int = 320
+    decays: bool = True
+
+    def draw(self, generator: torch.Generator, *shape: int) -> tuple[Tensor, Tensor]:
+        """Return inputs, and labels that are sampled from the teacher's probabilities."""
+        teacher = torch.randn(24, 24, generator=torch.Generator().manual_seed(self.seed))
+        inputs = torch.randn(*shape, 16, generator=generator)
+        logits = torch.tanh(inputs @ teacher[:16] / 2) @ teacher[16:].T / 2
+        noise = torch.empty_like(logits).exponential_(generator=generator).log()
+        return inputs, (logits - noise).argmax(-1)
+
+    def validate(self, row: Tensor) -> float:
+        samples = self.draw(torch.Generator().manual_seed(10**6), 1, 4096)
+        return float(compute_losses(row, *samples))
+
+    def train(self, rule: SyncRule[Any], scale: float = 1, offset: float = 0) -> tuple[Tensor, Any]:
+        """Return the workers' weights and the rule's state."""
+        generator = torch.Generator().manual_seed(1000 + self.seed)
+        parts = [torch.randn((m + 1) * n, generator=generator) / (3 * m) ** 0.5 for m, n in LAYERS]
+        x = torch.cat(parts).repeat(self.workers, 1)
+        optimizer = getattr(torch.optim, self.optimizer)([x], RATES[self.optimizer])
+        exchange = Stacked(self.workers)
+        state = rule.init(x, exchange)
+        inputs, labels = self.draw(generator, self.steps, self.workers, LOCAL_BATCH)
+        for step in range(self.steps):
+            if self.decays:
+                decay = (1 + math.cos(math.pi * step / self.steps)) / 2
+                optimizer.param_groups[0]["lr"] = RATES[self.optimizer] * decay
+            before = x.clone().requires_grad_()
+            losses = compute_losses(before, inputs[step], labels[step])
+            (x.grad,) = torch.autograd.grad(losses.sum(), before)
+            optimizer.step()
+            x[0] = before[0].detach().lerp(x[0], self.factor)
+            signals = Signals(losses=losses.detach().double() * scale + offset)
+            outcome = rule.after_step(state, x, exchange, signals)
+            x.copy_(outcome.x)
+            state = outcome.state
+        return x, state
+
+
+def compute_losses(x: Tensor, inputs: Tensor, labels: Tensor) -> Tensor:
+    """Return each row's mean loss on its own batch."""
+    parts = x.split([(m + 1) * n for m, n in LAYERS], dim=1)
+    for index, (part, (m, n)) in enumerate(zip(parts, LAYERS, strict=True)):
+        weight, bias = part.view(-1, m + 1, n).split(m, dim=1)
+        inputs = torch.baddbmm(bias, inputs.relu() if index else inputs, weight)
+    return cross_entropy(inputs.transpose(1, 2), labels, reduction="none").mean(1)
+
+
+def compare_outputs(job: Job) -> tuple[float, float, list[float]]:
+    """Return the losses of the leader, the mean, and "near" in each unit. Leader trains alike in all."""
+    x, state = job.train(Leader(sync_every=SYNC_EVERY))
+    leader = choose_leader([*map(window_score, state.windows.tolist())], step=job.steps)
+    near = []
+    for scale, offset in UNITS:
+        windows = (state.windows * scale + offset).tolist()
+        scores, margins = [*map(window_score, windows)], [*map(estimate_margin, windows)]
+        ranks = select_near(x, scores, leader, margins, Stacked(job.workers))
+        near.append(job.validate(x[list(ranks)].mean(0, keepdim=True)))
+    return job.validate(x[[leader]]), job.validate(x.mean(0, keepdim=True)), near
+
+
+def train_center(job: Job, kind: Any = LeaderGated, scale: float = 1, offset: float = 0) -> float:
+    return job.validate(job.train(kind(sync_every=SYNC_EVERY), scale, offset)[1].center)
+
+
+def train_with_scores_only(job: Job) -> float:
+    """LeaderGated without its test of the updates' sizes."""
+    with mock.patch("shoal.sync.leader_gated._MAX_UPDATE_RATIO", math.inf):
+        return train_center(job)
+
+
+def print_row(*cells: object) -> None:
+    print("|", " | ".join(f"{c:.3f}" if isinstance(c, float) else str(c) for c in cells), "|")
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    print_row("Optimizer", "Worker 0's rate", "Leader", "Mean", "Near", "Near's worst case")
+    for optimizer, factor in product(RATES, (1, 30, -1)):
+        jobs = [Job(optimizer, factor, *case, decays=False) for case in product(SEEDS, (2, 8))]
+        leaders, means, nears = zip(*map(compare_outputs, jobs), strict=True)
+        references = means if factor == 1 else leaders
+        worst = max(max(near) / loss - 1 for near, loss in zip(nears, references, strict=True))
+        losses = map(fmean, (leaders, means, map(fmean, nears)))
+        print_row(optimizer, f"{factor}x", *losses, f"{worst:+.1%}")
+    units = UNITS[0], UNITS[4], UNITS[2]
+    print_row("Optimizer", "Worker 0's rate", "DiLoCo", "Leader, near", "Scores only", *units)
+    for optimizer, factor in product(RATES, (1, 30, -1)):
+        rows = [
+            [
+                train_center(job, DiLoCo),
+                compare_outputs(job)[2][0],
+                train_with_scores_only(job),
+                *(train_center(job, LeaderGated, *unit) for unit in units),
+            ]
+            for job in (Job(optimizer, factor, seed) for seed in SEEDS)
+        ]
+        print_row(optimizer, f"{factor}x", *map(fmean, zip(*rows, strict=True)))
+
+
+if __name__ == "__main__":
+    main()
