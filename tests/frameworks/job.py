@@ -16,7 +16,7 @@ from tests.frameworks.table import Mode
 from tests.launcher.supervised import is_running, until
 
 HERE = Path(__file__).parent
-SECONDS = 300
+SECONDS = 200
 LLAMA = "transformers.models.llama.modeling_llama"
 LIBRARIES = {
     "trainer_peft": ["transformers.trainer", "peft", LLAMA],

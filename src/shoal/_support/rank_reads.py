@@ -19,6 +19,7 @@ _NOT_THE_SCRIPT = (
     *("os", "collections", "_collections_abc", "torch", "shoal"),
     *("accelerate", "transformers", "lightning", "lightning_fabric", "pytorch_lightning"),
 )
+_SHOAL_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _READS = Patch(
     "`os.environ.__getitem__` and `keys`",
     active="under `shoal run`, until the script first calls shoal or creates a process group, and from "
@@ -43,6 +44,8 @@ def add_read(places: Places, what: str, line: FrameType, reader: FrameType) -> N
 
 
 def _name_package(frame: FrameType) -> str:
+    if frame.f_code.co_filename.startswith(_SHOAL_DIRECTORY):
+        return "shoal"  # A worker's entry point runs as ``__main__``.
     return frame.f_globals.get("__name__", "").partition(".")[0]
 
 

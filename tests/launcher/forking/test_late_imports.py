@@ -59,6 +59,7 @@ def compare(workers):
     ("before", "library"),
     [
         ("sys.path.append('.')", "read = base.function"),
+        ("pass", "read = [random.random()].pop"),
         ("base.LEVEL = 1", "def read(): return base.LEVEL"),
         # As native code would, it reads the variable past os.environ.
         (

@@ -87,6 +87,8 @@ _FRAMEWORK_ATTRIBUTES = {
         *("gather_function", "_memory_tracker", "_grad_norm", "_initial_num_input_tokens_seen"),
         *("_last_update", "_planned_steps", "_best_checkpoint_metric"),  # the adapter's
     ),
+    # TRL's count, which the adapter carries, and its values since the last log line.
+    "_BaseTrainer": ("_total_train_tokens", "_metrics"),
 }
 _NO_SYNC_FLAGS = ("require_backward_grad_sync", "require_forward_param_sync")
 _LOADER_ATTRIBUTES = ("dataset", "sampler", "generator")
@@ -178,7 +180,10 @@ def _make_layout(owner: type) -> Layout:
     container = next((base for base in containers if issubclass(owner, base)), None)
     only = _STATE_ATTRIBUTES.get(name_class(owner)[0].partition(".")[0])
     names = map(name_class, list_bases(owner))
-    framework = (name for module, name in names if is_stateless_module(module))
+    # Some of TRL's trainers have state of their own, so they are searched like a script's subclass.
+    framework = (
+        name for module, name in names if is_stateless_module(module) or module.startswith("trl.")
+    )
     skipped = {each for name in framework for each in _FRAMEWORK_ATTRIBUTES.get(name, ())}
     if issubclass(owner, nn.parallel.DistributedDataParallel):
         skipped.update(_NO_SYNC_FLAGS)

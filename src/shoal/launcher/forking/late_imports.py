@@ -53,7 +53,7 @@ class LateImport:
         variables: The environment variables that the script had changed by then. None means deleted.
         files: Where the worker has its top-level modules from, since the script may change ``sys.path``.
         checksums: The result of :func:`checksum_globals` for each module that it loaded.
-        uses_generator: It changed the state of a global random generator.
+        uses_generator: It uses a global random generator that the script has used before it.
     """
 
     module: str
@@ -100,8 +100,12 @@ class LateImports:
                 return [LateImport(**fields) for fields in json.loads(line)]
         return None
 
-    def record(self) -> Callable[[], None]:
-        """In a fork, start to record. Return the function that stops and reports."""
+    def record(self, list_unseeded: Callable[[], set[str]]) -> Callable[[], None]:
+        """In a fork, start to record. Return the function that stops and reports.
+
+        Args:
+            list_unseeded: Names the libraries whose generator has an arbitrary state.
+        """
         if self._descriptor is None or self.read() is not None:
             self.close()
             return lambda: None
@@ -116,7 +120,7 @@ class LateImports:
                 os.write(self._descriptor, f"\n{json.dumps(rows)}\n".encode())
             self.close()
 
-        recorder = _Recorder(on_compile=report)
+        recorder = _Recorder(list_unseeded, on_compile=report)
         sys.meta_path.insert(0, recorder)
         stop = _RECORDER.track(recorder.remove)
         return report
@@ -140,9 +144,15 @@ def _drop_quick_end(imports: list[LateImport]) -> list[LateImport]:
 class _Recorder:
     """An import finder that records the main thread's outermost imports of libraries."""
 
-    def __init__(self, on_compile: Callable[[], None]) -> None:
+    def __init__(
+        self, list_unseeded: Callable[[], set[str]], on_compile: Callable[[], None]
+    ) -> None:
         self.imports: list[LateImport] = []
         self._on_compile = on_compile
+        self._list_unseeded = list_unseeded
+        # The generators' states after the last import, and those that the script has seeded or drawn from.
+        self._generators = _read_generators()
+        self._used_generators: set[str] = set()
         self._is_importing = False
         # The environment with the imports' changes, but without the script's.
         self._environment: dict[str, str | None] = dict(os.environ)
@@ -185,7 +195,7 @@ class _Recorder:
     def _record(self, name: str) -> Iterator[None]:
         environment = dict(os.environ)
         known = set(sys.modules) - {name}
-        generators = _read_generators()
+        self._used_generators |= self._list_changed_generators()
         was_importing = self._is_importing
         self._is_importing = True
         try:
@@ -194,15 +204,22 @@ class _Recorder:
             self._is_importing = was_importing
         modules = [each for each in list(sys.modules) if not _is_standard(each)]
         loaded = [each for each in modules if each not in known and _find_file(each)]
+        reordered = self._list_changed_generators() & self._used_generators
         record = LateImport(
             name,
             variables=_list_changes(self._environment, environment),
             files={each: _find_file(each) for each in modules if "." not in each},
             checksums={each: checksum_globals(each) for each in loaded},
-            uses_generator=not generators.items() <= _read_generators().items(),
+            uses_generator=bool(reordered and reordered - self._list_unseeded()),
         )
         self.imports.append(record)
         self._environment |= _list_changes(environment, dict(os.environ))
+
+    def _list_changed_generators(self) -> set[str]:
+        """Name those whose state has changed since the last call."""
+        before = self._generators
+        self._generators = _read_generators()
+        return {name for name, state in before.items() if self._generators.get(name) != state}
 
 
 def _is_compiling() -> bool:

@@ -6,10 +6,13 @@ The libraries are not imported here, because a script may first set variables th
 from __future__ import annotations
 
 import random
+import sys
 from typing import Any
 
-from shoal._support.start_seeds import derive_seeds, has_numpy_seed, has_python_seed
+from shoal._support.start_seeds import Seeds, derive_seeds, has_numpy_seed, has_python_seed
 from shoal.launcher.worker.import_watch import after_import
+
+_separate_seeds: list[Seeds] = []
 
 
 def seed_generators(seed: int) -> None:
@@ -29,6 +32,7 @@ def separate_generators(seed: int, label: str) -> None:
     """
     common = derive_seeds(seed)
     own = derive_seeds(f"{seed} {label}")
+    _separate_seeds[:] = [own]
 
     def separate_numpy(module: Any) -> None:
         if has_numpy_seed(module, common.numpy):
@@ -42,3 +46,16 @@ def separate_generators(seed: int, label: str) -> None:
         random.seed(own.python)
     after_import("numpy.random", separate_numpy)
     after_import("torch", separate_torch)
+
+
+def list_unseeded() -> set[str]:
+    """Name the libraries whose generators have been separated, so that no result depends on their state."""
+    names = set()
+    for own in _separate_seeds:
+        if has_python_seed(own.python):
+            names.add("random")
+        if (numpy := sys.modules.get("numpy.random")) and has_numpy_seed(numpy, own.numpy):
+            names.add("numpy")
+        if (torch := sys.modules.get("torch")) and torch.initial_seed() == own.torch:
+            names.add("torch")
+    return names

@@ -32,7 +32,7 @@ from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
 from shoal.launcher.forking.server import serve
-from shoal.launcher.worker.generators import seed_generators
+from shoal.launcher.worker.generators import list_unseeded, seed_generators
 from shoal.launcher.worker.import_watch import after_import
 from shoal.launcher.worker.script_link import ScriptLink
 from shoal.launcher.worker.setup_files import protect_run_files
@@ -247,7 +247,7 @@ def report_late_imports(late: LateImports) -> None:
     if os.environ.get("LOCAL_RANK") != str(min(1, size - 1)):
         late.close()
         return
-    report = late.record()
+    report = late.record(list_unseeded)
 
     def report_unless_restart_mode() -> None:
         if not _link.is_restart_mode:  # There, set-up counts as over before the first step.
