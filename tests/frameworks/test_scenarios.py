@@ -84,6 +84,8 @@ def kill_rank_zero(job):
     job.wait()
     if job.mode is Mode.PORTED:
         assert pids[1] in job.list_pids(LAST_STEP), "The survivor has restarted."
+    if job.mode is Mode.UNEDITED:
+        assert "with 1 restart" in (job.run_dir / "report.html").read_text()
     if job.framework.title == "TRL":
         assert list(job.control.glob("preloaded-*")), "The imports inside main() were repeated."
 

@@ -6,17 +6,13 @@ import subprocess
 import sys
 
 import pytest
-import torch
 
 from shoal.launcher.membership.mode import Attempt
 from shoal.launcher.supervisor.stalls import StallDetector
-from shoal.report import write_run_report
 
-SHARDED = """
-import json, os, random, signal, sys
-import numpy, torch, torch.distributed as dist, torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
-from torch.distributed.fsdp import fully_shard
+RECORDS_START = """
+import json, os, random
+import numpy, torch, torch.distributed as dist
 
 numpy.random.seed(1)
 random.random()
@@ -25,27 +21,7 @@ rank = dist.get_rank()
 draws = [random.random(), numpy.random.rand(), torch.rand(()).item()]
 with open(f"rank{rank}.json", "w") as file:
     json.dump({"environment": dict(os.environ), "draws": draws}, file)
-torch.manual_seed(0)
-model = fully_shard(torch.nn.Linear(4, 4), mesh=dist.device_mesh.init_device_mesh("cpu", (2,)))
-optimizer = torch.optim.Adam(model.parameters(), 0.1)
-data = torch.randn(8, 2, 3, 4)
-first = 0
-if "--load" in sys.argv:
-    state = dict(zip("mo", get_state_dict(model, optimizer)))
-    dcp.load(state, checkpoint_id=sys.argv[-2])
-    set_state_dict(model, optimizer, model_state_dict=state["m"], optim_state_dict=state["o"])
-    first = int(sys.argv[-1])
-for step in range(first, 8):
-    if (step, rank, first) == (5, 0, 0) and "--die" in sys.argv:
-        os.kill(os.getpid(), signal.SIGKILL)
-    model(data[step, rank]).square().mean().backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    if step % 2:
-        dcp.save(dict(zip("mo", get_state_dict(model, optimizer))), checkpoint_id=f"out/{step + 1}")
-weight = model.weight.full_tensor()
-if rank == 0:
-    torch.save(weight, "weight.pt")
+dist.barrier()
 dist.destroy_process_group()
 """
 # Written for a release that set no RANK, and for torchrun.
@@ -112,16 +88,13 @@ def read_ranks(directory):
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_a_sharded_script_equals_torchrun_through_a_kill(tmp_path):
+def test_a_rank_has_the_variables_and_generators_that_torchrun_gives_it(tmp_path):
     theirs, ours = tmp_path / "torchrun", tmp_path / "shoal"
     torchrun = ("torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d")
-    code, output = launch(theirs, SHARDED, *torchrun, "--rdzv-endpoint=127.0.0.1:0", "train.py")
+    code, output = launch(theirs, RECORDS_START, *torchrun, "--rdzv-endpoint=127.0.0.1:0", "train.py")
     assert code == 0, output
-    resume = ("--resume-args", "--load {directory} {step}", "--resume-from", "out/*/.metadata")
-    code, output = launch_with_shoal(ours, SHARDED, *resume, "train.py", "--die")
+    code, output = launch_with_shoal(ours, RECORDS_START, "train.py")
     assert code == 0, output
-    assert "Restarting all ranks with --load out/4 4." in output
-    assert torch.equal(torch.load(ours / "weight.pt"), torch.load(theirs / "weight.pt"))
 
     for own, expected in zip(read_ranks(ours), read_ranks(theirs), strict=True):
         added = expected["environment"].keys() - os.environ.keys()
@@ -131,8 +104,6 @@ def test_a_sharded_script_equals_torchrun_through_a_kill(tmp_path):
     for directory in (ours, theirs):
         first, second = (rank["draws"] for rank in read_ranks(directory))
         assert [a == b for a, b in zip(first, second, strict=True)] == [False, True, False]
-    page = write_run_report(ours / "run").read_text()
-    assert "with 1 restart" in page and "out/4/.metadata" in page
 
 
 @pytest.mark.processes

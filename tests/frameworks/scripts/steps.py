@@ -1,5 +1,6 @@
 """Let a test hold a script at a step, through files in the folder ``control``."""
 
+import atexit
 import os
 import time
 from pathlib import Path
@@ -14,3 +15,12 @@ def begin(step, rank):
     deadline = time.monotonic() + max(step - 9, 0)
     while Path("control/slow").exists() and time.monotonic() < deadline:
         time.sleep(0.02)
+
+
+@atexit.register
+def wait_for_gloo():
+    """Gloo's thread needs the GIL to free the last collective's tensors, and cannot be waited for.
+
+    If DDP is freed or the interpreter ends before that, torch deadlocks or aborts, also without shoal.
+    """
+    time.sleep(0.5)

@@ -47,6 +47,7 @@ def main():
     trainer.train(resume_from_checkpoint=args.resume_from_checkpoint)
     trainer.save_model("out/final")
     trainer.accelerator.end_training()
+    steps.wait_for_gloo()
 
 
 if __name__ == "__main__":
