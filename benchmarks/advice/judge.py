@@ -14,17 +14,21 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Callable
-from itertools import pairwise
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.advice import criteria
-from benchmarks.advice.truth import find_length, open_reference
-from benchmarks.advice.verdicts import format_results, guess_steps, read_by_batch
+from benchmarks.advice.verdicts import format_results, keeps_script
 from shoal._support.fs import write_json
 from shoal._support.journal import read
-from shoal.launcher.outputs.summary import list_reports
+from shoal.launcher.outputs.summary import list_reports, to_json
+from shoal.study.scripts.originals import undoing_writes
+from shoal.study.scripts.pilot import inspect_script
+from shoal.study.scripts.process import TrialServer
+from shoal.study.scripts.whole_runs import WholeRuns
 
 SCRIPTS = Path("benchmarks/advice/scripts")
 
@@ -38,82 +42,59 @@ def call_shoal(*arguments: object) -> Any:
     return None if done.returncode else json.loads(done.stdout)
 
 
-def measure_truth(script: Path, directory: Path) -> dict[str, Any]:
-    """Measure all that does not depend on the advice."""
-    with open_reference(script, directory) as reference:
-        reference.tune_past_best()
-        guessed = round(criteria.GUESS_MARGIN * guess_steps(reference.steps, criteria.GUESS))
-        return {
-            "global_batch": reference.batch,
-            "own_steps": reference.steps,
-            "target": reference.target,
-            "steps": reference.true_steps,
-            "rates": reference.rates,
-            "guess_loss": reference.measure_loss(
-                criteria.GUESS * reference.batch, guessed, math.sqrt(criteria.GUESS)
-            ),
-        }
+def train_baselines(path: Path, directory: Path) -> dict[str, Any]:
+    """Train the script as it is and the guess on the fresh seeds."""
+    journal, seeds, guess = directory / "reference.jsonl", criteria.FRESH_SEEDS, criteria.GUESS
+    with undoing_writes(Path.cwd()), closing(TrialServer()) as server:
+        script, facts = inspect_script(server, path, [], None)
+        runs = WholeRuns(server, script, journal, "val/loss")
+        own = [runs.train_own(facts["global_batch"], facts["steps"], seed=seed) for seed in seeds]
+        batch = guess * facts["global_batch"]
+        steps = round(criteria.GUESS_MARGIN * facts["steps"] * 2 / (guess + 1))
+        script = replace(script, arguments=(f"--batch={batch}",))
+        runs = WholeRuns(server, script, journal, "val/loss")
+        guessed = [runs.train(own[0], batch, steps, math.sqrt(guess), seed) for seed in seeds]
+    return {
+        name: [{"loss": run.value, "steps": run.steps, "samples": run.samples} for run in trained]
+        for name, trained in (("script", own), ("guess", guessed))
+    }
 
 
-def measure_offers(script: Path, directory: Path, truth: Any, advice: Any) -> dict[str, Any]:
-    """Measure the true steps of the other printed batches, and of the growing one."""
-    with open_reference(script, directory) as reference:
-        reference.true_steps = read_by_batch(truth["steps"])
-        reference.rates = read_by_batch(truth["rates"])
-        for option in advice["options"]:
-            if option["global_batch"] / reference.batch in criteria.BATCH_FACTORS:
-                reference.tune(option["global_batch"])
-        found: dict[str, Any] = {"steps": reference.true_steps}
-        if offer := advice["growing"]:
-            batch, growth = offer["global_batch"], tuple(offer["batch_growth"])
-            found["mean_batch"] = compute_mean_batch(batch, growth)
-            found["growing_steps"] = find_length(
-                lambda n: reference.measure_loss(batch, n, offer["lr_factor"], growth=growth),
-                truth["target"],
-                offer["max_steps"],
-            )
-        return found
-
-
-def compute_mean_batch(final_batch: int, growth: tuple[float, ...]) -> float:
-    """Return samples over steps, for a batch that doubles at these shares of the samples."""
-    shares = [end - start for start, end in pairwise((0, *growth, 1))]
-    return final_batch / sum(share * 2**halvings for halvings, share in enumerate(reversed(shares)))
-
-
-def follow_command(command: str) -> list[float]:
-    """Return the final losses of the printed command on the fresh seeds."""
+def follow_command(command: str, workers: int) -> list[dict[str, float]]:
+    """Run the printed command on the fresh seeds, with its global batch on ``workers``."""
     words = shlex.split(command)[2:]
-    words[words.index("--workers") + 1] = "1:1"
-    losses: list[float] = []
+    words[words.index("--workers") + 1] = f"{workers}:{workers}"
+    results: list[dict[str, float]] = []
     for seed in criteria.FRESH_SEEDS:
         with TemporaryDirectory() as scratch:
             run = Path(scratch, "run")
             options = ["--json", "--no-report", f"--seed={seed}", f"--run-dir={run}"]
-            steps = call_shoal("run", *options, *words)["steps"]
+            summary = call_shoal("run", *options, *words)
             logs = [run / "events.jsonl", *run.glob("logged/*")]
             reports = list_reports(row for log in logs for row in read(log))
-            losses.append({(step, name): v for step, name, v in reports}[steps, "val/loss"])
-    return losses
+            loss = {(step, name): v for step, name, v in reports}[summary["steps"], "val/loss"]
+        results.append(
+            {"loss": loss, "steps": summary["steps"], "samples": summary["samples_used"]}
+        )
+    return results
 
 
-def judge_script(name: str, directory: Path, *, only_truth: bool) -> dict[str, Any]:
+def judge_script(name: str, directory: Path) -> dict[str, Any]:
     script, file = SCRIPTS / f"{name}.py", directory / "result.json"
     result = json.loads(file.read_text()) if file.exists() else {}
 
     def keep(stage: str, measure: Callable[..., Any], *arguments: object) -> Any:
         if stage not in result:
             result[stage] = measure(*arguments)
-            write_json(file, result)
+            write_json(file, json.loads(to_json(result)))  # A loss may be infinite.
         return result[stage]
 
-    truth = keep("truth", measure_truth, script, directory)
-    if only_truth:
-        return result
+    keep("baselines", train_baselines, script, directory)
     options = ["--json", f"--out={directory}", *criteria.OPTIONS]
-    if advice := keep("advice", call_shoal, "advise", script, *options):
-        keep("offers", measure_offers, script, directory, truth, advice)
-        keep("command", follow_command, advice["command"])
+    advice = keep("advice", call_shoal, "advise", script, *options)
+    if advice and not keeps_script(advice):
+        workers = min(advice["workers"], 2 if name in criteria.ON_TWO_WORKERS else 1)
+        keep("command", follow_command, advice["command"], workers)
     return result
 
 
@@ -121,15 +102,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("results/advice"))
     parser.add_argument("--only", choices=criteria.SCRIPTS, action="append")
-    parser.add_argument("--truth", action="store_true", help="train only the tuned runs")
     arguments = parser.parse_args()
     os.environ["OMP_NUM_THREADS"] = "1"
     results = {
-        name: judge_script(name, arguments.out / name, only_truth=arguments.truth)
+        name: judge_script(name, arguments.out / name)
         for name in arguments.only or criteria.SCRIPTS
     }
-    if not arguments.truth:
-        print("\n".join(format_results(results)))
+    print("\n".join(format_results(results)))
 
 
 if __name__ == "__main__":

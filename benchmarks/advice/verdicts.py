@@ -3,137 +3,104 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
 from benchmarks.advice import criteria
-from benchmarks.advice.truth import choose_best_batch, compute_cost
+
+_HEAD = (
+    "Script",
+    "Workers",
+    "Trainings spent",
+    "Script's loss",
+    "Command's loss",
+    "Guess's loss",
+    "Command's steps",
+    "Command's samples",
+    "Command's cost",
+    "Guess's cost",
+)
 
 
-class StepCounts(NamedTuple):
-    predicted: float | None
-    guessed: float
-    true: float | None
+class Outcome(NamedTuple):
+    """The mean loss of some runs, and their steps and samples over the script's."""
+
+    loss: float
+    is_reached: bool
+    steps: float
+    samples: float
+
+    @classmethod
+    def compare(cls, runs: Sequence[Any], own: Sequence[Any]) -> Outcome:
+        if not runs:
+            return cls(math.inf, False, math.nan, math.nan)
+        loss, target = (fmean(float(run["loss"]) for run in each) for each in (runs, own))
+        steps, samples = (max(r[key] for r in runs) / own[0][key] for key in ("steps", "samples"))
+        return cls(loss, loss <= target, steps, samples)
+
+    @property
+    def cost(self) -> float:
+        return self.steps * self.samples
+
+    @property
+    def beats_script(self) -> bool:
+        return self.is_reached and self.cost < 1
+
+    def format_loss(self) -> str:
+        return f"{self.loss:.4g}" if self.is_reached else f"**{self.loss:.4g}**"
 
 
-def read_by_batch(stored: Mapping[Any, Any]) -> dict[int, Any]:
-    return {int(batch): value for batch, value in stored.items()}
-
-
-def guess_steps(own_steps: int, factor: int) -> float:
-    return own_steps * (criteria.GUESS / factor + 1) / (criteria.GUESS + 1)
-
-
-def is_right(predicted: float | None, true: float | None) -> bool:
-    if predicted is None or true is None:
-        return False
-    return max(predicted / true, true / predicted) <= criteria.TOLERANCE
+def keeps_script(advice: Mapping[str, Any]) -> bool:
+    """Whether the advised command trains the script's own batch and steps."""
+    (option,) = (row for row in advice["options"] if row["workers"] == advice["workers"])
+    own = advice["estimate"]
+    return (option["global_batch"], option["max_steps"]) == (own["global_batch"], own["steps"])
 
 
 class Judged:
-    """One script's results. Costs are steps times samples, over those of the best constant batch."""
+    """One script's results."""
 
     def __init__(self, result: Mapping[str, Any]) -> None:
-        truth, advice = result["truth"], result["advice"] or {}
-        offers = result.get("offers", truth)
-        batch = truth["global_batch"]
-        true = read_by_batch(offers["steps"])
-        best = choose_best_batch(true)
-        predicted = {row["global_batch"]: row["steps"][0] for row in advice.get("options", [])}
-        self.best_factor = best / batch
-        self.counts = {
-            factor: StepCounts(
-                predicted.get(factor * batch),
-                guess_steps(truth["own_steps"], factor),
-                true[factor * batch],
-            )
-            for factor in criteria.BATCH_FACTORS
-            if factor * batch in predicted
-            or factor <= max(criteria.REQUIRED_FACTOR, self.best_factor)
-        }
-
+        own, advice = result["baselines"]["script"], result["advice"] or {}
+        self.is_kept = bool(advice) and keeps_script(advice)
         self.workers = advice.get("workers")
         self.trainings = advice.get("total_trainings", math.nan)
         self.announced = advice.get("announced_trainings", math.nan)
-        self.target = truth["target"]
-        self.loss = fmean(result.get("command", [math.inf]))
-        self.guess_loss = truth["guess_loss"]
+        self.script = Outcome.compare(own, own)
+        self.guess = Outcome.compare(result["baselines"]["guess"], own)
+        self.command = Outcome.compare(own if self.is_kept else result.get("command", []), own)
 
-        least = compute_cost(best, true[best])
-        guessed = criteria.GUESS * batch
-        self.guess_cost = compute_cost(guessed, true[guessed]) / least
-        self.growing_cost = math.inf
-        if "growing_steps" in offers:
-            self.growing_cost = compute_cost(offers["mean_batch"], offers["growing_steps"]) / least
-
-
-def _format_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
-    first, *others = (f"| {' | '.join(row)} |" for row in (head, *rows))
-    return [first, "|---" * len(head) + "|", *others, ""]
-
-
-def _format_counts(counts: StepCounts | None) -> str:
-    if counts is None:
-        return ""
-    text = " / ".join("none" if n is None else f"{n:.0f}" for n in (counts.predicted, counts.true))
-    return text if is_right(counts.predicted, counts.true) else f"**{text}**"
-
-
-def _format_outcome(judged: Judged) -> list[str]:
-    return [
-        f"{judged.workers} / {judged.best_factor:g}",
-        f"{judged.trainings:.1f} / {judged.announced:.1f}",
-        *(f"{loss:.4g}" for loss in (judged.target, judged.loss, judged.guess_loss)),
-        *(f"{cost:.2f}" for cost in (judged.growing_cost, judged.guess_cost)),
-    ]
+    def list_cells(self) -> list[str]:
+        command, guess = self.command, self.guess
+        return [
+            str(self.workers),
+            f"{self.trainings:.1f}",
+            self.script.format_loss(),
+            "The script's" if self.is_kept else command.format_loss(),
+            guess.format_loss(),
+            *(f"{n:.2f}" for n in (command.steps, command.samples, command.cost, guess.cost)),
+        ]
 
 
 def _format_verdicts(scripts: Sequence[Judged]) -> list[str]:
-    counts = [row for judged in scripts for row in judged.counts.values()]
-    right = sum(is_right(row.predicted, row.true) for row in counts)
-    guessed = sum(is_right(row.guessed, row.true) for row in counts)
-    within = sum(judged.trainings <= judged.announced for judged in scripts)
-    reached = sum(judged.loss <= judged.target for judged in scripts)
-    guess_reached = sum(judged.guess_loss <= judged.target for judged in scripts)
-    cheaper = sum(judged.growing_cost <= criteria.GROWING_COST for judged in scripts)
     total = len(scripts)
-    verdicts = {
-        f"{right} of {len(counts)} step counts are right, and {guessed} of the guess's": (
-            right >= criteria.RIGHT_SHARE * len(counts)
-        ),
-        f"{within} of {total} cost no more than announced": within == total,
-        f"{reached} of {total} commands reach the loss, and {guess_reached} of the guess's": (
-            reached >= criteria.MIN_REACHED
-        ),
-        f"{cheaper} of {total} growing batches cost at most {criteria.GROWING_COST}": (
-            cheaper >= criteria.MIN_CHEAPER
-        ),
-    }
-    return [f"{text}: {'met' if is_met else 'NOT met'}." for text, is_met in verdicts.items()]
+    reached = sum(judged.command.is_reached for judged in scripts)
+    within = sum(judged.trainings <= judged.announced for judged in scripts)
+    words = {True: "met", False: "NOT met"}
+    return [
+        f"{reached} of {total} commands reach the loss: {words[reached >= criteria.MIN_REACHED]}. "
+        f"{sum(judged.is_kept for judged in scripts)} of them keep the script as it is.",
+        f"{within} of {total} cost no more than announced: {words[within == total]}.",
+        f"{sum(judged.command.beats_script for judged in scripts)} commands beat the script.",
+        f"{sum(judged.guess.is_reached for judged in scripts)} guesses reach the loss, and "
+        f"{sum(judged.guess.beats_script for judged in scripts)} beat the script.",
+    ]
 
 
 def format_results(results: Mapping[str, Any]) -> list[str]:
-    """Return a table of predicted and true steps, a table of outcomes, and the verdicts."""
-    scripts = {f"`{name}`": Judged(result) for name, result in results.items()}
-    steps = _format_table(
-        ["Script", *(f"{factor}x" for factor in criteria.BATCH_FACTORS)],
-        (
-            [name, *(_format_counts(judged.counts.get(k)) for k in criteria.BATCH_FACTORS)]
-            for name, judged in scripts.items()
-        ),
-    )
-    outcomes = _format_table(
-        [
-            "Script",
-            "Workers, advised / best",
-            "Trainings, spent / announced",
-            "Script's loss",
-            "Command's loss",
-            "Guess's loss",
-            "Growing batch's cost",
-            "Guessed batch's cost",
-        ],
-        ([name, *_format_outcome(judged)] for name, judged in scripts.items()),
-    )
-    return [*steps, *outcomes, *_format_verdicts(list(scripts.values()))]
+    """Return a Markdown table of the outcomes, and the verdicts."""
+    scripts = {name: Judged(result) for name, result in results.items()}
+    rows = ([f"`{name}`", *judged.list_cells()] for name, judged in scripts.items())
+    head, *lines = (f"| {' | '.join(row)} |" for row in (_HEAD, *rows))
+    return [head, "|---" * len(_HEAD) + "|", *lines, "", *_format_verdicts(list(scripts.values()))]

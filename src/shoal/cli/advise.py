@@ -220,6 +220,9 @@ def advise(
             callback=_check_positive,
         ),
     ] = None,
+    growing: Annotated[
+        bool, typer.Option("--growing", help="For a script, also train and show a growing batch.")
+    ] = False,
 ) -> None:
     """Recommend a worker count and learning rate, and predict the time and cost to the goal.
 
@@ -259,6 +262,7 @@ def advise(
             local_batch=local_batch,
             step_seconds=step_seconds,
             max_workers=max_workers,
+            offers_growth=growing,
             **limits,
         )
         measured = measure_script(

@@ -10,6 +10,7 @@ import shoal
 from shoal.errors import ResumableStop, UsageError
 from shoal.study.advise import growing_batch
 from shoal.study.advise.loss_surface import Observation
+from shoal.study.advise.script_advice import write_answer
 from shoal.study.advise.script_options import AdviceSettings, OptionTable
 from shoal.study.advise.short_runs import (
     RunSettings,
@@ -63,6 +64,11 @@ def measure(loss, *, limit=13, own_steps=STEPS, epoch_samples=None, stored=(), *
         stored=stored,
     )
     return tabulate(estimate), budget.spent_samples / budget.own_samples
+
+
+@cache
+def measure_large():
+    return measure(partial(model_loss, critical=4096))
 
 
 @cache
@@ -147,6 +153,41 @@ def test_a_higher_limit_uses_every_stored_run_and_a_repetition_trains_none():
     assert list_runs(5, list(dict.fromkeys(first + second))) == second
 
 
+@pytest.mark.parametrize("options", [{"deadline_seconds": 1e6}, {"max_workers": 4}, {"limit": 2}])
+def test_other_limits_fit_all_stored_runs_and_train_none(options):
+    loss = partial(model_loss, critical=4096)
+    first = measure_large()[0].estimate
+    second = measure(loss, stored=[RunSettings(*run[:3]) for run in first.runs], **options)[
+        0
+    ].estimate
+    assert sorted(second.runs) == sorted(first.runs) and second.largest_batch == 64 * BATCH
+    assert second.predict_steps(512) == pytest.approx(first.predict_steps(512), rel=1e-3)
+
+
+def test_time_cost_and_limits_are_those_of_the_commands_steps():
+    table, _ = measure_default()
+
+    def choose(**limits):
+        return replace(table, settings=AdviceSettings(price=3600, **limits)).choose()
+
+    for option in table.list_options()[2:-1]:
+        steps, workers = option.max_steps, option.workers
+        chosen = choose(deadline_seconds=steps, budget=workers * steps + 0.1)
+        assert (chosen.seconds.value, chosen.cost) == pytest.approx((steps, workers * steps))
+        assert choose(budget=workers * steps - 1).workers < workers
+        assert choose(deadline_seconds=steps - 1).workers > workers
+
+
+def test_answer_compares_with_the_script_as_it_is():
+    table = replace(measure_large()[0], settings=AdviceSettings(price=3600))
+    own, advised = write_answer(table)
+    assert own == "Your script:  68.3m on 1 worker, for a cost of 4,096."
+    assert advised.endswith(f"on 64 workers, for a cost of {64 * table.choose().max_steps:,}.")
+    table = replace(table, settings=AdviceSettings(price=3600, budget=4100))
+    assert write_answer(table)[1].startswith("No command beats it in time within the budget.")
+    assert (table.choose().max_steps, table.choose().lr_factor) == (STEPS, 1)
+
+
 def test_a_batch_that_always_diverges_is_named_at_the_edge():
     def loss(batch, steps, rate):
         return model_loss(batch, steps, rate, critical=4096) if batch <= 128 else math.nan
@@ -189,7 +230,7 @@ def test_limits_are_kept_and_named_at_the_edge(limit, max_workers, workers, reme
 
 
 def test_a_deadline_extends_the_table():
-    table, _ = measure(partial(model_loss, critical=4096), deadline_seconds=200)
+    table, _ = measure(partial(model_loss, critical=4096), deadline_seconds=330)
     assert table.choose().workers == 32
     with pytest.raises(UsageError, match=r"deadline.*Raise --max-workers"):
         replace(table, settings=AdviceSettings(deadline_seconds=1)).choose()
@@ -232,8 +273,11 @@ def test_growing_batch_follows_its_run_and_its_command_has_a_margin(gain, spare_
 
     table, _ = measure_default()
     growing = growing_batch.offer(table, BATCH, train, spare_samples)
-    assert growing.seconds.value == pytest.approx(growing.steps.value)
-    assert growing.worker_hours == pytest.approx(growing.samples / BATCH / 3600)
+    assert growing.seconds.value == pytest.approx(growing.max_steps)
+    samples = shoal.Growing(growing.global_batch, growing.batch_growth).count_samples(
+        growing.max_steps
+    )
+    assert growing.worker_hours == pytest.approx(samples / BATCH / 3600)
     assert rates == ([] if growing.is_extrapolated else [growing.lr_factor])
     highest = max(rates or [run.rate for run in table.estimate.runs])
     assert growing.command_lr_factor < 0.9 * min(highest, growing.lr_factor)

@@ -6,6 +6,7 @@ import logging
 import math
 import os
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,17 +35,27 @@ _ONE_CYCLE = Patch(
 )
 
 
-def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
-    """Have every step use the overrides' schedule, whatever the script writes into the groups."""
+def impose_schedule(session: WorkerSession, overrides: RunOverrides, start_workers: int) -> None:
+    """Have every step use the overrides' schedule, whatever the script writes into the groups.
+
+    The schedule was recorded on one worker. So another rate shows that the script has changed only if
+    ``start_workers``, the world size that it has seen, is one too.
+    """
     schedule = RecordedSchedule.from_dict(overrides.schedule)
     steps = overrides.schedule_steps or overrides.max_steps
     assert steps is not None
     own = list_default_lrs(split(session.executor.optimizer))
     if schedule.default_lrs not in (None, own):
-        raise UsageError(
-            f"The schedule replaces the rates of a script with lr {schedule.default_lrs}, but this one "
-            f"has {own}. Change the rate with --lr-factor, or run `shoal advise` on this script."
+        if start_workers == 1:
+            raise UsageError(
+                f"The schedule replaces the rates of a script with lr {schedule.default_lrs}, but this "
+                f"one has {own}. Change the rate with --lr-factor, or run `shoal advise` on this script."
+            )
+        text = (
+            f"The script has lr {own} on {start_workers} workers. --schedule replaces it, and "
+            f"--lr-factor multiplies the {schedule.default_lrs} that was recorded on one worker."
         )
+        session.on_step.append(partial(_note_at_start, session, text))
 
     def find_settings() -> Settings:
         step = session.executor.progress.step
@@ -55,6 +66,11 @@ def impose_schedule(session: WorkerSession, overrides: RunOverrides) -> None:
 
     session.executor.rates.imposed = find_settings
     extend_one_cycle()
+
+
+def _note_at_start(session: WorkerSession, text: str, step: CommittedStep) -> None:
+    if session.progress.step == 1 and 0 in step.plan.membership.ranks:
+        session.recorder.event({"kind": "note", "text": text})
 
 
 def extend_one_cycle() -> None:

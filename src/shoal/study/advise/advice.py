@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import re
 import shutil
+import textwrap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -17,6 +19,8 @@ from shoal.study.advise.steps import StepsPredictor
 
 SECONDS_PER_UNIT = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _EVERY_COUNT = 4096
+_WIDTH = 80
+_NO_BREAK = "\N{NO-BREAK SPACE}"
 _WIDE_MARGIN = 2.0
 _NEGLIGIBLE_GAIN = 0.05
 
@@ -27,6 +31,10 @@ class Forecast(NamedTuple):
     value: float
     low: float
     high: float
+
+    @classmethod
+    def around(cls, value: float, factor: float = 1.0) -> Forecast:
+        return cls(value, value / factor, value * factor)
 
     def scale(self, factor: float) -> Forecast:
         return Forecast(*(factor * value for value in self))
@@ -264,6 +272,40 @@ def format_verdict(
     """Lay out a piece of advice for this terminal."""
     rows = table.lines(shutil.get_terminal_size().columns)
     return [headline, *(f"Warning: {warning}" for warning in warnings), "", *rows, "", *notes]
+
+
+def format_cost(cost: float) -> str:
+    return f"{cost:,.0f}" if cost >= 100 else format_number(cost)
+
+
+def format_quote(workers: int, seconds: float, cost: float | None) -> str:
+    """Say how long a training takes and what it costs. Without a price, the cost is a time."""
+    paid = f"{format_duration(workers * seconds)} of worker time"
+    if cost:
+        paid = f"a cost of {format_cost(cost)}"
+    return f"{format_duration(seconds)} on {workers} worker{'s' * (workers > 1)}, for {paid}"
+
+
+def format_answer(
+    answer: Sequence[str],
+    command: str,
+    warnings: Sequence[str],
+    table: Table[Any],
+    notes: Sequence[str],
+) -> list[str]:
+    """Lay out the answer and its command, and then the details, within 80 columns."""
+    details = [*(f"Warning: {warning}" for warning in warnings), *notes]
+    return [*_wrap(answer), command, "", *table.lines(_WIDTH), "", *_wrap(details)]
+
+
+def _wrap(paragraphs: Sequence[str]) -> list[str]:
+    """Keep paths and quoted commands whole, so that they can be pasted."""
+    wrapper = textwrap.TextWrapper(_WIDTH, break_long_words=False, break_on_hyphens=False)
+    lines: list[str] = []
+    for text in paragraphs:
+        joined = re.sub("`.*?`", lambda match: match[0].replace(" ", _NO_BREAK), text)
+        lines += [line.replace(_NO_BREAK, " ") for line in wrapper.wrap(joined)]
+    return lines
 
 
 def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:

@@ -1,7 +1,7 @@
 """Offer a batch that grows during the run, beside the best constant batch.
 
 It starts a little below that batch and doubles twice. Its steps and rate follow from those of a constant
-batch of the same mean size, and one run corrects the steps if the cost limit allows. It is never advised,
+batch of the same mean size, and one run corrects the steps if the user asks for it. It is never advised,
 because it has not been reliably cheaper than the constant batch.
 """
 
@@ -13,11 +13,12 @@ from dataclasses import dataclass
 
 from shoal.fleet.step.batch_policy import Growing
 from shoal.study.advise import short_runs
+from shoal.study.advise.advice import Forecast
 from shoal.study.advise.script_options import (
     RATE_MARGIN,
+    STEP_MARGIN,
     OptionTable,
     ScriptOption,
-    forecast_steps,
 )
 from shoal.study.advise.short_runs import ScalingEstimate
 
@@ -81,23 +82,22 @@ def offer(
             return None
         # One run varies about as much as scripts do, so it gets half of the weight.
         steps = math.ceil(math.sqrt(step_ratio * _USUAL_STEP_RATIO) * constant_steps)
+    max_steps = math.ceil(STEP_MARGIN * steps)
     seconds = hours = 0.0
-    for batch, count in zip(policy.batches, policy.split_steps(steps), strict=True):
+    for batch, count in zip(policy.batches, policy.split_steps(max_steps), strict=True):
         workers = batch // local_batch
         stage_seconds = count * table.predict_step_seconds(batch, workers)
         seconds += stage_seconds
         hours += stage_seconds * workers / 3600
-    forecast = forecast_steps(steps)
-    max_steps = math.ceil(forecast.high)
     max_rate = rate if is_measured else estimate.find_max_rate(policy.samples)
     command_rate = RATE_MARGIN * min(_predict_rate(estimate, policy, max_steps), max_rate)
     return GrowingOption(
         workers=ratio * first_workers,
         global_batch=policy.samples,
         batch_growth=policy.doubles_at,
-        steps=forecast,
+        steps=Forecast.around(steps, STEP_MARGIN),
         samples=policy.count_samples(steps),
-        seconds=forecast.scale(seconds / steps),
+        seconds=Forecast.around(seconds),
         worker_hours=hours,
         cost=table.settings.price and hours * table.settings.price,
         max_steps=max_steps,
@@ -129,8 +129,7 @@ def describe(growing: GrowingOption, constant: ScriptOption) -> str:
     cost_share = growing.worker_hours / constant.worker_hours
     source = "By a rule, without a run" if growing.is_extrapolated else "By one run"
     return (
-        f"The last row is a growing batch: --global-batch {growing.global_batch} --batch-growth "
-        f"{format_shares(growing)}. {source}, it takes {time_share:.2f} times the time and "
+        f"The last row is a growing batch. {source}, it takes {time_share:.2f} times the time and "
         f"{cost_share:.2f} times the worker-hours of batch {constant.global_batch}, if workers cost "
         "nothing until they join. It is never advised, because such savings have not been reliable."
     )

@@ -15,7 +15,7 @@ from shoal._support.fs import atomic_write
 from shoal.report.tables import Column, Table
 from shoal.study.advise import advice, growing_batch, short_runs
 from shoal.study.advise.growing_batch import GrowingOption
-from shoal.study.advise.script_options import ScriptOption
+from shoal.study.advise.script_options import OptionTable, ScriptOption
 from shoal.study.advise.script_runs import ScriptMeasurement
 from shoal.study.studied_script import StudiedScript
 
@@ -31,11 +31,11 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     options = table.list_options()
     chosen = table.choose()
     command = _write_command(script, chosen, schedule)
-    headline = _write_headline(measured, chosen, options[0])
+    answer = write_answer(table)
     warnings = _list_warnings(measured, chosen)
     notes = _list_notes(measured, chosen)
     document = {
-        "headline": headline,
+        "headline": " ".join(" ".join(answer).split()),
         "workers": chosen.workers,
         "local_batch": table.local_batch,
         "metric": measured.metric,
@@ -44,6 +44,7 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
         "total_trainings": measured.total_trainings,
         "announced_trainings": measured.announced_trainings,
         "estimate": table.estimate.to_dict(),
+        "script": asdict(table.quote_script()),
         "options": [asdict(option) for option in options],
         "growing": None,
         "warnings": warnings,
@@ -53,9 +54,11 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     if growing:
         growing_command = _write_command(script, growing, schedule)
         document["growing"] = asdict(growing) | {"command": growing_command}
-        options.append(growing)
-    lines = advice.format_verdict(headline, warnings, _tabulate(options, chosen), notes)
-    text = "\n".join([*lines, "", command])
+        if table.settings.offers_growth:
+            options.append(growing)
+            notes += [growing_batch.describe(growing, chosen), f"`{growing_command}`"]
+    rows = _tabulate(options, chosen)
+    text = "\n".join(advice.format_answer(answer, command, warnings, rows, notes))
     atomic_write(directory / "advice.txt", text + "\n")
     return document, text
 
@@ -90,10 +93,10 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
         f"The runs had one seed. The advice cost {measured.total_trainings:.2f} times the "
         "script's samples in all.",
     ]
-    if (longer := chosen.max_steps / chosen.steps.value) > 1.01:
+    if (chosen.global_batch, chosen.max_steps) != (own.global_batch, own.steps):
         notes.append(
-            f"As a margin, the command trains {longer:.2f} times the predicted steps. It can still miss "
-            f"the loss, so compare its result with {measured.final_loss:.4g}."
+            f"The command's steps include a margin over the predicted {chosen.steps.value:,.0f}. It "
+            f"can still miss the loss, so compare its result with {measured.final_loss:.4g}."
         )
     if step_time.communication_seconds(2) > step_time.compute_seconds:
         notes.append(
@@ -105,8 +108,11 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
         notes.append(
             "The script's batch grows. Its loss is from a run with a constant batch instead."
         )
-    if measured.growing:
-        notes.append(growing_batch.describe(measured.growing, chosen))
+    if table.settings.offers_growth and not measured.growing:
+        notes.append(
+            "No growing batch is offered. It needs a stable run, and at least 4 workers with "
+            f"--local-batch {script.local_batch}."
+        )
     return notes
 
 
@@ -119,16 +125,21 @@ def _keep_schedule(directory: Path, schedule: dict[str, Any]) -> Path:
     return path
 
 
-def _write_headline(measured: ScriptMeasurement, chosen: ScriptOption, one: ScriptOption) -> str:
-    if chosen == one:
-        return f"1 worker reaches the script's loss in about {one.steps.value:,.0f} steps."
-    speedup = one.seconds.value / chosen.seconds.value
-    return (
-        f"{chosen.workers} workers reach the script's loss in about {chosen.steps.value:,.0f} steps "
-        f"instead of {measured.own.steps:,}. By the model of the time, that is {speedup:.1f}x sooner "
-        f"than one worker at a tuned rate, for {chosen.worker_hours / one.worker_hours:.1f}x the "
-        "worker-hours."
+def write_answer(table: OptionTable) -> list[str]:
+    """Return a line with the script's time and cost, and one with those of the advised command."""
+    script, chosen, settings = table.quote_script(), table.choose(), table.settings
+    own, advised = (
+        advice.format_quote(option.workers, option.seconds.value, option.cost)
+        for option in (script, chosen)
     )
+    if chosen != script:
+        return [f"Your script:  {own}.", f"This command: {advised}."]
+    aim = "in time multiplied by cost"
+    if settings.deadline_seconds:
+        aim = "in cost within the deadline"
+    elif settings.budget:
+        aim = "in time within the budget"
+    return [f"Your script: {own}.", f"No command beats it {aim}. This one trains it as it is."]
 
 
 def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
@@ -142,7 +153,7 @@ def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[st
         f"At global batch {limited}, the best learning rate was at the edge of those tried. Raise "
         "--max-trainings to continue the search.": bool(limited),
         f"At global batch {ended}, the best learning rate was at the edge of those tried. Multiply the "
-        "script's by the table's --lr-factor, and run the command again.": bool(ended),
+        "script's by the table's lr factor, and run the command again.": bool(ended),
         "An eighth of the steps at a tuned rate already beat the script's loss, so the steps are "
         "uncertain. Tune or shorten the script, and run the command again.": (
             estimate.tuned_share < short_runs.SHORT
@@ -171,14 +182,13 @@ def _tabulate(options: Sequence[ScriptOption], chosen: ScriptOption) -> Table[Sc
             text = f"{option.global_batch // 2 ** len(option.batch_growth)} to {text}"
         return "*" * option.is_extrapolated + text
 
-    workers, _, *predictions = advice.list_columns(chosen, [], "samples")
     columns: list[Column[ScriptOption]] = [
-        workers,
+        Column("workers", lambda option: f"{'> ' * (option == chosen)}{option.workers}", "{:>7}"),
         Column("global batch", format_batch),
-        *predictions,
+        Column("steps", "max_steps", "{:,}"),
+        Column("lr factor", _get_command_rate, "{:g}"),
+        Column("time", "seconds.value", advice.format_duration),
         Column("worker time", lambda option: 3600 * option.worker_hours, advice.format_duration),
-        *([Column("cost", "cost", advice.format_number)] if chosen.cost else []),
-        Column("--max-steps", "max_steps"),
-        Column("--lr-factor", _get_command_rate, "{:g}"),
+        *([Column("cost", "cost", advice.format_cost)] if chosen.cost else []),
     ]
     return Table(options, columns, note="> advised, * extrapolated", keys=["global batch"])

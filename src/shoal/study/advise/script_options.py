@@ -14,7 +14,8 @@ from shoal.study.studied_script import StudiedScript
 
 _DEFAULT_WORKERS = 64
 # Too high a rate costs more steps than one that is too low by the same factor, and may diverge.
-RATE_MARGIN = 0.85
+RATE_MARGIN = 0.6
+STEP_MARGIN = 1.67  # A command trains this multiple of the predicted steps.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,6 +29,7 @@ class AdviceSettings:
     deadline_seconds: float | None = None
     budget: float | None = None
     price: float | None = None
+    offers_growth: bool = False
 
     def find_local_batch(self, script: StudiedScript, own_batch: int) -> int:
         # Workers can share the micro-batches that the script accumulates.
@@ -50,7 +52,12 @@ class AdviceSettings:
 
 @dataclass(frozen=True, kw_only=True)
 class ScriptOption:
-    """The predictions for one worker count. A command trains ``max_steps`` at ``lr_factor``."""
+    """The command for one worker count, which trains ``max_steps`` at ``lr_factor``.
+
+    Attributes:
+        steps, samples: What a run at a tuned rate is predicted to need, without a margin.
+        seconds, worker_hours, cost: Those of ``max_steps``. That is fixed, so the time has no range.
+    """
 
     workers: int
     global_batch: int
@@ -141,28 +148,33 @@ class OptionTable:
             f"may pay. {remedy}"
         )
 
+    def quote_script(self) -> ScriptOption:
+        """Return the option of training the script as it is, on one worker."""
+        own = self.estimate.surface.own
+        return self._quote(1, own.global_batch, own.steps, 1.0)
+
     def _predict(self, workers: int, batch: int) -> ScriptOption:
         estimate, own = self.estimate, self.estimate.surface.own
-        steps = forecast_steps(estimate.predict_steps(batch))
-        seconds = steps.scale(self.predict_step_seconds(batch, workers))
-        hours = seconds.value * workers / 3600
-        length = math.ceil(steps.high)
-        factor = RATE_MARGIN * estimate.predict_rate(batch, length)
-        if batch == own.global_batch and length >= own.steps:  # The script's own run is shorter.
-            length, factor = own.steps, 1.0
+        max_steps = math.ceil(STEP_MARGIN * estimate.predict_steps(batch))
+        if batch == own.global_batch and max_steps >= own.steps:  # The script's own run is shorter.
+            return self._quote(workers, batch, own.steps, 1.0)
+        factor = short_runs.round_rate(RATE_MARGIN * estimate.predict_rate(batch, max_steps))
+        return self._quote(workers, batch, max_steps, factor)
+
+    def _quote(self, workers: int, batch: int, max_steps: int, lr_factor: float) -> ScriptOption:
+        estimate = self.estimate
+        steps = estimate.predict_steps(batch)
+        seconds = max_steps * self.predict_step_seconds(batch, workers)
+        hours = seconds * workers / 3600
         return ScriptOption(
             workers=workers,
             global_batch=batch,
-            steps=steps,
-            samples=steps.value * short_runs.find_mean_batch(batch, estimate.epoch_samples),
-            seconds=seconds,
+            steps=Forecast.around(steps, STEP_MARGIN),
+            samples=steps * short_runs.find_mean_batch(batch, estimate.epoch_samples),
+            seconds=Forecast.around(seconds),
             worker_hours=hours,
             cost=self.settings.price and hours * self.settings.price,
-            max_steps=length,
-            lr_factor=short_runs.round_rate(factor),
+            max_steps=max_steps,
+            lr_factor=lr_factor,
             is_extrapolated=batch > estimate.measured_batch,
         )
-
-
-def forecast_steps(steps: float) -> Forecast:
-    return Forecast(steps, steps / short_runs.MARGIN, steps * short_runs.MARGIN)

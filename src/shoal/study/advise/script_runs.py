@@ -164,7 +164,7 @@ def measure_script(
             shortened = _ShortenedRuns(runs, own, settings, budget, own_cost, log)
             try:
                 table = shortened.measure_constant_batches()
-                spare = shortened.count_spare_samples(table, is_limit_given=bool(max_trainings))
+                spare = budget.count_left() if settings.offers_growth else 0
                 growing = growing_batch.offer(table, script.local_batch, shortened.train, spare)
                 break
             except _MissingValueError:
@@ -221,14 +221,6 @@ class _ShortenedRuns:
             first_runs=_list_settings(self._legacy_runs),
         )
         return self._tabulate(estimate)
-
-    def count_spare_samples(self, table: OptionTable, *, is_limit_given: bool) -> float:
-        """Count those for a growing batch. Advice that the first table settles stays cheap."""
-        if table.estimate.largest_batch > short_runs.FIRST_TABLE * self._own.global_batch:
-            return self._budget.count_left()
-        if self._legacy_runs:
-            return 0
-        return self._budget.count_left(math.inf if is_limit_given else short_runs.FIRST_TRAININGS)
 
     def train(self, batch: int, steps: int, rate: float, growth: tuple[float, ...] = ()) -> float:
         run = self._runs.train(self._own, batch, steps, rate, batch_growth=growth)

@@ -7,7 +7,8 @@ Each run has the same seed and the whole schedule, compressed to its length. Wit
    because a run that ends near the loss needs little extrapolation.
 3. While the largest batch is the best choice, step 2 is repeated at two or four times that batch.
 
-Every prediction comes from a ``LossSurface`` that is fitted to all runs so far.
+Every prediction comes from a ``LossSurface`` that is fitted to all runs so far. A later call goes through
+the stored runs in the same order, so it repeats none. Its result uses all of them, whatever its limits are.
 """
 
 from __future__ import annotations
@@ -24,7 +25,6 @@ from shoal.study.advise.steps import InconclusiveStudyError
 SHORT = 1 / 8
 LARGE = 4
 FIRST_TABLE = 8  # The first measurement predicts up to this multiple of the script's batch.
-MARGIN = 1.45  # A command trains this multiple of the predicted steps.
 
 # Costs, in units of the samples of the script's own run.
 SMALLEST_LIMIT = (
@@ -192,19 +192,21 @@ def estimate_scaling(
         runs.load_first_table(first_runs)
     else:
         runs.measure_first_table(max_batch)
-    estimate = runs.estimate(FIRST_TABLE * own.global_batch)
+    largest_batch = FIRST_TABLE * own.global_batch
     searched_batch = LARGE * own.global_batch
-    while estimate.largest_batch < max_batch and largest_wins(estimate):
-        batch = _choose_next_batch(runs, estimate, searched_batch, max_batch, largest_wins)
+    while True:
+        batch = runs.find_stored_batch(largest_batch, max_batch)
         if batch is None:
-            break
+            estimate = runs.estimate_from_all(largest_batch)
+            if estimate.largest_batch < max_batch and largest_wins(estimate):
+                batch = _choose_next_batch(runs, estimate, searched_batch, max_batch, largest_wins)
+            if batch is None:
+                return estimate
         if not runs.search_near_goal(batch):
-            # The model has no batch that fails at every rate, so these runs stay out of the fit.
+            estimate = runs.estimate_from_all(largest_batch)
             return replace(estimate, diverged_batch=batch if runs.has_diverged(batch) else None)
         runs.train_to_goal(batch)
-        estimate = runs.estimate(batch)
-        searched_batch = batch
-    return estimate
+        largest_batch = searched_batch = batch
 
 
 def _choose_next_batch(
@@ -244,20 +246,35 @@ class _Measurements:
         self._surface: LossSurface | None = None
 
     def estimate(self, largest_batch: int) -> ScalingEstimate:
+        # The model has no batch that fails at every rate, so such runs stay out of the fit.
+        runs = [run for run in self._runs if not self.has_diverged(run.global_batch)]
         if self._surface is None:
             fitted = [
                 run._replace(global_batch=find_mean_batch(run.global_batch, self._epoch_samples))
-                for run in self._runs
+                for run in runs
             ]
             self._surface = LossSurface.fit(self._own, fitted)
         return ScalingEstimate(
             surface=self._surface,
-            runs=tuple(self._runs),
+            runs=tuple(runs),
             largest_batch=largest_batch,
             open_searches=tuple(self._open_searches),
             limited_searches=tuple(self._limited_searches),
             epoch_samples=self._epoch_samples,
         )
+
+    def estimate_from_all(self, largest_batch: int) -> ScalingEstimate:
+        """Also fit the stored runs that this call has not asked for, and predict up to their batch."""
+        for batch in sorted({run.global_batch for run in self._stored}):
+            for run in self._list_unused(batch):
+                self._run(*run)
+        estimate = self.estimate(largest_batch)
+        return replace(estimate, largest_batch=max(largest_batch, estimate.measured_batch))
+
+    def find_stored_batch(self, above: int, max_batch: int) -> int | None:
+        """Return the next larger batch that an earlier call began to measure, if any."""
+        batches = (run.global_batch for run in self._stored)
+        return min((batch for batch in batches if above < batch <= max_batch), default=None)
 
     def load_first_table(self, runs: Sequence[RunSettings]) -> None:
         """Take stored runs, which begin with a search at the script's batch."""
@@ -284,12 +301,13 @@ class _Measurements:
 
     def _check_loss_falls(self, short_rate: float, short_loss: float) -> None:
         batch, steps = self._own.global_batch, self._own.steps // 2
-        if batch * steps > self._budget.count_left():
+        run = RunSettings(batch, steps, round_rate(short_rate / 2))
+        if not self._can_afford(run):
             raise ResumableStop(
                 "The run that checks for overfitting would exceed --max-trainings. Raise it, and run "
                 "the same command to resume."
             )
-        long_loss = self._run(batch, steps, round_rate(short_rate / 2))
+        long_loss = self._run(*run)
         if not long_loss < short_loss:
             raise InconclusiveStudyError(
                 f"Half of the training ends at a loss of {long_loss:.4g} and an eighth at "
@@ -340,12 +358,15 @@ class _Measurements:
         wanted = estimate.predict_steps(batch)
         stored_steps = 0
         for run in self._list_unused(batch):
-            if batch * run.steps <= self._budget.count_left():
-                self._run(*run)
-                stored_steps = max(stored_steps, run.steps)
+            self._run(*run)
+            stored_steps = max(stored_steps, run.steps)
         steps = min(round(wanted), int(self._budget.count_left(trainings) / batch))
         if steps >= _LEAST_GOAL_SHARE * wanted and stored_steps < _REUSED_SHARE * steps:
             self._run(batch, steps, round_rate(estimate.predict_rate(batch, steps)))
+
+    def _can_afford(self, run: RunSettings, kept_samples: float = 0) -> bool:
+        samples = run.global_batch * run.steps + kept_samples
+        return run in self._stored or samples <= self._budget.count_left()
 
     def _list_unused(self, batch: int) -> list[RunSettings]:
         used = {RunSettings(run.global_batch, run.steps, run.rate) for run in self._runs}
@@ -362,7 +383,7 @@ class _Measurements:
         best = rate
         while len(losses) < _MOST_RATES:
             kept = kept_samples if len(losses) >= _FEWEST_RATES else 0
-            if batch * steps + kept > self._budget.count_left():
+            if not self._can_afford(RunSettings(batch, steps, rate), kept):
                 self._limited_searches.append(batch)
                 break
             losses[rate] = self._run(batch, steps, rate)
