@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -35,17 +36,20 @@ _ONE_CYCLE = Patch(
 )
 
 
-def impose_schedule(session: WorkerSession, overrides: RunOverrides, start_workers: int) -> None:
+def impose_schedule(
+    session: WorkerSession, overrides: RunOverrides, count_start_workers: Callable[[], int]
+) -> None:
     """Have every step use the overrides' schedule, whatever the script writes into the groups.
 
-    The schedule was recorded on one worker. So another rate shows that the script has changed only if
-    ``start_workers``, the world size that it has seen, is one too.
+    The schedule was recorded on one worker. On more, another rate need not mean that the script has
+    changed, because it may depend on the world size.
     """
     schedule = RecordedSchedule.from_dict(overrides.schedule)
     steps = overrides.schedule_steps or overrides.max_steps
     assert steps is not None
     own = list_default_lrs(split(session.executor.optimizer))
     if schedule.default_lrs not in (None, own):
+        start_workers = count_start_workers()
         if start_workers == 1:
             raise UsageError(
                 f"The schedule replaces the rates of a script with lr {schedule.default_lrs}, but this "
