@@ -9,8 +9,11 @@ import numpy as np
 
 from shoal.errors import UsageError
 from shoal.simulation.network import LinkClass, NetworkTopology
+from shoal.sync.allreduce import AllReduce
 
 _PAUSE_FACTOR = 5
+# Of a step. Backward has two thirds of the passes' arithmetic, and the optimizer and the data take time too.
+_BACKWARD_SHARE = 0.55
 LINKS = {
     "local": NetworkTopology().intra,
     "1gbe": NetworkTopology().inter,
@@ -44,18 +47,35 @@ def parse_link(text: str) -> LinkClass:
 
 @dataclass(frozen=True, kw_only=True)
 class StepTime:
-    """t(w) = compute_seconds + (w - 1) (worker_seconds + 2 transfer_seconds / w).
+    """t(w) = compute_seconds + (w - 1) worker_seconds + T - overlap_share min(T, backward pass).
 
-    This is a ring all-reduce that does not overlap with the backward pass. ``transfer_seconds`` is
-    the time to send all gradients once.
+    T = 2 transfer_seconds (w - 1) / w is the transfer of a ring all-reduce. With n equal buckets, the
+    backward pass and the transfer form a pipeline, which hides (n - 1) / n of the shorter one.
+
+    Attributes:
+        transfer_seconds: The time to send all gradients once.
+        overlap_share: The share of the gradients beyond one bucket.
     """
 
     compute_seconds: float
     worker_seconds: float = 0.0
     transfer_seconds: float = 0.0
+    overlap_share: float = 0.0
+
+    def _ring_seconds(self, workers: int) -> float:
+        return 2 * self.transfer_seconds * (workers - 1) / workers
 
     def communication_seconds(self, workers: int) -> float:
-        return (workers - 1) * (self.worker_seconds + 2 * self.transfer_seconds / workers)
+        """Return the time that communication adds to a step."""
+        ring = self._ring_seconds(workers)
+        hidden = self.overlap_share * min(ring, _BACKWARD_SHARE * self.compute_seconds)
+        return (workers - 1) * self.worker_seconds + ring - hidden
+
+    def _find_compute_seconds(self, workers: int, seconds: float) -> float:
+        """Invert :meth:`seconds`."""
+        ring, share = self._ring_seconds(workers), self.overlap_share
+        rest = seconds - (workers - 1) * self.worker_seconds - ring
+        return min(rest + share * ring, rest / (1 - share * _BACKWARD_SHARE))
 
     def seconds(self, workers: int) -> float:
         return self.compute_seconds + self.communication_seconds(workers)
@@ -67,13 +87,14 @@ class StepTime:
             self,
             worker_seconds=2 * link.latency_seconds,
             transfer_seconds=gradient_bytes / link.bytes_per_second,
+            overlap_share=1 - AllReduce.bucket_bytes / max(gradient_bytes, AllReduce.bucket_bytes),
         )
 
     def calibrate(self, measured: dict[int, float]) -> StepTime:
         """Fit a line to step times by worker count. One count keeps the communication cost."""
         if len(measured) == 1:
             ((workers, seconds),) = measured.items()
-            fitted = replace(self, compute_seconds=seconds - self.communication_seconds(workers))
+            fitted = replace(self, compute_seconds=self._find_compute_seconds(workers, seconds))
         else:
             added, times = np.array(list(measured)) - 1, np.array(list(measured.values()))
             slope = max(float(np.polyfit(added, times, 1)[0]), 0.0)
