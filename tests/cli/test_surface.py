@@ -13,7 +13,7 @@ SURFACE = """
 advise: STUDY --deadline --budget --price --local-batch --step-seconds --run --link --parameters
   --recipe --curve --goal --study --trials --report/--no-report --probe --probe-samples --json
   [-- ARGS]... --out --metric --max-steps --max-trainings --time-limit --link-workers --compare
-  --max-workers
+  --max-workers --growing
 check: TRAIN.PY [ARGS]... --steps --json --module/-m --replica-size --global-batch --batch-policy --scaling
 doctor: [RUN] --json
 recipes: [NAME] --variant --json

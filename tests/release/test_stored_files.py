@@ -157,7 +157,7 @@ def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule(monkeypatch):
     for option, before in zip(advice["options"], released["options"], strict=True):
         assert_matches_except(option, before, predicted)
         assert_matches(
-            option["seconds"][0] / option["steps"][0], before["seconds"][0] / before["steps"][0]
+            option["seconds"][0] / option["max_steps"], before["seconds"][0] / before["steps"][0]
         )
 
 

@@ -326,6 +326,7 @@ def test_study_advise_and_run(capsys):
     assert goal["predicted_steps"] == round(advice["options"][0]["steps"][0])
     assert json.loads(Path("run/summary.json").read_text())["samples_missed"] == 0
     assert goal["trained_steps"] == pytest.approx(1.5 * goal["predicted_steps"], abs=2)
+    assert goal["trained_steps"] == advice["options"][0]["max_steps"]
     Path("train.py").write_text(SCRIPT.replace("0.005", "0.006"))
     assert main(["study", "run", "studies/train"]) == 2
     assert "changed after this study began" in capsys.readouterr().err

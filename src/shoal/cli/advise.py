@@ -181,7 +181,7 @@ def advise(
         typer.Option(
             "--max-trainings",
             metavar="N",
-            help="Train at most N times a script's samples, its own run included.",
+            help="Train at most N times the samples of a script (its own run included) or a probed run.",
             callback=_check_positive,
         ),
     ] = None,
@@ -224,7 +224,7 @@ def advise(
         bool, typer.Option("--growing", help="For a script, also train and show a growing batch.")
     ] = False,
 ) -> None:
-    """Recommend a worker count and learning rate, and predict the time and cost to the goal.
+    """Recommend a worker count and learning rate, and quote the time and cost of the command.
 
     For a script, --run knows only the first parameter group's rate, which the other groups then follow.
     --probe reports the largest batch that reaches a reference batch's training loss with twice the samples.
@@ -242,7 +242,11 @@ def advise(
     from shoal.study.summary import is_archive, parse_goal, summarize_archive, summarize_study
 
     deadline_seconds = None if deadline is None else parse_duration(deadline, "--deadline")
-    limits = {"deadline_seconds": deadline_seconds, "budget": budget, "price": price}
+    limits: dict[str, Any] = {
+        "deadline_seconds": deadline_seconds,
+        "budget": budget,
+        "price": price,
+    }
     if study.suffix == ".py" and not study.is_dir():
         from shoal.study.advise.script_advice import write_advice
         from shoal.study.advise.script_options import AdviceSettings
@@ -280,9 +284,9 @@ def advise(
         document, text = write_advice(measured, out)
         echo(to_json(document) if as_json else text)
         return
-    if any((arguments, out, metric, max_steps, max_trainings, max_workers, time_limit)):
+    if any((arguments, out, metric, max_steps, max_workers, growing, time_limit)):
         raise UsageError(
-            "--out, --metric, --max-steps, --max-trainings, --max-workers, --time-limit and further "
+            "--out, --metric, --max-steps, --max-workers, --growing, --time-limit and further "
             "arguments are for scripts. Omit them."
         )
 
@@ -296,10 +300,12 @@ def advise(
     if probe:
         if has_study_options:
             raise UsageError(
-                "--probe takes only --probe-samples, --recipe and --json. Omit the rest."
+                "--probe takes only --probe-samples, --max-trainings, --recipe and --json. Omit the rest."
             )
-        _probe(find_run(study), recipe, probe_samples, as_json)
+        _probe(find_run(study), recipe, probe_samples, max_trainings, as_json)
         return
+    if max_trainings:
+        raise UsageError("--max-trainings is for scripts and --probe. Omit it.")
     if probe_samples:
         raise UsageError("--probe-samples needs --probe.")
     if (find_run(study) / "events.jsonl").exists():
@@ -359,14 +365,11 @@ def advise(
             f"Only {summary.done} of {summary.searches} searches are finished. Finish them with "
             f"`shoal study run {study}`."
         )
-    advice = advise_workers(predictor, step_time, local_batch, **limits)
+    count_steps = recipes.plan_command_steps(spec, script, predictor)
+    advice = advise_workers(predictor, step_time, local_batch, count_steps=count_steps, **limits)
     rules = link and compare_for_study(predictor, step_time, local_batch, link, link_workers)
     if training_advice := recipes.build_training_advice(spec, predictor, advice):
         training_advice.write(study)
-        notes.append(
-            f"A run by this advice limits the fleet to {advice.max_workers}, because "
-            f"{advice.max_workers_reason}."
-        )
     if script is None:
         command = recipes.prepare_command(study, spec, advice, notes)
     else:
@@ -390,9 +393,9 @@ def advise(
         document |= {"rules": asdict(rules)} if rules else {}
         echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
-        lines = format_options(advice, "lr factor" if script else "lr")
+        lines = format_options(advice, command, "lr factor" if script else "lr")
         lines += ["", *format_rules(rules)] if rules else []
-        echo("\n".join([*lines, "", command]))
+        echo("\n".join(lines))
 
 
 def _download(run: Path, *, checkpoints: bool) -> Path:
@@ -437,7 +440,9 @@ def _report_run(
         echo("\n".join(format_noise(data.noise_scale)))
 
 
-def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) -> None:
+def _probe(
+    run: Path, recipe: str | None, samples: int | None, max_trainings: float | None, as_json: bool
+) -> None:
     from shoal.launcher.outputs.summary import to_json
     from shoal.report.run import load_run
     from shoal.study.advise.probe import format_probe, probe_run
@@ -445,7 +450,9 @@ def _probe(run: Path, recipe: str | None, samples: int | None, as_json: bool) ->
     sys.path.insert(0, str(Path.cwd()))  # The run's workers found modules there too.
     with redirect_stdout(sys.stderr):
         config = load_run(run, thinned=True).config
-        result = probe_run(run, config, recipe_file=recipe, samples=samples, log=print)
+        result = probe_run(
+            run, config, recipe_file=recipe, samples=samples, max_trainings=max_trainings, log=print
+        )
     echo(to_json(asdict(result)) if as_json else "\n".join(format_probe(result)))
 
 

@@ -16,7 +16,7 @@ from shoal.recipes.training import open_workload, train
 from shoal.scaling import Measured
 from shoal.study import CurveSpec, load_spec, run_study
 from shoal.study.advise.advice import advise_workers, format_options
-from shoal.study.advise.recipe import format_recipe
+from shoal.study.advise.recipe import format_recipe, plan_command_steps
 from shoal.study.advise.step_time import StepTime, summarize_steps
 from shoal.study.advise.steps import (
     SettingsPredictor,
@@ -167,11 +167,12 @@ def test_table_and_page_without_learning_rates(tmp_path, capsys):
     import_table(tmp_path, TABLE.replace("lr", "note"))
     assert main(["advise", str(tmp_path), *TIMING]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] in (tmp_path / "report.html").read_text()
-    assert lines[-1] == f"shoal run --workers {lines[0].split()[0]} train.py"
+    workers = re.match(r"This command: \S+ on (\d+) workers", lines[1])[1]
+    assert lines[2] == f"shoal run --workers {workers} train.py"
+    assert f"{workers} workers reach the goal" in (tmp_path / "report.html").read_text()
     (tmp_path / "report.html").unlink()
     assert main(["study", "curve", str(tmp_path)]) == 0
-    assert lines[0] in (tmp_path / "report.html").read_text()
+    assert f"{workers} workers reach the goal" in (tmp_path / "report.html").read_text()
 
 
 @pytest.fixture
@@ -196,6 +197,9 @@ def test_measure_advise_train(spec, tmp_path, advise, capsys):
     advice = advise("study", "--local-batch", 8, "--deadline", "1d")
     assert any("measured on this machine" in note for note in advice["notes"])
     path = tmp_path / shlex.split(advice["command"])[-1]
+    assert main(shlex.split(advice["command"])[1:]) == 0
+    summary = json.loads(next(tmp_path.glob("runs/*/summary.json")).read_text())
+    assert summary["steps"] == advice["options"][0]["max_steps"]
     assert train_recipe(path, run_dir="run") < 0.01
     assert advise("study", "--run", "run", "--recipe", path)["local_batch"] == 8
     path.write_text(path.read_text().replace("{}", "{bias = true}"))
@@ -238,6 +242,35 @@ def test_recipe_translates_betas_and_schedules(spec, analysis, tmp_path):
     assert train_recipe("r.toml") < 0.01
 
 
+@pytest.mark.parametrize("limit", [{"budget": 12_000}, {"deadline_seconds": 1000}])
+def test_limits_and_quotes_are_for_the_steps_of_the_recipe(spec, analysis, tmp_path, limit):
+    spec, predictor = replace(spec, curves={"imported": spec.curves["sgd"]}), select_curve(analysis)
+    count_steps = plan_command_steps(spec, None, predictor)
+    advice = advise_workers(
+        predictor, StepTime(compute_seconds=1), 16, price=3600, count_steps=count_steps, **limit
+    )
+    (tmp_path / "r.toml").write_text(format_recipe(spec, advice))
+    steps = parse_command("r.toml").settings["max_steps"]
+    cost = steps * advice.workers
+    assert advice.chosen.command_seconds == steps <= limit.get("deadline_seconds", math.inf)
+    assert advice.chosen.command_cost == cost <= limit.get("budget", math.inf)
+    lines = format_options(advice, "shoal run")
+    assert lines[1].endswith(f"on {advice.workers} workers, for a cost of {cost:,}.")
+    assert lines[2] == "shoal run" and max(map(len, lines)) <= 80
+    assert sum(line.startswith("workers") for line in lines) == 1
+
+
+@pytest.mark.parametrize("buckets", [1, 2, 7000])
+@pytest.mark.parametrize("transfer_share", [0.1, 0.6, 5])
+def test_step_time_is_that_of_buckets_sent_during_the_backward_pass(buckets, transfer_share):
+    link = StepTime(compute_seconds=0).with_link("1gbit,0ms", buckets * 2**22)
+    compute, end = link.transfer_seconds / transfer_share, 0
+    for filled in np.linspace(0.45 * compute, compute, buckets + 1)[1:]:
+        end = max(end, filled) + link.transfer_seconds / buckets
+    assert link.calibrate({1: compute}).seconds(2) == pytest.approx(end)
+    assert link.calibrate({2: end}).compute_seconds == pytest.approx(compute)
+
+
 def make_table(steps):
     return "global_batch,steps\n" + "".join(f"{b},{round(s)}\n" for b, s in steps)
 
@@ -250,7 +283,9 @@ def test_steps_that_rise_again_limit_the_advice(tmp_path, capsys, advise):
     advice = advise(tmp_path, *TIMING)
     assert advice["fastest_workers"] == 32 and advice["workers"] == 8
     assert main(["advise", str(tmp_path), "--no-report", *TIMING]) == 0
-    assert re.match("Warning: .*rise again.*1,100 at 1,024", capsys.readouterr().out.split("\n")[1])
+    assert re.search(
+        "Warning: .*rise again.*1,100 at 1,024", " ".join(capsys.readouterr().out.split())
+    )
 
 
 def test_advice_at_the_edge_of_a_study_says_so(tmp_path, advise):
@@ -308,7 +343,7 @@ def test_huge_batches_and_tiny_times_stay_readable(tmp_path, analysis):
     advice = advise_workers(predictor, StepTime(compute_seconds=1), 1)
     assert advice.workers == pytest.approx(128e9, rel=0.01)
     advice = advise_workers(select_curve(analysis), StepTime(compute_seconds=1e-6), 256, price=1)
-    text = "\n".join(format_options(advice))
+    text = "\n".join(format_options(advice, "shoal run"))
     assert "worker time" in text and not re.search(r"\de-|0\.00 ", text)
 
 

@@ -12,7 +12,7 @@ from shoal.fleet.state.checkpoint import Checkpointer
 from shoal.recipes.config import parse_command
 from shoal.recipes.training import open_workload, train
 from shoal.scaling.schedules import linear_decay
-from shoal.study.advise.probe import BranchTrainer, search_batches
+from shoal.study.advise.probe import BranchTrainer, choose_branch_samples, search_batches
 from shoal.study.advise.steps import InconclusiveStudyError
 
 WORKLOAD = """
@@ -57,6 +57,20 @@ def test_search_finds_the_critical_batch_from_any_start(b_crit, global_batch, lr
 def test_search_that_runs_out_of_room_gives_a_lower_bound(limit):
     found = search(3000, **limit)
     assert (found.global_batch, found.is_lower_bound) == (128, True)
+
+
+def test_search_ends_at_its_limit_and_counts_the_samples_of_its_losses():
+    whole = search(3000, loss_samples=1000)
+    assert whole.trained_samples > search(3000).trained_samples and not whole.is_limited
+    limit = whole.trained_samples // 2
+    found = search(3000, loss_samples=1000, limit_samples=limit)
+    assert limit - 2**16 - 1000 < found.trained_samples <= limit
+    assert found.is_limited and found.is_lower_bound and found.global_batch < whole.global_batch
+
+
+def test_branches_are_shorter_than_the_run_and_fit_the_limit():
+    assert [choose_branch_samples(1, n, math.inf) for n in (3, 1000, 10**5)] == [128, 256, 1024]
+    assert [choose_branch_samples(2, 1000, limit) for limit in (1, 4000)] == [16, 128]
 
 
 def test_converged_run_gets_no_number():
@@ -111,6 +125,7 @@ def test_probe_recovers_from_diverging_branches(capsys):
     [
         ("--deadline 1h", RECIPE, "add --probe"),
         ("--probe", RECIPE, "not started by `shoal run`"),
+        ("--probe --recipe line.toml --max-trainings 2", RECIPE, "at least 24 for this probe"),
         ("--probe --deadline 1h", RECIPE, "takes only"),
         ("--probe --recipe line.toml --probe-samples 9", RECIPE, "at least 32"),
         ("--probe --recipe line.toml", RECIPE + "workload_parameters.bias = true", "bias"),
@@ -133,6 +148,9 @@ def test_probe_finds_a_launched_recipe_and_leaves_the_run_untouched(capsys):
     before = list_files()
     capsys.readouterr()
     assert main(["advise", "line-1", "--probe", "--probe-samples=128", "--json"]) == 0
-    result = json.loads(capsys.readouterr().out)
+    out, log = capsys.readouterr()
+    result = json.loads(out)
+    assert log.startswith("The probe trains at most 3,072 samples, which is 256 times")
+    assert result["trained_samples"] <= result["announced_samples"] == 3072
     assert result["step"] == 3 and result["reference"]["loss"] < result["initial_loss"]
     assert list_files() == before

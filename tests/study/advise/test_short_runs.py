@@ -14,6 +14,7 @@ import shoal
 from shoal.cli import main
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
+from shoal.report.run import load_run
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise.script_runs import measure_script
 from shoal.study.scripts.pilot import inspect_script
@@ -264,7 +265,7 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
     assert advice["metric"] == "val/loss" and advice["trainings"] <= 2
     assert [option["global_batch"] for option in advice["options"]] == [8, 16, 32, 64]
     assert Path("last.txt").read_text() == "mine"
-    assert "that training included, and at most 3 times" in output.err
+    assert "at most 3 times its samples, that training included" in output.err
     journal = Path("advice/train/runs.jsonl")
     rows = [json.loads(line) for line in journal.read_text().splitlines()]
     samples = 8 + sum(row["samples"] for row in rows)  # One step inspects the script.
@@ -272,7 +273,44 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
     assert "--batch-growth 0.3,0.6" in advice["growing"]["command"]
     assert f"--lr-factor {advice['growing']['command_lr_factor']} " in advice["growing"]["command"]
     assert f"--workers {advice['workers']} " in advice["command"]
-    assert "--batch-growth" not in advice["command"]
+    assert "--batch-growth" not in advice["command"] and "growing" not in output.err
+    text = Path("advice/train/advice.txt").read_text()
+    script, advised, command, *details = text.splitlines()
+    assert script.startswith("Your script:") and command == advice["command"]
+    assert max(map(len, [script, advised, *details])) <= 80 and "grow" not in text
+    assert sum(line.startswith("workers") for line in details) == 1
+
+
+@pytest.mark.processes
+@pytest.mark.nightly
+@pytest.mark.timeout(600)
+def test_each_kind_of_command_trains_what_it_quotes_if_the_rate_follows_the_world_size(capsys):
+    script = REGRESSION.replace("0.03", "0.03 * torch.distributed.get_world_size()")
+    Path("train.py").write_text("import shoal; shoal.init_process_group()" + script)
+
+    def advise(*options):
+        words = ["--json", "--max-workers=4", "--step-seconds=1", "--price=3600", *options]
+        assert main(["advise", "train.py", *words, "--", "evaluate"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    fastest, alone = advise("--budget=1e6", "--growing"), advise("--max-workers=1")
+    growing = fastest["growing"]
+    assert fastest["workers"] == 4 and not growing["is_extrapolated"]
+    for number, (command, row) in enumerate(
+        [
+            (fastest["command"], fastest["options"][-1]),
+            (alone["command"], alone["options"][0]),
+            (growing["command"], growing),
+        ],
+        start=1,
+    ):
+        assert main(shlex.split(command)[1:]) == 0
+        assert "warning" not in "".join(capsys.readouterr()).lower()
+        steps = load_run(Path(f"runs/train-{number}")).steps
+        assert len(steps) == row["max_steps"] == pytest.approx(row["seconds"][0], rel=0.01)
+        assert steps.global_batch.sum() / 8 == pytest.approx(row["cost"], rel=0.01)
+        if row is not growing:
+            assert steps.lr.max() == pytest.approx(0.03 * row["lr_factor"], rel=0.01)
 
 
 @pytest.mark.processes
@@ -340,7 +378,7 @@ def test_a_changed_config_starts_afresh_and_refuses_the_old_command(capsys):
         output = capsys.readouterr()
         commands.append(shlex.split(json.loads(output.out)["command"]))
     assert "start afresh" in output.err and "advice/train/schedule-2.json" in commands[1]
-    assert main(["run", "--run-dir=old", *commands[0][2:]]) == 2
+    assert main(["run", "--run-dir=old", "--workers=1", *commands[0][4:]]) == 2
     assert "with lr [0.03], but this one has [0.01]" in "".join(capsys.readouterr())
 
 

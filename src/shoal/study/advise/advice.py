@@ -45,7 +45,10 @@ class Forecast(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerOption:
-    """The predictions for one worker count. ``cost`` needs a price."""
+    """The predictions for one worker count. Costs need a price.
+
+    The forecasts end at the goal. The command trains ``max_steps``, which include a margin.
+    """
 
     workers: int
     global_batch: int
@@ -56,6 +59,9 @@ class WorkerOption:
     worker_hours: Forecast
     cost: Forecast | None
     is_extrapolated: bool
+    max_steps: int
+    command_seconds: float
+    command_cost: float | None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -90,12 +96,19 @@ def advise_workers(
     deadline_seconds: float | None = None,
     budget: float | None = None,
     price: float | None = None,
+    count_steps: Callable[[int], int] | None = None,
+    workers: int | None = None,
 ) -> Advice:
     """Choose the cheapest count within the deadline, or else the fastest within the budget.
 
     Without either, minimize time times worker-hours, which is at B_crit if communication is free.
     ``budget`` is in worker-hours, or in money given a ``price`` per worker-hour. Counts whose global
     batch is below the measured ones are left out, because the curve often underestimates their steps.
+
+    Args:
+        count_steps: Maps a global batch to the steps that its command trains, by default the predicted
+            ones. The deadline and the budget apply to these.
+        workers: An earlier choice to keep.
     """
     largest = predictor.max_batch
     if (most := int(largest // local_batch)) < 1:
@@ -108,7 +121,15 @@ def advise_workers(
         for w in _list_counts(least, most)
     }
     fastest = min(seconds, key=seconds.__getitem__)
-    workers = choose_workers(seconds, deadline_seconds, budget, price or 1.0)
+
+    def count_command_steps(count: int) -> int:
+        batch = count * local_batch
+        return count_steps(batch) if count_steps else max(1, round(predictor.predict_steps(batch)))
+
+    compared = seconds
+    if deadline_seconds or budget:
+        compared = {w: count_command_steps(w) * step_time.seconds(w) for w in seconds}
+    workers = workers or choose_workers(compared, deadline_seconds, budget, price or 1.0)
     if deadline_seconds:
         max_workers, reason = workers, "that meets the deadline at the lowest cost"
     elif budget:
@@ -123,7 +144,9 @@ def advise_workers(
     def predict(count: int) -> WorkerOption:
         batch = count * local_batch
         margin = predictor.predict_margin(batch)
-        unit = Forecast(1, 1 / margin, margin)
+        unit = Forecast.around(1, margin)
+        max_steps = count_command_steps(count)
+        command_seconds = max_steps * step_time.seconds(count)
         hours = unit.scale(seconds[count] * count / 3600)
         return WorkerOption(
             workers=count,
@@ -135,6 +158,9 @@ def advise_workers(
             worker_hours=hours,
             cost=hours.scale(price) if price else None,
             is_extrapolated=not predictor.smallest <= batch <= predictor.largest,
+            max_steps=max_steps,
+            command_seconds=command_seconds,
+            command_cost=price and price * command_seconds * count / 3600,
         )
 
     notes = list(predictor.notes)
@@ -153,7 +179,7 @@ def advise_workers(
             )
             break
     if deadline_seconds and predict(workers).seconds.high > deadline_seconds:
-        notes.append("The interval of the time extends past the deadline.")
+        notes.append("The interval of the time to the goal extends past the deadline.")
     speedup = seconds[least] / seconds[workers]
     if workers > least:
         samples = predict(workers).samples.value / predict(least).samples.value
@@ -164,7 +190,6 @@ def advise_workers(
     else:
         subject = "1 worker reaches" if workers == 1 else f"{workers} workers reach"
         gain = f"{subject} the goal in {format_duration(seconds[workers])}"
-    limit = "gain nothing" if fastest < most else "are beyond this study"
     warnings = list(predictor.warnings)
     if workers == most:
         warnings.append(
@@ -178,7 +203,7 @@ def advise_workers(
         )
         gain = f"Uncertain: {gain}"
     return Advice(
-        headline=f"{gain}; more than {fastest} {limit}. The times are modeled from "
+        headline=f"{gain}. The times are modeled from "
         f"one-worker steps of {format_number(step_time.compute_seconds)} s.",
         curve=predictor.curve,
         local_batch=local_batch,
@@ -250,22 +275,6 @@ def format_duration(seconds: float) -> str:
     return f"{format_number(_round_up(seconds / SECONDS_PER_UNIT[unit]))}{unit}"
 
 
-def list_columns(
-    chosen: object, settings: Sequence[Column[Any]], samples: str
-) -> list[Column[Any]]:
-    """Return the columns that every table of worker counts has. ``samples`` names an attribute."""
-    return [
-        Column("workers", lambda option: f"{'> ' * (option == chosen)}{option.workers}", "{:>7}"),
-        Column(
-            "global batch", lambda option: f"{'*' * option.is_extrapolated}{option.global_batch}"
-        ),
-        *settings,
-        Column("steps", lambda option: option.steps.describe("{:,.0f}".format)),
-        Column("samples", samples, "{:,.0f}"),
-        Column("modeled time", lambda option: option.seconds.describe(format_duration)),
-    ]
-
-
 def format_verdict(
     headline: str, warnings: Sequence[str], table: Table[Any], notes: Sequence[str]
 ) -> list[str]:
@@ -308,27 +317,33 @@ def _wrap(paragraphs: Sequence[str]) -> list[str]:
     return lines
 
 
-def format_options(advice: Advice, lr_name: str = "lr") -> list[str]:
-    """Format the headline, the warnings, the table of options and the notes."""
-
-    def setting(name: str) -> Column[WorkerOption]:
-        style = "{:,.0f}" if name.endswith("_steps") else "{:.3g}"
-        return Column(lr_name if name == "lr" else name, lambda o: o.settings.get(name), style, "")
-
-    def format_cost(cost: float) -> str:
-        return f"{cost:,.2f}" if cost >= 1 else format_number(cost)
-
-    names = ("lr", "momentum", "beta1", "warmup_steps", "decay_steps")
-    settings = [setting(name) for name in names if any(name in o.settings for o in advice.options)]
-    columns = list_columns(advice.chosen, settings, "samples.value")
-    if advice.chosen.worker_hours.value >= 0.1:
-        columns.append(Column("worker-hours", lambda o: o.worker_hours.describe(format_number)))
-    else:
-        columns.append(
-            Column("worker time", lambda o: o.worker_hours.scale(3600).describe(format_duration))
-        )
-    if advice.chosen.cost:
-        columns.append(Column("cost", lambda option: option.cost.describe(format_cost)))
-    legend = "> advised, * extrapolated. The 95% intervals cover the fit of the steps only."
-    table = Table(advice.options, columns, note=legend)
-    return format_verdict(advice.headline, advice.warnings, table, advice.notes)
+def format_options(advice: Advice, command: str, lr_name: str = "lr") -> list[str]:
+    """Format the quotes for the fewest workers and for the command, and then the alternatives."""
+    chosen, fewest = advice.chosen, advice.options[0]
+    baseline, advised = (
+        format_quote(option.workers, option.command_seconds, option.command_cost)
+        for option in (fewest, chosen)
+    )
+    answer = [] if chosen == fewest else [f"Baseline:     {baseline}."]
+    answer.append(f"This command: {advised}.")
+    columns: list[Column[WorkerOption]] = [
+        Column("workers", lambda option: f"{'> ' * (option == chosen)}{option.workers}", "{:>7}"),
+        Column("global batch", lambda o: f"{'*' * o.is_extrapolated}{o.global_batch}"),
+        Column("steps to goal", "steps.value", "{:,.0f}"),
+        Column("steps", "max_steps", "{:,}"),
+        Column("time", "command_seconds", format_duration),
+        Column("worker time", lambda o: o.workers * o.command_seconds, format_duration),
+    ]
+    if "lr" in chosen.settings:
+        columns.insert(2, Column(lr_name, lambda option: option.settings["lr"], "{:.3g}"))
+    if chosen.cost:
+        columns.append(Column("cost", "command_cost", format_cost))
+    rows = [o for o in advice.options if o in (fewest, chosen) or o.workers.bit_count() == 1]
+    notes = [
+        f"The advised row needs {chosen.steps.describe('{:,.0f}'.format)} steps to the goal. That 95% "
+        "interval covers only the fit."
+    ]
+    if others := [f"{k}={format_number(v)}" for k, v in chosen.settings.items() if k != "lr"]:
+        notes.append(f"It also has {', '.join(others)}.")
+    table = Table(rows, columns, note="> advised, * extrapolated")
+    return format_answer(answer, command, advice.warnings, table, [*notes, *advice.notes])

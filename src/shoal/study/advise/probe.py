@@ -26,7 +26,7 @@ from shoal.recipes.config import WORKER_SCRIPT, Recipe, parse_command
 from shoal.recipes.training import create_optimizer, open_workload, select_data, train_batches
 from shoal.report.tables import Column, Table
 from shoal.scaling.schedules import linear_decay
-from shoal.study.advise.advice import format_verdict
+from shoal.study.advise.advice import format_number, format_verdict
 from shoal.study.advise.steps import InconclusiveStudyError
 from shoal.study.rate_search import search_rate
 from shoal.study.scripts.originals import undoing_writes
@@ -38,6 +38,13 @@ _MIN_BATCH = 2  # BatchNorm needs two samples.
 _LOSS_SAMPLES = 2048
 _MOST_RATES = 12
 _SPARE_STEPS = 1000
+_RUN_SHARE = 1 / 4  # A branch's default length
+_MOST_BRANCHES = 24  # The default limit, which allows about six batch sizes
+_FEWEST_BRANCHES = 9  # The reference's half-length branches fit, even at _MOST_RATES.
+
+
+class _SampleLimitError(Exception):
+    """The next branch would exceed the limit."""
 
 
 @dataclass(frozen=True)
@@ -52,13 +59,18 @@ class Branch:
 
 @dataclass(frozen=True, kw_only=True)
 class BatchSearch:
-    """The largest ``global_batch`` that keeps up with ``reference``, and each size's best branch."""
+    """The largest ``global_batch`` that keeps up with ``reference``, and each size's best branch.
+
+    ``is_limited`` says that ``announced_samples``, the limit on ``trained_samples``, ended the search.
+    """
 
     global_batch: int
     is_lower_bound: bool
     reference: Branch
     branches: list[Branch]
     trained_samples: int
+    announced_samples: float
+    is_limited: bool
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,6 +91,8 @@ def search_batches(
     samples: int,
     max_batch: int,
     initial_loss: float,
+    limit_samples: float = math.inf,
+    loss_samples: int = 0,
 ) -> BatchSearch:
     """Double the batch until it no longer keeps up. ``train`` maps (batch, steps, lr) to a loss.
 
@@ -90,14 +104,21 @@ def search_batches(
 
     Deviates: The tolerance is in samples, and the learning rate is tuned for each batch size.
 
+    Args:
+        limit_samples: No branch starts that would exceed it. It must allow ``_FEWEST_BRANCHES``.
+        loss_samples: Those that are trained to measure a loss, as they were for ``initial_loss``.
+
     Raises:
         InconclusiveStudyError: The reference does not lower the loss.
     """
-    costs: list[int] = []
+    costs = [loss_samples]
 
     @cache
     def run(batch: int, steps: int, rate: float) -> Branch:
-        costs.append(batch * steps)
+        cost = batch * steps + loss_samples
+        if sum(costs) + cost > limit_samples:
+            raise _SampleLimitError
+        costs.append(cost)
         loss = train(batch, steps, rate)
         return Branch(batch, steps, rate, loss if math.isfinite(loss) else math.inf)
 
@@ -117,27 +138,34 @@ def search_batches(
             f"converged, or pass --probe-samples {4 * samples}."
         )
     branches: dict[int, Branch] = {}
-    while True:
-        last, is_lower_bound = reference, True
-        while is_lower_bound and 2 * last.global_batch <= min(max_batch, samples / _MIN_STEPS):
-            batch = 2 * last.global_batch
-            if batch not in branches:
-                branches[batch] = tune(batch, samples, last.lr)
-            if is_lower_bound := branches[batch].loss <= reference.loss:
-                last = branches[batch]
-        smaller = reference.global_batch // 2
-        if last.global_batch >= 4 * reference.global_batch or smaller < _MIN_BATCH:
-            break
-        candidate = tune(smaller, samples / 2, reference.lr)
-        if candidate.loss >= reference.loss:
-            break
-        reference = candidate
+    last, is_lower_bound = reference, True
+    is_limited = False
+    try:
+        while True:
+            last, is_lower_bound = reference, True
+            while is_lower_bound and 2 * last.global_batch <= min(max_batch, samples / _MIN_STEPS):
+                batch = 2 * last.global_batch
+                if batch not in branches:
+                    branches[batch] = tune(batch, samples, last.lr)
+                if is_lower_bound := branches[batch].loss <= reference.loss:
+                    last = branches[batch]
+            smaller = reference.global_batch // 2
+            if last.global_batch >= 4 * reference.global_batch or smaller < _MIN_BATCH:
+                break
+            candidate = tune(smaller, samples / 2, reference.lr)
+            if candidate.loss >= reference.loss:
+                break
+            reference = candidate
+    except _SampleLimitError:
+        is_limited = True
     return BatchSearch(
         global_batch=last.global_batch,
         is_lower_bound=is_lower_bound,
         reference=reference,
         branches=[branches[batch] for batch in sorted(branches)],
         trained_samples=sum(costs),
+        announced_samples=limit_samples,
+        is_limited=is_limited,
     )
 
 
@@ -212,17 +240,43 @@ def _find_recipe(run: Path, command: Sequence[str], reference: str | None) -> Re
     return None if reference is None else parse_command(reference)
 
 
+def choose_branch_samples(global_batch: int, run_steps: int, limit_samples: float) -> int:
+    """Take a share of the run, within 128 to 1,024 steps, or less if a search would exceed the limit."""
+    steps = 2 ** round(math.log2(min(max(_RUN_SHARE * run_steps, 128), 1024)))
+    while steps > 2 * _MIN_STEPS and _MOST_BRANCHES * steps * global_batch > limit_samples:
+        steps //= 2
+    return steps * global_batch
+
+
+def _announce_limit(
+    branch_samples: int, run_samples: int, max_trainings: float | None, log: Callable[[str], object]
+) -> int:
+    """Return the samples that all branches may train."""
+    least = math.ceil(100 * _FEWEST_BRANCHES * branch_samples / run_samples) / 100
+    if max_trainings and max_trainings < least:
+        raise UsageError(
+            f"--max-trainings must be at least {least:g} for this probe, got {max_trainings:g}."
+        )
+    limit = int(max_trainings * run_samples) if max_trainings else _MOST_BRANCHES * branch_samples
+    log(
+        f"The probe trains at most {limit:,} samples, which is {format_number(limit / run_samples)} "
+        "times those of the run so far. --max-trainings sets that limit."
+    )
+    return limit
+
+
 def probe_run(
     run: Path,
     config: Mapping[str, Any],
     *,
     recipe_file: str | None = None,
     samples: int | None = None,
+    max_trainings: float | None = None,
     log: Callable[[str], object] = lambda line: None,
 ) -> ProbeResult:
     """Search from the newest checkpoint of ``run``, whose configuration is ``config``.
 
-    A branch trains ``samples``: by default about as many as the run has, within 128 to 1,024 steps.
+    A branch trains ``samples``, and all together at most ``max_trainings`` times those of the run.
     """
     command = config.get("command", [])
     recipe = _find_recipe(run, command, recipe_file)
@@ -233,7 +287,9 @@ def probe_run(
         raise UsageError(f"{run} has no checkpoint yet. Let it train until it has written one.")
     state = checkpoints.load_newest()
     batch, progress = config["global_batch"], state["progress"]
-    samples = samples or int(batch * 2 ** round(math.log2(min(max(progress["step"], 128), 1024))))
+    run_samples = max(progress["cursor"], batch)
+    allowed_samples = (max_trainings or math.inf) * run_samples
+    samples = samples or choose_branch_samples(batch, progress["step"], allowed_samples)
     if samples < (least := 2 * _MIN_STEPS * batch):
         raise UsageError(f"--probe-samples must be at least {least} for this run, got {samples}.")
     is_script = len(command) > 1 and Path(command[1]).parts[-2:] != WORKER_SCRIPT.parts[-2:]
@@ -245,10 +301,13 @@ def probe_run(
     ):
         log(f"{recipe_file} lacks the run's parameter groups, so the probe uses {command[1]}.")
         recipe = None
+    # A script measures a loss by training at a rate of 0.
+    loss_steps = 0 if recipe else -(-min(_LOSS_SAMPLES, samples // 4) // config["local_batch"])
+    loss_samples = loss_steps * config["local_batch"]
+    limit_samples = _announce_limit(samples + loss_samples, run_samples, max_trainings, log)
     with ExitStack() as stack:
         if recipe is None:
             start = next((e for e in reversed(read(run / "events.jsonl")) if "start_seed" in e), {})
-            loss_steps = -(-min(_LOSS_SAMPLES, samples // 4) // config["local_batch"])
             train_branch = stack.enter_context(
                 open_branches(command[1:], start, state, loss_steps, config["local_batch"])
             )
@@ -275,6 +334,8 @@ def probe_run(
             samples=samples,
             max_batch=max_batch,
             initial_loss=initial_loss,
+            limit_samples=limit_samples,
+            loss_samples=loss_samples,
         )
     local_batch = min((recipe.settings if recipe else config)["local_batch"], found.global_batch)
     return ProbeResult(
@@ -314,7 +375,9 @@ def format_probe(result: ProbeResult) -> list[str]:
         "This is one seed at one point of training, and it ignores communication.",
         "The answer is for training on from here. For a run from the start it can be many times too large.",
     ]
-    if result.is_lower_bound:
+    if result.is_limited:
+        lines.append("The limit ended the search early. To finish it, raise --max-trainings.")
+    elif result.is_lower_bound:
         lines.append("A larger batch needs more --probe-samples, and must fit the training set.")
     return format_verdict(headline, [], Table([reference, *result.branches], columns), lines)
 

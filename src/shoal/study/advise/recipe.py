@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
@@ -159,34 +159,74 @@ def describe_training(
     }
 
 
+def _has_recipe(spec: StudySpec, curve: str) -> bool:
+    return isinstance(spec.workload, str) and not spec.curves[curve].workload_parameters
+
+
+def _build_schedule(
+    spec: StudySpec, curve: str, settings: Mapping[str, float], global_batch: int
+) -> dict[str, Any]:
+    return convert_lengths(
+        spec.curves[curve].schedule_at(settings),
+        epoch_samples=spec.resolved.samples("train"),
+        step_samples=global_batch,
+    )
+
+
+def _choose_margin(interval_factor: float) -> float:
+    return round(max(SEED_MARGIN, interval_factor), 2)
+
+
+def _limit_to_schedule(steps: float, schedule: Mapping[str, Any], global_batch: int) -> int:
+    """End a run where its rate has decayed to 0."""
+    if "total_samples" in schedule and not schedule.get("floor"):
+        steps = min(steps, schedule["total_samples"] / global_batch)
+    return math.ceil(steps)
+
+
+def _count_script_steps(script: StudiedScript, global_batch: int, predicted_steps: float) -> int:
+    if script.lengths:  # The run is as long as its schedule.
+        least = math.ceil(_LEAST_MARGIN * predicted_steps)
+        return max(script.count_schedule_steps(global_batch), least)
+    return math.ceil(SEED_MARGIN * predicted_steps)
+
+
+def plan_command_steps(
+    spec: StudySpec | None, script: StudiedScript | None, predictor: StepsPredictor
+) -> Callable[[int], int] | None:
+    """Return the steps of the printed command by global batch, or None if the user sets them."""
+    if script is not None:
+        return lambda batch: _count_script_steps(script, batch, predictor.predict_steps(batch))
+    if spec is None or not _has_recipe(spec, predictor.curve):
+        return None
+
+    def count_steps(batch: int) -> int:
+        schedule = _build_schedule(spec, predictor.curve, predictor.predict_settings(batch), batch)
+        steps = _choose_margin(predictor.predict_margin(batch)) * predictor.predict_steps(batch)
+        return _limit_to_schedule(steps, schedule, batch)
+
+    return count_steps
+
+
 def format_recipe(spec: StudySpec, advice: Advice, study: Path | None = None) -> str | None:
     """Return a recipe as TOML, or None if a recipe cannot express the study's workload.
 
     Given the ``study`` directory, the recipe follows its ``advice.json`` when the workers change.
     """
     curve, option = spec.curves[advice.curve], advice.chosen
-    if not isinstance(spec.workload, str) or curve.workload_parameters:
+    if not _has_recipe(spec, advice.curve):
         return None
     settings = option.settings
-    schedule = convert_lengths(
-        curve.schedule_at(settings),
-        epoch_samples=spec.resolved.samples("train"),
-        step_samples=option.global_batch,
-    )
-    margin = round(max(SEED_MARGIN, option.steps.high / option.steps.value), 2)
+    schedule = _build_schedule(spec, advice.curve, settings, option.global_batch)
+    margin = _choose_margin(option.steps.high / option.steps.value)
     # A decay was tuned for one batch size, so its length does not carry over to others.
     is_elastic = study is not None and curve.schedule == "constant"
     # An elastic run may shrink to one worker, which then trains the samples of the fewest.
     fewest = advice.options[0]
     needed = fewest.workers * fewest.steps.value if is_elastic else option.steps.value
-    steps = math.ceil(margin * needed)
-    if "total_samples" in schedule and not schedule.get("floor"):
-        steps = min(
-            steps, -(-schedule["total_samples"] // option.global_batch)
-        )  # lr is 0 from here.
     recipe = {
         **describe_training(spec, advice.curve, settings, advice.local_batch),
-        "max_steps": steps,
+        "max_steps": _limit_to_schedule(margin * needed, schedule, option.global_batch),
         "evaluate_every": math.ceil(option.steps.value / _EVALUATIONS),
         **({"stop_at_predicted": margin} if is_elastic else {}),
         "schedule": schedule,
@@ -225,13 +265,13 @@ def follow_advice(
     advised = replace(
         script.build_overrides(batch, factor), goal=advice.goal, predicted_steps=round(steps)
     )
+    length = _count_script_steps(script, batch, steps)
     if given.max_steps:
         advised = replace(advised, schedule_steps=None)
-    elif script.lengths:  # The run is as long as its schedule.
-        length = max(script.count_schedule_steps(batch), math.ceil(_LEAST_MARGIN * steps))
+    elif script.lengths:
         advised = replace(advised, max_steps=length, schedule_steps=None)
     else:
-        advised = replace(advised, end_step=math.ceil(SEED_MARGIN * steps))
+        advised = replace(advised, end_step=length)
     return advised.updated_by(given)
 
 
@@ -261,5 +301,8 @@ def prepare_command(study: Path, spec: StudySpec | None, advice: Advice, notes: 
         values = "".join(f", {name}={value:.4g}" for name, value in advice.chosen.settings.items())
         if values:
             values += f", scaling=shoal.scaling.Measured({str(study)!r}), batch_policy='advised'"
-        notes.append(f"In your train.py, set local_batch={advice.local_batch}{values}.")
+        notes.append(
+            f"In your train.py, set local_batch={advice.local_batch}{values}. The time and cost are "
+            f"for {advice.chosen.max_steps:,} steps, without a margin."
+        )
     return shlex.join(["shoal", "run", "--workers", str(advice.workers), str(target)])

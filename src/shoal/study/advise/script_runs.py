@@ -50,7 +50,7 @@ class ScriptMeasurement:
         final_loss: The loss of ``own`` that the predictions aim at.
         trainings: The samples of the shortened runs over those of ``own``.
         total_trainings: Also counts the steps that inspect the script, and ``own`` if it was trained.
-        announced_trainings: The limit on ``total_trainings``.
+        announced_trainings: The limit on ``total_trainings``. Only the runs of earlier calls exceed it.
         default_lrs: Those of the script's optimizers.
         earlier: The finished run that took the place of the script's own training, if any.
         replaces_growth: Whether the script's batch grows, and ``own`` had its final one throughout.
@@ -131,9 +131,9 @@ def measure_script(
         limit = max_trainings or own_cost + short_runs.plan_trainings(batch_ratio)
         usual = min(limit, own_cost + short_runs.FIRST_TRAININGS)
         log(
-            f"{script.path} trains {steps:,} steps at global batch {batch}. The advice costs about "
-            f"{usual:.1f} times its samples{', that training included' * own_cost}, and at most "
-            f"{limit:g} times if many workers pay. --max-trainings sets that limit."
+            f"{script.path} trains {steps:,} steps at global batch {batch}. The advice costs at most "
+            f"{limit:g} times its samples{', that training included' * own_cost}. If few workers pay, "
+            f"it costs about {usual:.1f} times. --max-trainings sets the limit."
         )
         _check_kept_runs(directory, script, facts, log)
         runs = WholeRuns(server, script, directory / "runs.jsonl", name, clock.check, averages=True)

@@ -584,6 +584,8 @@ def save_advice_inputs(
         "local_batch": advice.local_batch,
         "step_time": asdict(step_time),
         "limits": limits,
+        # Limits apply to the command's steps, which a page cannot tell without the workload.
+        "workers": advice.workers if limits["deadline_seconds"] or limits["budget"] else None,
     }
     write_json(directory / _INPUTS, inputs)
 
@@ -595,7 +597,13 @@ def plot_saved_advice(directory: Path, study: StudyAnalysis) -> list[PageFigure]
         if inputs["study"] != study.name:  # An archive holds several.
             return []
         predictor, step_time = select_curve(study, inputs["curve"]), StepTime(**inputs["step_time"])
-        advice = advise_workers(predictor, step_time, inputs["local_batch"], **inputs["limits"])
+        advice = advise_workers(
+            predictor,
+            step_time,
+            inputs["local_batch"],
+            workers=inputs.get("workers"),
+            **inputs["limits"],
+        )
     except (OSError, ValueError, KeyError, TypeError, ShoalError):
         return []
     return [plot_advice(advice)]
