@@ -69,11 +69,11 @@ def measure(study: Path, data: str) -> Any:
 
     spec = replace(load_spec(HERE / "demo_study.toml"), workload_parameters={"data": data})
     if data == "digits":  # They are easier, and stop scaling sooner.
-        spec = replace(spec, goals=(parse_goal("val/loss<0.2"),), global_batches=(2, 8, 32, 256))
+        spec = replace(spec, goals=(parse_goal("val/loss<0.2"),), global_batches=(8, 16, 64, 320))
     print(
         f"Tuning the learning rate at each batch size of {HERE / 'demo_study.toml'} ...", flush=True
     )
-    analysis = summarize_study(run_study(spec, study, processes=2, confirm_seeds=3)).analysis
+    analysis = summarize_study(run_study(spec, study, processes=2, confirm_seeds=9)).analysis
     for cell in analysis.main.cells_of("nesterov"):
         steps = f"{cell.centre:5.0f} steps" if cell.centre else "goal not reached"
         print(f"  global batch {cell.global_batch:3}: {steps}")
@@ -166,7 +166,7 @@ def run_demo(run_dir: Path, epochs: int, data: str, epoch_samples: int, started:
     if code := cli.main(print_command("advise", study, *options)):
         sys.exit(code)
 
-    print("\n3. Train by that advice, past the goal, while workers fail, join and leave")
+    print("\n3. Train here at the advised rates, past the goal, while workers fail, join and leave")
     if code := run_fleet(run_dir, epochs, data):
         print(f"The run exited with code {code}. See {run_dir}/logs", file=sys.stderr)
         sys.exit(code)

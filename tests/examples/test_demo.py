@@ -45,6 +45,7 @@ def test_baseline_replays_a_run_that_has_no_study(tmp_path):
 def test_demo_measures_advises_and_survives_a_kill(tmp_path):
     output = run_demo(tmp_path, "--epochs", "35")
     summary = json.loads((tmp_path / "summary.json").read_text())
+    assert "Warning" not in output.partition("3. Train")[0]
     assert summary["events"][0]["kind"] == "kill"
     assert summary["samples_used"] == summary["samples_expected"]
     assert min(summary["accuracy"], summary["accuracy_static"]) > 0.9
@@ -54,4 +55,5 @@ def test_demo_measures_advises_and_survives_a_kill(tmp_path):
     page = (tmp_path / "report.html").read_text()
     assert all(f'id="{name}"' in page for name in ("figure-steps-nesterov", "decisions"))
     # The advice depends on the measured step time, and may be one worker.
-    assert re.search(r"\d+ (workers reach|worker reaches) the goal .*", output)[0] in page
+    (workers,) = re.findall(r"This command: \S+ on (\d+) worker", output)
+    assert re.search(rf"{workers} (workers reach|worker reaches) the goal", page)
