@@ -27,7 +27,7 @@ spec:
                       - { type: DisruptionTarget, status: "True" }
                   # The pod has left a run that is not finished.
                   - action: Ignore
-                    onExitCodes: { operator: In, values: [75] }
+                    onExitCodes: { operator: In, values: [75] } # also if the script keeps being killed
               template:
                 spec:
                   restartPolicy: Never

@@ -3,6 +3,8 @@
 # Launch it from a directory with train.py and a checkout of shoal. The machines need access to the bucket.
 # For a script that does not call shoal, say how it resumes instead of --scaling:
 #     --resume-args '--resume {checkpoint}' --resume-from '${SHOAL_RUN_DIR}/out/*.pt' train.py --out '${SHOAL_RUN_DIR}/out'
+# Only its rank 0 may then read the checkpoint.
+# Exit code 75 is retried without a limit, also if the script keeps being killed. Watch the first hours.
 name: shoal
 num_nodes: 4
 workdir: .

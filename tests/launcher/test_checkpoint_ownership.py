@@ -22,7 +22,7 @@ from tests.launcher.fake_restarts import FakeRun
 from tests.launcher.test_restart_mode import await_ranks, join, make_script
 
 WRITERS = """
-import multiprocessing, os, subprocess, sys
+import multiprocessing, os, pickle, subprocess, sys
 from pathlib import Path
 
 def save(folder):
@@ -36,14 +36,16 @@ if __name__ == "__main__":
         child.start()
         child.join()
     save("draft")
-    for name in ("program", "shell", "torch", "safetensors"):
+    for name in ("program", "folder", "shell", "torch", "safetensors"):
         os.mkdir(f"out/{name}")
     subprocess.run(["cp", "../draft/last.pt", "program/last.pt"], cwd="out")
+    os.system("cp draft/last.pt out/folder")
     os.system("cat out/other/last.pt > out/shell/last.pt")
     os.makedirs("out/other", exist_ok=True)
     os.rename("draft", "out/renamed")
 
     import safetensors.torch, torch
+    assert pickle.loads(pickle.dumps(torch.save)) is torch.save
     torch.save(1, "out/torch/last.pt")
     safetensors.torch.save_file({"a": torch.ones(1)}, "out/safetensors/last.pt")
 """
@@ -119,6 +121,34 @@ def test_an_unknown_match_is_neither_loaded_nor_replaced_by_step_0(project):
     assert "with out/1/last.pt." in project.launch("out/*/last.pt")
 
 
+def test_a_neighbor_in_the_same_folder_is_not_loaded_before_the_first_save(project):
+    project.launch("out/*.pt")
+    project.write("out/other_900.pt", is_seen=False)
+    with pytest.raises(UsageError, match="has not seen this run write"):
+        project.launch("out/*.pt")
+
+
+def test_a_run_with_its_own_folder_starts_again_before_its_first_save(project):
+    project.launch("out/*/last.pt")
+    project.write("out/own/train.log", is_seen=True)
+    project.write("out/other/last.pt", is_seen=False)
+    assert "at step 0" in project.launch("out/*/last.pt")
+
+
+def test_another_spelling_of_the_pattern_adopts_no_ignored_match(project):
+    project.launch("v*/last.pt")
+    project.write("v0/last.pt", is_seen=True)
+    project.write("v1/last.pt", is_seen=False)
+    assert "with ./v0/last.pt." in project.launch("./v*/last.pt")
+
+
+def test_the_script_may_link_its_output_folder(project):
+    project.launch("out/*.pt")
+    (project.directory / "out").symlink_to("scratch")
+    project.write("scratch/1.pt", is_seen=True)
+    assert project.launch("out/*.pt").endswith("with out/1.pt.")
+
+
 def test_the_run_directory_needs_no_claims(project):
     project.launch("${SHOAL_RUN_DIR}/*/last.pt")
     project.write("run/1/last.pt", is_seen=False)
@@ -143,7 +173,7 @@ def test_every_kind_of_writer_is_seen(run, tmp_path):
     launched = run(WRITERS, *options)
     assert launched.wait() == 0, launched.out
     claims = {n for row in read(tmp_path / "run/claims.jsonl") for n in row.get("names", ())}
-    folders = {"fork", "spawn", "program", "shell", "renamed", "torch", "safetensors"}
+    folders = {"fork", "spawn", "program", "folder", "shell", "renamed", "torch", "safetensors"}
     assert claims == folders | {f"{folder}/last.pt" for folder in folders}
 
 

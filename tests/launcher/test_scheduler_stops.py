@@ -55,3 +55,10 @@ def test_a_stop_that_has_to_kill_is_resumable_and_says_whether_it_has_saved(run,
         assert launched.wait() == 75
         assert "Starting without 1 of 2 machines" in launched.out
     assert [end["has_progressed"] for end in launched.events("end")] == [True, False]
+
+
+def test_a_script_that_keeps_being_killed_has_not_progressed(run):
+    script = make_script(before=f"{REPORTS_STEPS}os.kill(os.getpid(), 9)\n")
+    launched = run(script, "--max-restarts=1")
+    assert launched.wait() == 75
+    assert not launched.events("end")[0]["has_progressed"]

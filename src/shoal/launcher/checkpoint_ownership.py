@@ -22,6 +22,18 @@ from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.resume_arguments import RUN_DIR_MACRO, Checkpoint
 
 CLAIMS_FILE = "claims.jsonl"
+# shoal sees the writers of these formats. An unclaimed file of another may come from native code.
+_SEEN_FORMATS = (
+    ".pt",
+    ".pth",
+    ".tar",
+    ".ckpt",
+    ".bin",
+    ".safetensors",
+    ".pkl",
+    ".json",
+    ".metadata",
+)
 
 
 def needs_claims(pattern: str, directory: Path, run_dir: Path) -> bool:
@@ -71,10 +83,18 @@ class CheckpointOwnership:
             name = pattern.name_match(match.path)
             if name in self._claimed or name in self._adopted or not self._has_begun:
                 return True
+            if is_writer_seen or match.path.endswith(_SEEN_FORMATS):
+                return False
             folder = pattern.name_folder(match.path)
-            return not is_writer_seen and (not folder or folder in self._claimed)
+            return not folder or folder in self._claimed
 
         return list(filter(is_own, matches))
+
+    def is_foreign(self, match: Checkpoint) -> bool:
+        """Return whether the ranks have a folder of their own, and this match is in another."""
+        has_folder = bool(self._pattern.name_folder(match.path))
+        is_visible = match.path.endswith(_SEEN_FORMATS)
+        return has_folder and is_visible and bool(self._claimed) and not self.is_claimed(match)
 
     def is_claimed(self, match: Checkpoint) -> bool:
         """Return whether a rank has claimed the match or its folder."""

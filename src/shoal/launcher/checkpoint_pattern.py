@@ -18,9 +18,6 @@ class CheckpointPattern:
     Args:
         directory: Where a relative pattern starts.
 
-    Attributes:
-        base: The real path of the fixed part.
-
     Example:
         >>> pattern = CheckpointPattern("logs/version_*/saved/*.pt", Path("/"))
         >>> sorted(pattern.list_names(Path("/logs/version_3/saved/7.pt"), is_directory=False))
@@ -30,12 +27,17 @@ class CheckpointPattern:
     def __init__(self, text: str, directory: Path) -> None:
         parts = PurePath(os.path.expanduser(text)).parts
         fixed = tuple(takewhile(_is_fixed, parts))
-        self.base = Path(os.path.realpath(directory.joinpath(*fixed)))
+        self._fixed = directory.joinpath(*fixed).absolute()
         self._fixed_length = len(fixed)
         self._parts = parts[len(fixed) :]
         self._folder_parts = self._parts[:-1]
         while self._folder_parts and _is_fixed(self._folder_parts[-1]):
             self._folder_parts = self._folder_parts[:-1]
+
+    @property
+    def base(self) -> Path:
+        """The real path of the fixed part, which the script may make a link."""
+        return Path(os.path.realpath(self._fixed))
 
     @property
     def has_wildcard(self) -> bool:

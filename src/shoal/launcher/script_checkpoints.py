@@ -49,12 +49,15 @@ class ScriptCheckpoints:
             earlier and earlier.pattern == self._options.pattern and not earlier.is_trusted
         )
         matches = self._list_matches() if events else []
+        if earlier and not was_observed:
+            before = ScriptCheckpoints(earlier, self._run_dir, self._started_at)
+            ignored = set(map(before._resolve, before._list_ignored(before._list_matches())))
+            matches = [match for match in matches if self._resolve(match) not in ignored]
         self.ownership.begin(matches, has_unobserved_launch=not was_observed)
 
     def describe(self) -> dict[str, Any]:
         """Return what a restart would use now, for ``shoal status``."""
-        newest = self.find_newest()
-        ignored = self._find_ignored(newest)
+        newest, ignored = self._choose(self._list_matches())
         return {
             "pattern": self._options.pattern,
             "path": newest and newest.path,
@@ -63,7 +66,7 @@ class ScriptCheckpoints:
         }
 
     def find_newest(self) -> Checkpoint | None:
-        return next(iter(self._list()), None)
+        return next(iter(self._list_usable(self._list_matches())), None)
 
     def is_missing(self) -> bool:
         """Return whether a restart would begin at step 0, because the pattern matches nothing."""
@@ -75,9 +78,10 @@ class ScriptCheckpoints:
         Raises:
             UsageError: There are matches, but none is known to be this run's.
         """
-        self.resumed = self.find_newest()
-        ignored = self._find_ignored(self.resumed)
-        if ignored and self.resumed is None:
+        matches = self._list_matches()
+        self.resumed, ignored = self._choose(matches)
+        are_foreign = self.ownership is not None and all(map(self.ownership.is_foreign, matches))
+        if ignored and self.resumed is None and not are_foreign:
             raise UsageError(
                 f"{ignored.path} matches --resume-from, but shoal has not seen this run write it or any "
                 "other match. If it is this run's, continue with --resume --trust-resume-from. Otherwise "
@@ -117,28 +121,32 @@ class ScriptCheckpoints:
     def skip(self, checkpoint: Checkpoint) -> bool:
         """Pass over a checkpoint once, if the script can be given another. Return whether."""
         can_choose = has_placeholder(self._options.arguments or "")
-        if checkpoint in self._doubted or not can_choose or len(self._list()) < 2:
+        usable = self._list_usable(self._list_matches())
+        if checkpoint in self._doubted or not can_choose or len(usable) < 2:
             return False
         self._skipped = checkpoint
         self._doubted.add(checkpoint)
         return True
 
-    def _find_ignored(self, newest: Checkpoint | None) -> Checkpoint | None:
-        """Return the match that would replace ``newest`` if it were this run's."""
-        if self.ownership is None:
-            return None
-        matches = self._list_matches()
-        own = set(self.ownership.select(matches))
-        others = (match for match in matches if match not in own)
-        return next((m for m in others if newest is None or m.is_newer_than(newest)), None)
+    def _choose(self, matches: list[Checkpoint]) -> tuple[Checkpoint | None, Checkpoint | None]:
+        """Return the run's newest, and the match that would replace it if it were this run's."""
+        newest = next(iter(self._list_usable(matches)), None)
+        others = self._list_ignored(matches)
+        return newest, next((m for m in others if newest is None or m.is_newer_than(newest)), None)
+
+    def _list_ignored(self, matches: list[Checkpoint]) -> list[Checkpoint]:
+        own = set(matches if self.ownership is None else self.ownership.select(matches))
+        return [match for match in matches if match not in own]
+
+    def _resolve(self, match: Checkpoint) -> Path:
+        return (self._directory / match.path).resolve()
 
     def _list_matches(self) -> list[Checkpoint]:
         if (pattern := self._options.pattern) is None:
             return []
         return list_checkpoints(pattern, self._run_dir, self._started_at, self._directory)
 
-    def _list(self) -> list[Checkpoint]:
-        found = self._list_matches()
+    def _list_usable(self, found: list[Checkpoint]) -> list[Checkpoint]:
         if self.ownership is not None:
             found = order_checkpoints(self.ownership.select(found))
         if "{step}" in (self._options.arguments or ""):

@@ -146,7 +146,7 @@ class ModeService:
 
     def forward_signal(self, signum: int) -> None:
         """In restart mode, end all ranks with a launcher's signal, since they may have to save together."""
-        if self.mode is Mode.RESTART:
+        if self.mode is Mode.RESTART and self.attempt.end_signal == signal.SIGTERM:
             self.attempt.end_signal = signum
 
     @property

@@ -106,6 +106,7 @@ class RestartCoordinator:
         self._earlier_attempt = next(reversed(list_attempts(events, counts_open=True)), {})
         self._earlier_checkpoint = None if config.takeover else self._checkpoints.find_newest()
         self._has_stepped = config.takeover  # in an attempt that has ended
+        self._has_given_up = False
         trained = find_trained_size(events)
         self._resizes = ResizeCoordinator(
             config, registry, modes, self._checkpoints, outputs.record, trained, wall_clock
@@ -125,10 +126,13 @@ class RestartCoordinator:
         return any(m.code == SUCCESS and m.leave_requested_at is None for m in self._exited)
 
     def has_progressed(self) -> bool:
-        """Return whether this launch has saved new steps. Without ``--resume-from``, any step counts."""
+        """Return whether this launch has saved new steps.
+
+        Without ``--resume-from``, any step counts, unless the launch has ended because of its failures.
+        """
         has_stepped = self._has_stepped or self.modes.attempt.has_stepped
         if self.config.resume_pattern is None:
-            return self.config.may_restart and has_stepped
+            return self.config.may_restart and has_stepped and not self._has_given_up
         newest = self._checkpoints.find_newest()
         earlier = self._earlier_checkpoint
         if newest is None or newest == earlier:
@@ -262,7 +266,7 @@ class RestartCoordinator:
     # Ending an attempt
 
     def _end_attempt(self, now: float) -> None:
-        """Send SIGTERM to all workers, as torchrun does, so that a script can write a checkpoint."""
+        """Signal all workers, as torchrun does, so that a script can write a checkpoint."""
         is_failure = self._has_failure() or self._is_stalled
         drain_seconds = self.config.drain_seconds
         self._due_at = now + (min(drain_seconds, FAILURE_DRAIN_SECONDS) if is_failure else math.inf)
@@ -414,6 +418,7 @@ class RestartCoordinator:
                     f"The script failed before its first step from {resumed.path}, which may be incomplete."
                 )
             return due_at
+        self._has_given_up = True
         if is_usage_error:
             self.exits.fail(USER_ERROR, f"{error}\n{reason}".strip())
         else:

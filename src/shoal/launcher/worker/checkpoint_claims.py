@@ -17,6 +17,7 @@ from shoal.distributed.control.client import ControlClient, RequestRejected
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.worker.file_events import Action, Change, add_observer
 
+_TIMEOUT_SECONDS = 2.0  # A save may be using a preemption's grace time.
 _SPAWNED = Patch(
     "The settings that a `multiprocessing` process inherits",
     active="With a wildcard in `--resume-from`",
@@ -45,7 +46,7 @@ class CheckpointClaims:
     def send(self) -> None:
         """Send the new claims. A save goes on without the supervisor, and a later call tries again."""
         if names := self._unsent.copy():
-            client = ControlClient(self._address, self._token)
+            client = ControlClient(self._address, self._token, _TIMEOUT_SECONDS)
             with contextlib.closing(client), contextlib.suppress(OSError, RequestRejected):
                 client.call("claim_checkpoints", {"names": sorted(names)})
                 self._unsent -= names

@@ -168,6 +168,8 @@ def _parse_command(command: Any, directory: Any = None) -> list[Change]:
     words = list(map(os.fsdecode, command if isinstance(command, list) else [command]))
     with contextlib.suppress(ValueError):
         words += shlex.split(words[-1]) if words else []  # It may be a shell's command.
+    if len(words) > 2:  # as in `cp FILE... FOLDER`
+        words += [os.path.join(words[-1], Path(word).name) for word in words[1:-1]]
     paths = (os.path.join(os.fsdecode(directory or ""), word) for word in words[1:])
     return [Change(Action.CREATE, _entry(path, None)) for path in paths]
 
@@ -229,5 +231,6 @@ def _wrap_writer(name: str, position: int, keyword: str, module: Any) -> None:
         if getattr(owner, name) is announced:
             setattr(owner, name, write)
 
+    announced.__module__ = module.__name__  # Pickle looks for it there, as for a pool of processes.
     setattr(owner, name, announced)
     _FILE_EVENTS.track(restore)
