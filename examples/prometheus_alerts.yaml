@@ -2,6 +2,11 @@
 groups:
   - name: shoal
     rules:
+      - alert: ShoalExporterDown
+        expr: up{job="shoal"} == 0
+        for: 5m
+        annotations:
+          summary: "The exporter at {{ $labels.instance }} does not answer."
       - alert: ShoalRunFailed
         expr: shoal_state{state="failed"} == 1
         annotations:

@@ -16,6 +16,7 @@ tests:
       - { series: 'shoal_state{run="unsaved",state="running"}', values: 1x70 }
       - { series: 'shoal_step{run="unsaved"}', values: 0+9x70 }
       - { series: 'shoal_worker_failures_total{run="crashing"}', values: 0+1x70 }
+      - { series: 'up{job="shoal"}', values: 0x70 }
     promql_expr_test:
       - expr: count by (alertname, run) (ALERTS{alertstate="firing"})
         eval_time: 70m
@@ -25,3 +26,4 @@ tests:
           - { labels: '{alertname="ShoalNoProgress",run="stalled"}', value: 1 }
           - { labels: '{alertname="ShoalNoRecentCheckpoint",run="unsaved"}', value: 1 }
           - { labels: '{alertname="ShoalFrequentFailures",run="crashing"}', value: 1 }
+          - { labels: '{alertname="ShoalExporterDown"}', value: 1 }

@@ -71,7 +71,6 @@ def test_known_values_are_exported_and_unknown_ones_are_absent(tmp_path):
         "step": 3,
         "samples": 3,
         "goodput_ratio": 0.75,
-        "restarts_total": 0,
         "worker_failures_total": 1,
         "takeovers_total": 0,
         "checkpoint_step": 2,
@@ -106,7 +105,7 @@ def test_prometheus_follows_a_run_through_a_takeover(run, tmp_path):
     port, server_port = reserve_port(), reserve_port()
     job = {"job_name": "shoal", "static_configs": [{"targets": [f"127.0.0.1:{port}"]}]}
     config = {
-        "global": {"scrape_interval": "1s"},
+        "global": {"scrape_interval": "2s"},
         "scrape_configs": [job],
         "rule_files": [str(ALERTS)],
     }

@@ -91,7 +91,9 @@ def read_ranks(directory):
 def test_a_rank_has_the_variables_and_generators_that_torchrun_gives_it(tmp_path):
     theirs, ours = tmp_path / "torchrun", tmp_path / "shoal"
     torchrun = ("torch.distributed.run", "--nproc-per-node=2", "--rdzv-backend=c10d")
-    code, output = launch(theirs, RECORDS_START, *torchrun, "--rdzv-endpoint=127.0.0.1:0", "train.py")
+    code, output = launch(
+        theirs, RECORDS_START, *torchrun, "--rdzv-endpoint=127.0.0.1:0", "train.py"
+    )
     assert code == 0, output
     code, output = launch_with_shoal(ours, RECORDS_START, "train.py")
     assert code == 0, output

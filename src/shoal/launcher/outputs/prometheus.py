@@ -96,6 +96,8 @@ class StatusCollector:
             values["worker_count"] = len(status["workers"])
             values["stragglers"] = sum(worker["is_straggler"] for worker in status["workers"])
             values["devices_set_aside"] = len(status["set_aside"])
+        is_restart_mode = status["mode"] == "restart"
+        values.pop("stragglers" if is_restart_mode else "restarts", None)
         return values
 
 
