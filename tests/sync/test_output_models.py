@@ -7,7 +7,7 @@ import torch
 
 from shoal.errors import DivergedError, UsageError
 from shoal.sync import Stacked
-from shoal.sync.output_models import compute_output_weights
+from shoal.sync.output_models import compute_output_weights, select_near
 
 
 def test_leader_mean_and_near_mean_models() -> None:
@@ -41,3 +41,13 @@ def test_no_good_worker_is_an_error_with_the_step() -> None:
         compute_output_weights(torch.tensor([[nan], [1.0]]), [0.1, inf], Stacked(2), step=12)
     with pytest.raises(UsageError, match="expects margin"):
         compute_output_weights(torch.zeros(1, 1), [0.0], Stacked(1), margin=-1, step=1)
+
+
+@pytest.mark.parametrize(
+    ("sizes", "scores", "margins"),
+    [([1, 2, 2], [1.5, 4, 4], [0.3, 3, 3]), ([1, 90], [1.9, 2.08], [0.3, 0.2])],
+    ids=["noisy majority", "dead half"],
+)
+def test_near_needs_no_healthy_majority(sizes, scores, margins):
+    x = torch.tensor(sizes).float().diag()
+    assert select_near(x, scores, 0, margins, Stacked(len(x))) == (0,)

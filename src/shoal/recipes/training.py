@@ -62,7 +62,7 @@ def create_fleet(recipe: Recipe, workload: Workload, model: nn.Module, **options
     if "rule" in settings:
         rule = dict(settings["rule"])
         if rule.get("name") == "leader":
-            rule.setdefault("output", settings.get("evaluate_model") or "near")
+            rule.setdefault("output", settings.get("evaluate_model"))
         given["sync"] = sync_rules.by_name(**rule)
     if "schedule" in settings:
         with wrap_user_errors("The schedule"):

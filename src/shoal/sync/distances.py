@@ -20,9 +20,13 @@ _SKETCH_SIZE = 128
 
 def gather_rows(values: Tensor, exchange: Exchange) -> Tensor:
     """Return all workers' ``[workers, k]`` values, given the local rows'. NaN becomes infinity."""
+    values = values.nan_to_num(inf, inf, -inf)
+    # ``largest`` is all that a user's exchange must have, but it would send each worker's whole table.
+    if gather := getattr(exchange, "gather_values", None):
+        return gather(values)
     table = torch.full((len(values), exchange.workers, values.shape[1]), -inf, dtype=torch.float64)
     for row, rank in enumerate(exchange.ranks):
-        table[row, rank] = values[row].nan_to_num(inf, inf, -inf)
+        table[row, rank] = values[row]
     return exchange.largest(table.flatten(1)).view(exchange.workers, -1)
 
 

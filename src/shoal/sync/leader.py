@@ -97,7 +97,8 @@ class Leader(ScoringRule[LeaderState]):
         output: The model that the run evaluates and saves, unless ``which=`` names another. ``"mean"`` is
             the paper's. ``"near"`` is the mean without faulty workers, and usually the best choice. The
             default is ``"leader"``, and ``"own"`` is each worker's replica. Checkpoints and joiners always
-            get the leader, so a resume may change this argument.
+            get the leader, so a resume that trains on may change this argument. With ``--groups``, it applies
+            only after training.
 
     Raises:
         UsageError: An argument is out of range.

@@ -60,7 +60,8 @@ class LeaderGated(ScoringRule[LeaderGatedState]):
 
     A worker outside S is not reset, because a faulty one would then score well enough to be admitted. The
     second test stops an update that would dominate the mean although its loss looks normal, as with too high
-    a rate. A worker that has made more steps than the others may move that much farther.
+    a rate. A worker that has made more steps than the others may move that much farther. If S has an even
+    size, the best worker counts twice in the median.
 
     Args:
         sync_every: Optimizer steps between rounds, >= 1.

@@ -17,6 +17,7 @@ from shoal.sync.scoring import choose_leader, finite_rows, mark_nonfinite
 
 _MARGIN_DEVIATIONS = 2.0
 _MAX_DISTANCE_RATIO = 2.0
+_MAX_LEADER_RATIO = 3.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -102,15 +103,19 @@ def select_near(
 ) -> tuple[int, ...]:
     """Return the ranks that score near the leader, without those whose weights are far from the others'.
 
-    The margin is the workers' median. A score below the leader's has failed its verification.
+    The margin is the workers' median. A score below the leader's has failed its verification. Medians
+    need a healthy majority, so the leader's own margin and norm also limit those of the others.
     """
     own = torch.tensor(own_margins, dtype=torch.float64).unsqueeze(1)
     table = gather_rows(torch.cat([own, sketch_rows(x)], dim=1), exchange)
     margins = [margin for margin in table[:, 0].tolist() if isfinite(margin)]
     # Without a margin only the distances decide, and between two workers they cannot.
     margin = median_low(margins or [inf if exchange.workers > 2 else 0.0])
+    margin = min(margin, _MAX_LEADER_RATIO * float(table[leader, 0]))
     best = scores[leader]
     ranks = [r for r, score in enumerate(scores) if isfinite(score) and 0 <= score - best <= margin]
+    norms = table[:, 1:].norm(dim=1)
+    ranks = [rank for rank in ranks if norms[rank] <= _MAX_LEADER_RATIO * norms[leader]]
     sketches = table[ranks, 1:]
     distances: list[float] = []
     for sketch in sketches:

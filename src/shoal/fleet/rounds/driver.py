@@ -85,7 +85,7 @@ class SyncDriver:
         """The latest leader's model. If None, snapshots hold this worker's."""
         self.is_async_leader = False
         """Whether this worker led its latest asynchronous round."""
-        self.has_advised = False
+        self.has_suggested_output = False
         """Whether this worker has suggested another output model."""
         self._leader_exchange: FleetExchange | None = None
         self.server_variable: Callable[[FleetExchange], Tensor] | None = None

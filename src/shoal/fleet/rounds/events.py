@@ -53,11 +53,15 @@ def log_pull(recorder: RunRecorder, rounds: SyncDriver, *, lr: float, step: int)
 
 def log_default_output(recorder: RunRecorder, rounds: SyncDriver) -> None:
     """At the end of a run of several replicas, say once if the script has not chosen Leader's output."""
-    if isinstance(rounds.rule, Leader) and rounds.rule.output is None and not rounds.has_advised:
-        rounds.has_advised = True
+    if (
+        isinstance(rounds.rule, Leader)
+        and rounds.rule.output is None
+        and not rounds.has_suggested_output
+    ):
+        rounds.has_suggested_output = True
         text = (
-            "The final model is the leader. The mean of the healthy workers is usually better: pass "
-            'Leader(output="near") for it, or output="leader" to keep this one.'
+            "The final model is the leader. The mean of the healthy workers is usually better. In the next "
+            'run, pass Leader(output="near") for it, or output="leader" to keep the leader.'
         )
         recorder.notify({"kind": "note", "text": text}, text)
 

@@ -158,11 +158,21 @@ class FleetExchange:
         if self.workers == 1:
             return x
         self._traffic.record("largest", self.members, x[0].numel() * x.element_size())
+        return self._fill_table(x).amax(dim=0, keepdim=True).to(x.dtype)
+
+    def gather_values(self, x: Tensor) -> Tensor:
+        """Return all workers' rows of a few float64 values."""
+        if self.workers == 1:
+            return x
+        self._traffic.record("largest", self.members, self.workers * x.nbytes)
+        return self._fill_table(x)
+
+    def _fill_table(self, x: Tensor) -> Tensor:
         kind = torch.float64 if x.is_floating_point() else torch.int64
         table = torch.zeros((self.workers, x.shape[1]), dtype=kind, device=x.device)
         table[self._rank] = x[0].to(kind)
         self._all_reduce(table)
-        return table.amax(dim=0, keepdim=True).to(x.dtype)
+        return table
 
     def gather(self, messages: Tensor) -> Tensor:
         """Return every worker's message.

@@ -94,7 +94,12 @@ class LocalModelSelector:
         """Return the latest round's leader or center if it is wanted and known, or else this worker's model."""
         rounds = self._rounds
         leader = self._rounds.leader_snapshot
-        if rounds.keeps_leader and which == rounds.default_output:
+        if rounds.keeps_leader and which == rounds.default_output and which in ("mean", "near"):
+            if leader is not None:
+                self._warn_once(
+                    f"Using the last leader, because the {which} model needs all workers. Evaluate "
+                    "between epochs, and save after an evaluation or after fleet.epochs() has ended."
+                )
             which = "leader"  # A mean needs an exchange, and this worker may be the faulty one.
         # The replicas of a rule that reduces are equal.
         if rounds.reduces or (leader is None and self._tracks(which)):
