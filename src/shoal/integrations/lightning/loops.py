@@ -472,8 +472,9 @@ class ElasticEpochLoop(_TrainingEpochLoop):
         if run.workers.is_sharded and due - {window}:
             # A worker that is lost inside a step would leave wrong metrics in the callbacks.
             warnings.warn(
-                "val_check_interval falls inside a gradient accumulation. A sharded model is validated "
-                "after that step's update instead. Use a multiple of accumulate_grad_batches.",
+                f"val_check_interval falls inside a step of {window} batches. A sharded model is "
+                f"validated after that step's update instead. Use a multiple of {window}, with "
+                "check_val_every_n_epoch=1.",
                 stacklevel=1,
             )
             due = {window}

@@ -149,7 +149,11 @@ def _measure_progress(row: Row) -> float:
 
 def progress_line(status: RunStatus) -> str:
     if "attempt" in status.row:
-        since = f" since restart {status.row['attempt']}" if status.row["attempt"] else ""
+        since = (
+            f" since restart {status.row['attempt']}"
+            if status.row["attempt"]
+            else " of this launch"
+        )
         return f"step {status.step:.0f}{since} · workers {status.row['size']}"
     parts = [f"step {status.step:.0f}", f"samples {status.samples:,.0f}"]
     if status.total_samples:
@@ -214,7 +218,8 @@ def describe_event(row: Row, minimum: int = 1) -> str:
     if kind == "drain" and row.get("mode") == "restart":
         sent = row.get("forwarded", "SIGTERM")
         return (
-            f"Stopping after {row['signal']}. The ranks get {sent}, and SIGKILL at another Ctrl-C."
+            f"Stopping after {row['signal']}. The ranks get {sent}, and SIGKILL after "
+            "--drain-seconds or at Ctrl-C."
         )
     if kind == "wanted_workers" and row["reason"] == "resize":
         return (
