@@ -145,3 +145,24 @@ def test_killed_final_writer_fails_the_run(tmp_path, how):
         f"w0 {'was killed' if how == 'killed' else how} after training"
     )
     assert not any(kind == "respawn" for kind, _ in scene.out.rows)
+
+
+def test_shards_that_resume_a_finished_run_are_not_dismissed():
+    registry = WorkerRegistry(start=3)
+    members = [registry.add() for _ in range(3)]
+    registry.finish("w0", ["w0", "w1"])
+    for member in members:
+        registry.on_progress(member.name, {"phase": "user"}, 0.0)
+    assert [member.is_training for member in members] == [True, True, False]
+
+
+def test_a_final_writer_that_loses_its_remote_shard_fails_the_run(tmp_path):
+    scene = GroupScenario(tmp_path, groups=None, hosts=("", "far"))
+    scene.registry.replica_size = 2
+    writer, remote = (member.name for member in scene.registry.members())
+    scene.exits.on_event(writer, {"kind": "finish"})
+    scene.registry.finish()
+    scene.exits.on_remote_exit(scene.registry.record_exit(remote, -9), alone=False)
+    scene.exits.on_local_exit(scene.registry.record_exit(writer, 76), 76, 0.0)
+    scene.exits.on_last_exit()
+    assert scene.end.exit_code == 1 and "lost a worker after training" in scene.end.message

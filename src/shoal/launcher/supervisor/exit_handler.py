@@ -375,6 +375,16 @@ class ExitHandler:
                 "ran all of it and may have overwritten each other's files. Port it, or run it with "
                 "--workers 1.",
             )
+        has_lost_replica = any(
+            m.name in self._writers and is_planned_restart(m.code, registry.replica_size)
+            for m in members
+        )
+        if has_lost_replica and not copies and self.shutdown.exit_code is None:
+            message = (
+                "The last replica lost a worker after training finished. The script's own output may be "
+                "missing. Use --resume to write it."
+            )
+            self.shutdown.fail(FAILURE, message, already_stopping=False)
         if self._missing_model is not None and self.shutdown.exit_code is None:
             since, message = self._missing_model
             with contextlib.suppress(OSError):  # the script may have written the file itself

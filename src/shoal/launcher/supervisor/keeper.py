@@ -274,11 +274,12 @@ class FleetKeeper:
             member = self.registry.get(name)
             more = {} if member is None else member.group_field
             fields = {**more, "worker": name, **{k: v for k, v in row.items() if k != "kind"}}
+            holders = fields.pop("holders", None)
             self.outputs.record(kind, **fields)
             self.exits.on_event(name, row)
             if kind == "finish":
                 self.has_logged_finish = True
-                self.registry.finish(name)
+                self.registry.finish(name, holders if isinstance(holders, list) else ())
             if kind == "stop_step" and not self.registry.state.stopping:
                 self.stop()
             if kind == "checkpoint":
