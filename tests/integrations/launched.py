@@ -309,6 +309,7 @@ def lightning_replaced(_):
     )
     data = torch.ones(32)
     trainer.fit(Scalar(), DataLoader(data, 8 // trainer.world_size), DataLoader(data, 4))
+    assert ShoalStrategy().global_rank == L.utilities.rank_zero_only.rank  # as for a later test()
     logs = [path.read_text().count("\n") - 1 for path in Path("logs").rglob("metrics.csv")]
     folders = len(list(Path("logs/lightning_logs").iterdir()))
     return first_rank, trainer.global_rank, trainer.global_step, folders, logs[: not first_rank]

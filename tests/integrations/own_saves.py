@@ -86,6 +86,8 @@ def train_in_two_loops(model, plain):
         check_advice(accelerator, model, plain)
     for one in (model, plain) if kept else (plain,):
         one.lm_head.weight.data.mul_(2)
+    if not kept:  # A later worker follows its peers' decision.
+        unsharding._measure_room_bytes = lambda _: 0
     for _ in accelerator.epochs(5):
         train(*prepared)
         break
@@ -93,6 +95,12 @@ def train_in_two_loops(model, plain):
     train_plainly(plain, plain_optimizer, 1)
     torch.testing.assert_close(parameters, list(plain.parameters()))
     assert type(model) is LlamaForCausalLM
+    gathered = {name: value.full_tensor() for name, value in model.state_dict().items()}
+    torch.testing.assert_close(gathered, plain.state_dict())
+    torch.testing.assert_close(*(one.state_dict()["state"] for one in (optimizer, plain_optimizer)))
+    assert b"shoal" not in pickle.dumps(model)
+    accelerator.save_model(model, "final")
+    assert safetensors.torch.load_file("final/model.safetensors")
     if kept:  # A later worker only passes through this stage.
         accelerator.fleet.checkpoint()
         accelerator.fleet.save("fleet.safetensors")
@@ -106,6 +114,11 @@ def train_in_two_loops(model, plain):
             assert torch.equal(*(one.generate(TOKENS, max_length=8) for one in (model, plain)))
         model.load_state_dict(kept)
         torch.testing.assert_close(model.state_dict(), first)
+        model.load_state_dict(plain.state_dict())
+        weight, average = model.lm_head.weight, kept["lm_head.weight"]
+        average.lerp_(weight.detach(), 0.5)
+        weight.data = average
+        torch.testing.assert_close(weight, (first["lm_head.weight"] + plain.lm_head.weight) / 2)
         model.load_state_dict(plain.state_dict())
     accelerator.end_training()
 

@@ -62,6 +62,7 @@ def test_several_optimizers_and_collectives_in_a_loss(launch):
     assert_close([whole, split], [ddp] * 2)
 
 
+@pytest.mark.nightly
 def test_a_replacement_of_rank_zero_continues_its_set_up(launch):
     accelerate, lightning = launch("accelerate_setup", "lightning_replaced")
     assert accelerate == [["w0", [0, "a", "b", 1, "c"], 32, [[0, 0], [1, 1]]]] * 2

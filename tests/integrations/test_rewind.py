@@ -4,7 +4,8 @@ The lost steps score better than their repetition, as they may at another size. 
 checkpoint, which the restored state still names.
 """
 
-from contextlib import chdir
+import shutil
+from contextlib import chdir, closing
 from functools import partial
 from pathlib import Path
 
@@ -18,13 +19,26 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities import rank_zero_only
 from torch.utils.data import DataLoader
 
+import shoal
 from shoal.integrations.accelerate import Accelerator
+from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.lightning import ShoalStrategy
+from shoal.integrations.save_journal import Moment, SaveJournal
 from shoal.integrations.transformers import elastic
+from shoal.launcher.storage.bucket.mirror import is_input
+from shoal.testing.threads import ThreadScript, run_workers
+from tests.integrations.support import die
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:::lightning")]
 DATA = [{"labels": torch.full((1,), float(n))} for n in range(4)]
 OPTIONS = {"run_dir": "run", "resume": True}
+
+
+@pytest.fixture(autouse=True)
+def new_process(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(rank_zero_only, "rank", 0)
+    AcceleratorState._reset_state(reset_partial_state=True)
 
 
 class Crash(Exception):
@@ -58,8 +72,13 @@ class Model(torch.nn.Module):
         return {"loss": (self.weight - labels).square().mean(), "logits": labels}
 
 
-def run_lightning(attempt, **saving):
+def run_lightning(
+    attempt, max_steps=-1, version=None, logger=L.pytorch.loggers.CSVLogger, **saving
+):
     class Module(Model, L.LightningModule):
+        def setup(self, stage):
+            assert rank_zero_only.rank == 0 and Path(self.logger.log_dir).is_dir()
+
         def training_step(self, batch):
             attempt.before_step(self.trainer.strategy.fleet)
             self.log("score", attempt.score(self.global_step))
@@ -72,8 +91,9 @@ def run_lightning(attempt, **saving):
         accelerator="cpu",
         strategy=ShoalStrategy(**OPTIONS),
         max_epochs=5,
+        max_steps=max_steps,
         callbacks=[ModelCheckpoint(**saving)],
-        logger=L.pytorch.loggers.CSVLogger("out"),
+        logger=logger("out", version=version),
         log_every_n_steps=1,
         enable_progress_bar=False,
         enable_model_summary=False,
@@ -110,14 +130,14 @@ def run_transformers(attempt):
     trainer.save_model("out/final")
 
 
-def run_accelerate(attempt, is_automatic):
+def run_accelerate(attempt, is_automatic, epochs=5):
     project = ProjectConfiguration("out", automatic_checkpoint_naming=is_automatic, total_limit=3)
     accelerator = Accelerator(cpu=True, project_config=project, shoal=OPTIONS)
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     model, optimizer, loader = accelerator.prepare(model, optimizer, DataLoader(DATA, 2))
     with accelerator.fleet as fleet:
-        for _epoch in accelerator.epochs(5):
+        for _epoch in accelerator.epochs(epochs):
             for batch in loader:
                 attempt.before_step(fleet)
                 accelerator.backward(model(**batch)["loss"])
@@ -126,6 +146,7 @@ def run_accelerate(attempt, is_automatic):
                 accelerator.save_state("out/best")
                 accelerator.save_model(model, "out/model")
                 accelerator.save(model.state_dict(), "out/own.safetensors", safe_serialization=True)
+        accelerator.save_model(model, f"out/final-{epochs}")
 
 
 def read(path):
@@ -136,7 +157,7 @@ def read(path):
 
 RUNS = {
     "lightning-best": partial(run_lightning, monitor="score", filename="best", save_last=True),
-    "lightning-link": partial(run_lightning, save_last="link"),
+    "lightning-link": partial(run_lightning, version="fixed", save_last="link"),
     "transformers": run_transformers,
     "accelerate-numbered": partial(run_accelerate, is_automatic=True),
     "accelerate-best": partial(run_accelerate, is_automatic=False),
@@ -144,7 +165,7 @@ RUNS = {
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_files_are_those_of_an_undisturbed_run(name, tmp_path_factory, monkeypatch):
+def test_files_are_those_of_an_undisturbed_run(name, tmp_path_factory):
     def run(*attempts):
         with chdir(tmp_path_factory.mktemp("rewind")):
             for attempt in attempts:
@@ -154,13 +175,69 @@ def test_files_are_those_of_an_undisturbed_run(name, tmp_path_factory, monkeypat
                 assert max(steps, default=None) == attempt.checkpoint_step
             RUNS[name](Attempt())
             assert Path("run/other_versions").exists() == bool(attempts)
-            assert not list(Path().rglob(".shoal-kept-*"))
+            assert not list(Path().rglob("_shoal-kept-*"))
             return {str(path): read(path) for path in Path("out").rglob("*")}
 
-    monkeypatch.setattr(rank_zero_only, "rank", 0)
-    monkeypatch.setattr("shoal.integrations.lightning.strategy.may_join_a_run", Path("run").exists)
-    AcceleratorState._reset_state(reset_partial_state=True)
     expected = run()
     assert any(expected.values())
     assert run(Attempt(None, fails=True)) == expected
     assert run(Attempt(2, fails=True), Attempt(4, fails=True)) == expected
+
+
+def test_a_finished_run_that_is_resumed_has_its_best_checkpoint():
+    def run(max_steps, best_step):
+        attempt = Attempt()
+        attempt.score = lambda step: -float(step + 1 == best_step)
+        run_lightning(
+            attempt, max_steps, logger=L.pytorch.loggers.TensorBoardLogger, monitor="score"
+        )
+        assert len(list(Path("out").rglob("version_*"))) == 1
+        return [path.stem for path in Path("out").rglob("*.ckpt")]
+
+    assert run(3, best_step=3) == ["epoch=1-step=3"]
+    assert run(3, best_step=3) == ["epoch=1-step=3"]
+    assert run(6, best_step=3) == ["epoch=0-step=2"]
+
+
+def test_a_longer_run_leaves_what_was_saved_after_the_loop():
+    for epochs in (1, 2):
+        run_accelerate(Attempt(), is_automatic=False, epochs=epochs)
+    assert len(list(Path("out").glob("final-*/model.safetensors"))) == 2
+
+
+def test_numbered_checkpoints_go_back_without_the_journal():
+    with pytest.raises(Crash):
+        run_accelerate(Attempt(4, fails=True), is_automatic=True)
+    shutil.rmtree("run/.saves")
+    run_accelerate(Attempt(), is_automatic=True)
+    assert sorted(path.name[-1] for path in Path("out/checkpoints").iterdir()) == list("234")
+    (withdrawn,) = Path("run").rglob("checkpoint_3/model.safetensors")
+    assert not is_input(str(withdrawn.relative_to("run")))
+
+
+@pytest.mark.parametrize("kill_step", [0, 2])
+def test_a_successor_undoes_its_old_saves_only_if_no_step_has_committed(kill_step):
+    def train(world):
+        model = Model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with shoal.init(model, optimizer, world=world, run_dir="run") as fleet:
+            files = FrameworkFiles(fleet, may_continue=True)
+            is_first = fleet.is_primary
+            if not is_first:  # The first primary dies early, or does not see this journal.
+                files.begin()
+            for batch in fleet.steps(DATA, local_batch=1, max_steps=4):
+                if is_first and fleet.step_count == kill_step:
+                    die(world, fleet)
+                fleet.backward(model(**batch)["loss"])
+                fleet.step()
+                if fleet.step_count == 3:
+                    with files.recording(Path("next"), Path()):
+                        Path("next").touch()
+            files.end()
+
+    journal = SaveJournal(Path("run/.saves/checkpoints").resolve())
+    with closing(journal), journal.recording(Moment(1, 0), Path("best"), Path()):
+        Path("best").touch()
+    run_workers(2, train, ThreadScript())
+    assert Path("next").exists()
+    assert Path("best").exists() == bool(kill_step)

@@ -31,7 +31,7 @@ def read_tree():
     return {
         str(path): path.readlink() if path.is_symlink() else path.is_dir() or path.read_bytes()
         for path in OUT.rglob("*")
-        if ".shoal-other-versions" not in path.parts
+        if "_shoal-other-versions" not in path.parts
     }
 
 
@@ -78,15 +78,17 @@ def test_later_versions_are_kept_on_their_own_file_system(journal, monkeypatch, 
     restrict(os.rename)
     before = read_tree()
     inode = (OUT / "best").stat().st_ino
-    for step, change in enumerate(CHANGES[:3]):
+    for step, change in enumerate([*CHANGES, (OUT / "other").unlink]):
         with journal.recording(Moment(step, 0), OUT, OUT):
             change()
+    # Trainer would push any further name to the Hub.
+    assert {path.name for path in OUT.glob("[!_]*")} == {"new", "best", "last"}
     (place,) = undo(journal).places
     assert read_tree() == before
     assert place.is_relative_to(OUT.resolve()) == (disk != "same")
     assert torch.load(place / "out/best") == 1
     assert (place / "out/new/weights").read_text() == "new"
-    assert ((OUT / "best").stat().st_ino == inode) == (disk != "without links")
+    assert (OUT / "best").stat().st_ino == inode
 
 
 def test_what_another_experiment_has_written_stays(journal):
@@ -117,6 +119,24 @@ def test_one_version_is_kept_for_each_checkpoint(journal):
             (OUT / "best").write_text(str(step))
         if step == 2:
             journal.note_checkpoint()
-    assert {path.read_text() for path in journal.directory.glob(".*")} == {"best", "2"}
+    assert {path.read_text() for path in journal.directory.glob("_*")} == {"best", "2"}
     journal.release(journal.list_saves()[:3])
-    assert {path.read_text() for path in journal.directory.glob(".*")} == {"2"}
+    assert {path.read_text() for path in journal.directory.glob("_*")} == {"2"}
+
+
+def test_a_version_that_cannot_return_is_reported(journal):
+    with journal.recording(Moment(1, 0), OUT, OUT):
+        (OUT / "best").write_text("later")
+        (OUT / "other").unlink()
+    journal.release(journal.list_saves())
+    assert [path.name for path in undo(journal).failed] == ["best", "other"]
+
+
+def test_the_copy_of_a_run_leaves_the_originals_files_alone(journal):
+    with journal.recording(Moment(1, 0), OUT, OUT):
+        (OUT / "best").write_text("later")
+    copied = SaveJournal(shutil.copytree(journal.directory, Path("copy").resolve()))
+    assert undo(copied).failed and not list(copied.directory.iterdir())
+    assert (OUT / "best").read_text() == "later"
+    undo(journal)
+    assert (OUT / "best").read_text() == "best"

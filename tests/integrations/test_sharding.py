@@ -76,13 +76,6 @@ def compare(directory, *cases):
         assert_close(found, expected)
 
 
-@pytest.mark.processes
-@pytest.mark.timeout(400)
-def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
-    killed = ("lightning-parts-kill", "transformers-kill", "accelerate-kill")
-    compare(tmp_path, *killed, "lightning-own-load-single")
-
-
 @pytest.mark.nightly
 @pytest.mark.processes
 @pytest.mark.timeout(400)
@@ -93,6 +86,8 @@ def test_files_and_scores_equal_the_unsharded_ones_through_a_kill(tmp_path):
             [f"{name}-load-killterm-single-large" for name in FRAMEWORKS],
             id="resume",
         ),
+        pytest.param(["lightning-parts-kill"], id="totals"),
+        pytest.param(["lightning-own-load-single"], id="own"),
         pytest.param(["lightning-killsave", "transformers-killsave"], id="save"),
         pytest.param(["accelerate-killeval", "transformers-lora-kill-single"], id="evaluation"),
         # Only Trainer divides by the step's tokens, so that one process is a reference for any workers.
@@ -126,6 +121,27 @@ def test_own_saves_are_whole_or_refused_with_a_call_that_works(tmp_path):
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout + result.stderr
     assert (tmp_path / "all.pt").exists() and (tmp_path / "merged").exists()
+
+
+@pytest.mark.nightly
+@pytest.mark.processes
+@pytest.mark.timeout(200)
+@pytest.mark.parametrize(
+    ("workers", "loss", "needs_resume"),
+    [("2:2", "w1 gather", True), ("2:4", "w3 step", False)],
+    ids=["only replica", "spare"],
+)
+def test_a_loss_at_the_end_gives_the_final_save_or_an_error(tmp_path, workers, loss, needs_resume):
+    def run(*further):
+        options = f"run --workers {workers} --replica-size 2 --no-report --run-dir run".split()
+        script = Path(__file__).with_name("late_kill.py")
+        command = [sys.executable, "-m", "shoal", *options, *further, script, *loss.split()]
+        return subprocess.run(command, cwd=tmp_path).returncode
+
+    assert run() == int(needs_resume)
+    if needs_resume:
+        assert run("--resume") == 0
+    assert load_file(tmp_path / "final/model.safetensors")["weight"].tolist() == [[-3], [-3]]
 
 
 def test_layers_are_the_outermost_blocks_that_share_no_weights():

@@ -60,7 +60,12 @@ from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
 from shoal.integrations.framework_names import check_names
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
-from shoal.integrations.sharding import end_evaluation, shard_model, shard_optimizer
+from shoal.integrations.sharding import (
+    end_evaluation,
+    shard_model,
+    shard_optimizer,
+    sharded_by_adapter,
+)
 from shoal.integrations.unsharding import unshard
 from shoal.integrations.whole_state import (
     needs_gather,
@@ -370,6 +375,7 @@ class Accelerator(FleetAccelerator):
             max_steps = None
         if self._epochs is None:
             self._keep_schedules(run, total, max_steps)
+            self._rewind_files(run)
         self.workers = run.workers
         self.workers.shares = True
         self.has_read_whole = False
@@ -400,6 +406,16 @@ class Accelerator(FleetAccelerator):
                     "loader that is shorter."
                 )
         self._while_whole = unshard(run, self._prepared.optimizers)
+
+    def _rewind_files(self, run: TrainerRun) -> None:
+        """Accelerate refuses to write a numbered checkpoint again, and the journal may not list it."""
+        run.files.begin()
+        project = self.project_configuration
+        if project.automatic_checkpoint_naming and self.project_dir is not None:
+            root = Path(self.project_dir, "checkpoints").resolve()
+            numbers = {p: p.name.removeprefix("checkpoint_") for p in root.glob("checkpoint_*")}
+            later = [p for p, n in numbers.items() if n.isdecimal() and int(n) >= project.iteration]
+            run.files.withdraw(later, root.parent)
 
     def _finish_epochs(self) -> None:
         """End the run if the script has broken out of the epochs. All workers must call it."""
@@ -731,7 +747,8 @@ class Accelerator(FleetAccelerator):
     ) -> None:
         """Run ``action`` on the primary. It reads ``models`` and ``optimizers``, which may be sharded."""
         self._stop_after_break()
-        if is_sharded_run() and needs_gather(models, optimizers):
+        was_sharded = any(part in sharded_by_adapter for one in models for part in one.modules())
+        if is_sharded_run() and (was_sharded or needs_gather(models, optimizers)):
             return write_unsharded(
                 self._joined_workers, models, optimizers, partial(self._write, action)
             )
@@ -746,18 +763,18 @@ class Accelerator(FleetAccelerator):
 
         workers.write(write)
 
-    def _recording(self, root: Path, spare: Path) -> AbstractContextManager[None]:
+    def _recording(self, root: Path, fallback: Path) -> AbstractContextManager[None]:
         # Save hooks also run for the run's own state, in a temporary directory.
-        if self._run is None or self.is_local:
+        if self._run is None or self.is_local or self._has_left_epochs:
             return nullcontext()
-        return self._run.files.recording(root, spare)
+        return self._run.files.recording(root, fallback)
 
     def save(self, obj: Any, f: Any, safe_serialization: bool = False) -> None:
         write = partial(super().save, f=f, safe_serialization=safe_serialization)
 
         def save(whole: Any) -> None:
-            is_path = isinstance(f, str | Path)
-            with self._recording(Path(f), Path(f).parent) if is_path else nullcontext():
+            path = Path(f).resolve() if isinstance(f, str | Path) else None
+            with self._recording(path, path.parent) if path else nullcontext():
                 write(whole)
 
         if is_sharded_run() and any(is_sharded(leaf) for _, leaf in walk(obj)):
@@ -769,7 +786,7 @@ class Accelerator(FleetAccelerator):
     def get_state_dict(self, model: Any, unwrap: bool = True) -> Any:
         """All workers must call this for a sharded model. Only the primary gets entries, as under FSDP."""
         read = partial(super().get_state_dict, model, unwrap)
-        if not is_sharded_run():
+        if not (is_sharded_run() and needs_gather([model], [])):
             return read()
         self._stop_after_break()
         states: list[Any] = []
@@ -795,15 +812,15 @@ class Accelerator(FleetAccelerator):
             output_dir = Path(self.project_dir, "checkpoints", f"checkpoint_{iteration}")
 
         def write() -> None:
-            root = spare = Path(output_dir)
+            root = fallback = Path(output_dir)
             if project.automatic_checkpoint_naming:
                 if self._epochs is None and may_join_a_run() and root.exists():
                     return  # The run's first set-up has written it.
                 # total_limit removes other checkpoints, and takes any file beside them for one.
                 root = root.parent
-                spare = root.resolve().parent
+                fallback = root.resolve().parent
             alone = patching(self, wait_for_everyone=lambda: None)
-            with self._recording(root, spare), patching(project, iteration=iteration), alone:
+            with self._recording(root, fallback), patching(project, iteration=iteration), alone:
                 if is_repeated and project.automatic_checkpoint_naming:
                     # The last primary's may be incomplete.
                     shutil.rmtree(output_dir, ignore_errors=True)

@@ -718,7 +718,7 @@ class TrainerRun:
             "planned_workers": self.planned_workers,
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
-            "moment": self.files.read_moment(),
+            "moment": self.files.mark_moment(),
             "trainer": pack(self._trainer.state_dict()),
             "checkpoint": self.run_save_hooks() if self.has_started else self._received,
         }

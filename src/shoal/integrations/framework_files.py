@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 import shutil
 import sys
 import time
@@ -25,14 +26,17 @@ from shoal.fleet.session import Lifecycle
 from shoal.fleet.state import bucket_files
 from shoal.integrations.save_journal import (
     Moment,
+    Row,
     SaveJournal,
+    Undone,
+    move_aside,
     name_version,
     resolve_entry,
     shorten,
 )
 
 _START = Moment(-1, 0)
-_START_FILE = "start.json"
+_AFTER_ALL_SAVES = Moment(sys.maxsize, 0)
 
 
 class FrameworkFiles:
@@ -51,36 +55,44 @@ class FrameworkFiles:
         self._journal: SaveJournal | None = None
         # Only these can be undone. A peer may save again as soon as this worker has joined.
         self._earlier: list[Moment] = []
+        # That of the state that has arrived. None if a release without journals wrote it.
         self._moment: Moment | None = _START
+        self._owes_rewind = False
         self._first_step = 0
-        self._checkpoint_steps: set[int] = set()
-        self._is_training = False
-        self._run_dir = Path(self._session.recorder.run_dir or "").resolve()
+        self._checkpoint_moments: dict[int, Moment] = {}
+        self._has_begun = False
+        # A worker that passes through a finished fleet has a recorder without a directory.
+        run_dir = self._session.recorder.run_dir or os.environ.get("SHOAL_RUN_DIR", "")
+        self._run_dir = Path(run_dir).resolve()
         if (checkpoints := self._session.checkpoints) is not None:
             directory = self._run_dir / ".saves" / checkpoints.directory.name
             self._journal = SaveJournal(directory)
             self._earlier = self._journal.list_saves()
 
-    def read_moment(self) -> list[int] | None:
-        """Return the entry for the trainer's state. Before training, that is the one that has arrived."""
-        if self._journal is None or not self._is_training:
+    def mark_moment(self) -> list[int] | None:
+        """Return the entry for the trainer's state, and keep the present files if it is for a checkpoint.
+
+        Before training, the entry is the one that has arrived.
+        """
+        if self._journal is None or not self._has_begun:
             return self._moment and list(self._moment)
         if not self._session.is_saving_checkpoint:  # A joiner or a retry undoes no save.
-            return [sys.maxsize, 0]
+            return list(_AFTER_ALL_SAVES)
         self._journal.note_checkpoint()
-        self._checkpoint_steps.add(self._session.progress.step)
-        return list(self._now())
+        now = self._now()
+        self._checkpoint_moments[now.step] = now
+        return list(now)
 
     def load_moment(self, moment: Sequence[int] | None) -> None:
-        if not self._is_training:
+        if not self._has_begun:
             self._moment = None if moment is None else Moment(*moment)
 
     def start_at(self, step: int) -> None:
         """Leave the saves up to ``step`` alone, because the script has loaded one of them."""
         self._first_step = step
-        self._spare_saves(step)
+        self._keep_saves_until(step)
 
-    def _spare_saves(self, step: int) -> None:
+    def _keep_saves_until(self, step: int) -> None:
         if self._moment == _START:
             self._moment = Moment(step, sys.maxsize)
 
@@ -88,62 +100,82 @@ class FrameworkFiles:
         """Do the same for a checkpoint whose step only the journal knows."""
         for moment in reversed(self._earlier):
             if any(path.is_relative_to(directory.resolve()) for path in self._read([moment])):
-                return self._spare_saves(moment.step)
+                return self._keep_saves_until(moment.step)
 
-    def read_start(self) -> Any:
-        """Return what an earlier attempt has passed to :meth:`write_start` at this step, or None."""
+    def read_choice(self, name: str) -> Any:
+        """Return what an earlier worker has passed to :meth:`write_choice` at this step, or None."""
         if self._journal is not None and self._may_continue:
             with suppress(FileNotFoundError):
-                step, value = json.loads((self._journal.directory / _START_FILE).read_bytes())
+                step, value = json.loads((self._journal.directory / f"{name}.json").read_bytes())
                 return value if step == self._fleet.step_count else None
         return None
 
-    def write_start(self, value: Any) -> None:
-        """Store the names that the framework has chosen, for a restart that finds no checkpoint."""
+    def write_choice(self, name: str, value: Any) -> None:
+        """Store what a later worker must choose equally at this step, and no checkpoint holds."""
         if self._journal is not None:
-            write_json(self._journal.directory / _START_FILE, [self._fleet.step_count, value])
+            write_json(self._journal.directory / f"{name}.json", [self._fleet.step_count, value])
 
     def has_created(self, path: Path) -> bool:
         """Whether a recent save of this run has created the file, or is doing so now."""
         saves = [] if self._journal is None else self._journal.list_saves()
-        return self._read(saves).get(resolve_entry(path), {}).get("is_new", False)
+        row = self._read(saves).get(resolve_entry(path))
+        return row is not None and row.is_new
 
     @property
-    def has_gone_back(self) -> bool:
+    def is_before_first_step(self) -> bool:
         """Whether the run has made no step since it started or resumed."""
         return self._session.replica.is_resumed or self._fleet.step_count == self._first_step
 
     def begin(self) -> None:
         """Undo the saves that the run's state does not know, and record those that follow. Idempotent."""
-        if self._is_training or self._session.has_left:
+        if self._has_begun or self._session.has_left:
             return
-        self._is_training = True
+        self._has_begun = True
         end_setup()  # Otherwise the changes would count as set-up's, and be reverted.
-        if not self.has_gone_back:
+        if not self.is_before_first_step:
             self._earlier = []
+        step = self._fleet.step_count
+
+        def note_takeover() -> None:
+            # A step that commits with another primary shows that it has finished the rewind.
+            self._owes_rewind |= self._session.is_writer and self._session.progress.step == step
+
+        self._session.on_membership_change.append(note_takeover)
         if self._fleet.is_primary:
+            self._owes_rewind = True
             self._rewind()
 
+    def withdraw(self, paths: Sequence[Path], fallback: Path) -> None:
+        """Move aside files whose names show that they are later than the resumed state."""
+        if paths and self._fleet.is_primary and self._session.replica.is_resumed:
+            with self._fleet.long_operation():
+                places = {move_aside(path, self._other_versions, fallback) for path in paths}
+            self._report(Undone(withdrawn=list(paths), places=places))
+
     @contextmanager
-    def recording(self, root: Path, spare: Path) -> Iterator[None]:
-        """Enclose a save on the primary. See :meth:`SaveJournal.recording`."""
-        if self._journal is None or not self._is_training:
+    def recording(self, root: Path, fallback: Path) -> Iterator[None]:
+        """Enclose a save on the primary. See :meth:`SaveJournal.recording`.
+
+        A save after the loop is a result, which a longer run leaves alone.
+        """
+        is_training = self._has_begun and self._session.lifecycle is not Lifecycle.FINISHED
+        if self._journal is None or not is_training:
             yield
             return
         self._rewind()  # The first primary may have died before it was done.
         self._prune()
-        with self._journal.recording(self._now(), root, spare):
+        with self._journal.recording(self._now(), root, fallback):
             yield
-        if self._session.lifecycle is Lifecycle.FINISHED:
-            self.end()
 
     def end(self) -> None:
-        """Stop recording. A finished run does not go back, so it frees the kept files."""
+        """Stop recording. A finished run keeps only the files that its final checkpoint names."""
         if self._journal is None:
             return
         self._journal.close()
         if self._session.lifecycle is Lifecycle.FINISHED and self._session.is_writer:
-            self._journal.release(self._journal.list_saves())
+            # After a stop in mid-epoch, that checkpoint precedes the saves of the epoch's end.
+            final = max(self._checkpoint_moments.values(), default=self._moment or _START)
+            self._journal.release(save for save in self._journal.list_saves() if save < final)
 
     def copy_aside(self, path: Path) -> None:
         """Keep a log's present version, before the rows that the run will repeat are taken out."""
@@ -152,12 +184,13 @@ class FrameworkFiles:
     def _now(self) -> Moment:
         return Moment(self._session.progress.step, time.time_ns())
 
-    def _read(self, saves: list[Moment]) -> dict[Path, dict[str, Any]]:
+    def _read(self, saves: list[Moment]) -> dict[Path, Row]:
         return {} if self._journal is None else self._journal.list_changes(saves)
 
     @cached_property
     def _other_versions(self) -> Path:
-        places = (self._run_dir / "other_versions" / f"rewind-{n}" for n in itertools.count(1))
+        name = time.strftime("rewind-%Y%m%d-%H%M%S")  # A bucket may hold those of other machines.
+        places = (self._run_dir / "other_versions" / f"{name}-{n}" for n in itertools.count(1))
         return next(place for place in places if not place.exists())
 
     def _rewind(self) -> None:
@@ -166,15 +199,27 @@ class FrameworkFiles:
             return
         if self._moment is None or not (self._may_continue or self._session.replica.is_resumed):
             return self._journal.forget(earlier)
+        later = [moment for moment in earlier if moment > self._moment]
+        if not self._owes_rewind:  # Another primary may have written the same names since then.
+            return self._journal.forget(later)
         with self._fleet.long_operation():
-            later = [moment for moment in earlier if moment > self._moment]
             undone = self._journal.undo(later, self._other_versions)
         for path in undone.restored:
             bucket_files.keep(path)
-        if undone.withdrawn or undone.restored:
-            text = f"The framework's checkpoints are back at step {max(0, self._moment.step)} too."
-            for place in sorted(undone.places):
-                text += f" Later ones are in {shorten(place)}."
+        self._report(undone)
+
+    def _report(self, undone: Undone) -> None:
+        sentences: list[str] = []
+        if undone.failed:
+            sentences.append(
+                f"{len(undone.failed)} of the framework's files, such as {shorten(undone.failed[0])}, "
+                "cannot go back with the run: their earlier versions are gone, or the run directory was "
+                "copied or moved. Check its last and best checkpoints before you use them."
+            )
+        elif undone.withdrawn or undone.restored:
+            sentences.append("The framework's checkpoints have gone back with the run.")
+        sentences += [f"Later ones are in {shorten(place)}." for place in sorted(undone.places)]
+        if text := " ".join(sentences):
             self._session.recorder.notify({"kind": "note", "text": text}, text)
 
     def _prune(self) -> None:
@@ -183,7 +228,7 @@ class FrameworkFiles:
         checkpoints = list_checkpoints(self._session.checkpoints.directory)
         steps = [int(path.name.removeprefix("step-")) for path in checkpoints]
         if not steps:  # Those of a sharded run may be on the supervisor's disk.
-            steps = list(filter(self._session.checkpoints.has_step, self._checkpoint_steps))
+            steps = list(filter(self._session.checkpoints.has_step, self._checkpoint_moments))
         saves = self._journal.list_saves()
         self._journal.forget(save for save in saves if save.step < min(steps, default=0))
         self._journal.release(save for save in saves if save.step < max(steps, default=0))

@@ -1,7 +1,7 @@
 """Record what a framework's saves do to its files, so that they can be undone.
 
 Each save has one journal, with a row for every path that it changes. A file that it overwrites or removes
-is kept as a hard link, so nothing is copied.
+is kept as a hard link, or renamed where there are none. It is copied only if the save still needs its content.
 
 Invariant: a row is written before its link, and both before the change. The journal is removed last. So a
 save, or an undo, that is killed at any point can still be undone.
@@ -10,13 +10,14 @@ save, or an undo, that is killed at any point can still be undone.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import shutil
 import threading
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,9 +26,12 @@ from shoal._support.fs import atomic_path
 from shoal._support.patches import Patch, Undo
 from shoal.launcher.worker.file_events import Action, Change, add_listener, remove_listener
 
+_log = logging.getLogger(__name__)
+
 # These are beside the framework's files, if the run directory is on another file system.
-_KEPT_PREFIX = ".shoal-kept-"
-_OTHER_VERSIONS = ".shoal-other-versions"
+# Trainer's push_to_hub leaves out the names that start with an underscore, but not hidden ones.
+_KEPT_PREFIX = "_shoal-kept-"
+_OTHER_VERSIONS = "_shoal-other-versions"
 _LISTENER = Patch(
     "The same audit hook and save functions as in a repeated set-up",
     active="On an adapter's primary, from the framework's first save until training ends",
@@ -46,17 +50,37 @@ class Moment(NamedTuple):
 class _Save:
     moment: Moment
     root: Path
-    spare: Path
+    fallback: Path
     thread: int = field(default_factory=threading.get_ident)
     links: dict[Path, Path | None] = field(default_factory=dict[Path, Path | None])
 
 
 @dataclass
+class Row:
+    """A path before a save changed it.
+
+    Attributes:
+        directory: where the journal was written. It differs in a run that was copied or moved.
+        kept_name: that of the earlier version, in ``directory`` or ``fallback``. Empty if none is needed.
+        version: the size and time that the save has left. None if it did not end, or left no file.
+    """
+
+    is_new: bool
+    is_root: bool
+    directory: str
+    fallback: str
+    kept_name: str
+    parent_ns: int
+    version: list[int] | None = None
+
+
+@dataclass
 class Undone:
-    """The paths that an undo has changed, and the directories to which it has moved their later versions."""
+    """The paths that an undo has changed or could not, and the directories with their later versions."""
 
     withdrawn: list[Path] = field(default_factory=list[Path])
     restored: list[Path] = field(default_factory=list[Path])
+    failed: list[Path] = field(default_factory=list[Path])
     places: set[Path] = field(default_factory=set[Path])
 
 
@@ -75,13 +99,17 @@ class SaveJournal:
         names = (file.stem.split("-") for file in self.directory.glob("*.jsonl"))
         return sorted(Moment(int(step), int(time_ns)) for step, time_ns in names)
 
-    def list_changes(self, saves: Iterable[Moment]) -> dict[Path, dict[str, Any]]:
+    def list_changes(self, saves: Iterable[Moment]) -> dict[Path, Row]:
         """Return the first row for each path, with the ``version`` that the last save has left there."""
-        changes: dict[Path, dict[str, Any]] = {}
+        changes: dict[Path, Row] = {}
         for moment in saves:
             with suppress(FileNotFoundError):
-                for row in journal.read(self._locate(moment)):
-                    changes.setdefault(Path(str(row["path"])), row)["version"] = row.get("version")
+                entries: list[Any] = list(journal.read(self._locate(moment)))
+                for entry in entries:
+                    path = Path(entry.pop("path"))
+                    if path not in changes:
+                        changes[path] = Row(**entry)
+                    changes[path].version = entry["version"]
         return changes
 
     def note_checkpoint(self) -> None:
@@ -89,11 +117,11 @@ class SaveJournal:
         self._changed.clear()
 
     @contextmanager
-    def recording(self, moment: Moment, root: Path, spare: Path) -> Iterator[None]:
+    def recording(self, moment: Moment, root: Path, fallback: Path) -> Iterator[None]:
         """Record this thread's changes at or below ``root``.
 
         Args:
-            spare: a directory on the file system of ``root``, in which the framework ignores hidden files.
+            fallback: a directory on the file system of ``root``, in which the framework ignores other files.
         """
         if self._open is not None:
             yield
@@ -101,7 +129,7 @@ class SaveJournal:
         if self._stop_listening is None:
             add_listener(self)
             self._stop_listening = _LISTENER.track(lambda: remove_listener(self))
-        save = self._open = _Save(moment, resolve_entry(root), spare.resolve())
+        save = self._open = _Save(moment, resolve_entry(root), fallback.resolve())
         self._in_background[save.root] = save  # as with Lightning's AsyncCheckpointIO
         try:
             yield
@@ -130,64 +158,70 @@ class SaveJournal:
             return
         if change.action is Action.RENAME and change.source is not None:
             for path in (change.source, *change.source.rglob("*")):
-                self._prepare(save, path, Action.REMOVE)
-        self._prepare(save, change.path, change.action)
+                self._prepare(save, path, Action.REMOVE, needs_content=True)
+        is_cut = change.action is Action.TRUNCATE
+        self._prepare(save, change.path, change.action, needs_content=is_cut)
 
-    def _prepare(self, save: _Save, path: Path, action: Action) -> None:
+    def _prepare(self, save: _Save, path: Path, action: Action, *, needs_content: bool) -> None:
         exists = os.path.lexists(path)
         harmless = (Action.WRITE, Action.CREATE) if exists else (Action.REMOVE,)
         if action in harmless or not path.is_relative_to(save.root):
             return
         if path not in save.links:
-            save.links[path] = self._record(save, path, exists=exists)
+            places = self._list_places(self._record(save, path, exists=exists))
+            save.links[path] = _keep(path, places, needs_content=needs_content) if places else None
         link = save.links[path]
         is_in_place = exists and action in (Action.OVERWRITE, Action.TRUNCATE)
         if is_in_place and link is not None and link.exists() and path.samefile(link):
             with atomic_path(path, fsync=False) as draft:  # The write must not reach the kept file.
-                if action is Action.TRUNCATE:
+                if needs_content:
                     shutil.copyfile(link, draft)
             shutil.copymode(link, path)
 
-    def _record(self, save: _Save, path: Path, *, exists: bool) -> Path | None:
-        """Write the path's row, and return where its present version is kept."""
+    def _record(self, save: _Save, path: Path, *, exists: bool) -> Row:
         is_kept = exists and path not in self._changed and not _is_directory(path)
         self._changed.add(path)
-        name = f"{_KEPT_PREFIX}{uuid.uuid4().hex}"
-        links = [self.directory / name, save.spare / name] if is_kept else []
-        row = {
-            "path": str(path),
-            "is_new": not exists,
-            "is_root": path == save.root,
-            "spare": str(save.spare),
-            "links": list(map(str, links)),
-            "parent_ns": path.parent.stat().st_mtime_ns if is_kept else None,
-        }
-        self._append(save, row)
-        for link in links:
-            with suppress(OSError):
-                os.link(path, link, follow_symlinks=False)
-                return link
-        if links:  # The file system has no hard links.
-            with atomic_path(links[-1], fsync=False) as draft:
-                shutil.copy2(path, draft)
-        return None
+        row = Row(
+            is_new=not exists,
+            is_root=path == save.root,
+            directory=str(self.directory),
+            fallback=str(save.fallback),
+            kept_name=f"{_KEPT_PREFIX}{uuid.uuid4().hex}" if is_kept else "",
+            parent_ns=path.parent.stat().st_mtime_ns if is_kept else 0,
+        )
+        self._append(save, {"path": str(path), **asdict(row)})
+        return row
+
+    def _is_own(self, row: Row) -> bool:
+        """In the copy of a run directory, the rows name the original's files."""
+        return row.directory == str(self.directory)
+
+    def _list_places(self, row: Row) -> list[Path]:
+        """Return where the earlier version may be."""
+        directories = [self.directory, row.fallback] if self._is_own(row) else [self.directory]
+        return [Path(directory, row.kept_name) for directory in directories if row.kept_name]
 
     def undo(self, saves: list[Moment], other_versions: Path) -> Undone:
         """Return the files to their state before ``saves``, except those that something else has rewritten."""
-        changes = self.list_changes(saves)
-        versions = {path: _read_version(path) for path, row in changes.items() if row["version"]}
-        foreign = {p for p, now in versions.items() if now not in (None, changes[p]["version"])}
-        new = {path for path, row in changes.items() if row["is_new"]}
-        undone = Undone()
+        rows = self.list_changes(saves)
+        changes = {path: row for path, row in rows.items() if self._is_own(row)}
+        undone = Undone(failed=[path for path in rows if path not in changes])
+        versions = {path: _read_version(path) for path, row in changes.items() if row.version}
+        foreign = {p for p, now in versions.items() if now not in (None, changes[p].version)}
+        new = {path for path, row in changes.items() if row.is_new}
         for path, row in changes.items():
             files = {file for file in versions if file.is_relative_to(path)}
-            link = next(filter(os.path.lexists, row["links"]), None)
-            if (files and files <= foreign) or not (row["is_new"] or link):
+            link = next(filter(os.path.lexists, self._list_places(row)), None)
+            if files and files <= foreign:
                 continue
-            if row["is_root"] and _is_directory(path):  # Others may write there too.
+            if not (row.is_new or link):
+                if row.kept_name and _read_version(path) == row.version:
+                    undone.failed.append(path)
+                continue
+            if row.is_root and _is_directory(path):  # Others may write there too.
                 continue
             if os.path.lexists(path):
-                undone.places.add(_move_aside(path, other_versions, Path(row["spare"])))
+                undone.places.add(move_aside(path, other_versions, Path(row.fallback)))
                 undone.withdrawn.append(path)
             if link and new.isdisjoint(path.parents):
                 path.parent.mkdir(parents=True, exist_ok=True)
@@ -196,8 +230,8 @@ class SaveJournal:
         for path, row in reversed(changes.items()):
             with suppress(OSError):
                 if path in undone.restored:  # Trainer rotates its checkpoints by this time.
-                    os.utime(path.parent, ns=(row["parent_ns"], row["parent_ns"]))
-                elif row["is_new"]:
+                    os.utime(path.parent, ns=(row.parent_ns, row.parent_ns))
+                elif row.is_new:
                     path.rmdir()
         self.forget(reversed(saves))
         return undone
@@ -206,8 +240,8 @@ class SaveJournal:
         """Complete the framework's removals. The files that ``saves`` created can still be withdrawn."""
         for moment in saves:
             for row in self.list_changes([moment]).values():
-                for link in row["links"]:
-                    Path(link).unlink(missing_ok=True)
+                for link in self._list_places(row):
+                    link.unlink(missing_ok=True)
 
     def forget(self, saves: Iterable[Moment]) -> None:
         for moment in saves:
@@ -221,6 +255,24 @@ class SaveJournal:
         self.directory.mkdir(parents=True, exist_ok=True)
         with self._locate(save.moment).open("a", encoding="utf-8") as file:
             file.write(f"{journal.encode(row)}\n")
+
+
+def _keep(path: Path, places: list[Path], *, needs_content: bool) -> Path | None:
+    """Keep a file's present version in the first place that works. Return that if it is a hard link."""
+    for place in places:
+        with suppress(OSError):
+            os.link(path, place, follow_symlinks=False)
+            return place
+    try:
+        if needs_content:
+            with atomic_path(places[-1], fsync=False) as draft:
+                shutil.copy2(path, draft)
+        else:
+            os.rename(path, places[-1])
+            path.touch(places[-1].lstat().st_mode)  # The framework's removal must find a file.
+    except OSError as error:
+        _log.warning("Cannot keep %s (%s). It will not return if the run goes back.", path, error)
+    return None
 
 
 def resolve_entry(path: Path) -> Path:
@@ -239,14 +291,14 @@ def name_version(path: Path, directory: Path) -> Path:
     return target
 
 
-def _move_aside(path: Path, directory: Path, spare: Path) -> Path:
+def move_aside(path: Path, directory: Path, fallback: Path) -> Path:
     """Return the directory that took the file. The run's own disk may be too small for a copy."""
     try:
         os.rename(path, name_version(path, directory))
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
-        directory = spare / _OTHER_VERSIONS / directory.name
+        directory = fallback / _OTHER_VERSIONS / directory.name
         shutil.move(path, name_version(path, directory))
     return directory
 

@@ -22,6 +22,7 @@ from shoal.fleet.fleet import close_fleets_of
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.sharded import reshard_models
 from shoal.integrations.base import is_sharded_run
+from shoal.integrations.mixed_tensors import MIXED_TENSORS
 from shoal.integrations.shard_saves import shard_saves
 from shoal.integrations.whole_state import accept_whole_state, accept_whole_weights
 
@@ -71,6 +72,7 @@ def shard_model(
         register_fsdp_forward_method,
     )
 
+    MIXED_TENSORS.undo()
     model = unwrap_compiled(model)
     for module in model.modules():
         if isinstance(module, FSDPModule):

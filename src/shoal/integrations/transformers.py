@@ -657,7 +657,7 @@ class ShoalTrainer(Trainer):
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save as ``Trainer`` does. If the run is in a bucket, the files are uploaded too.
 
-        All workers must call it while the model is sharded.
+        Under ``--replica-size``, all workers must call it.
         """
         save = partial(self._save_whole_model, output_dir, _internal_call)
         if not is_sharded_run():

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import torch
@@ -24,6 +24,7 @@ from shoal.fleet.state.dcp_files import open_checkpoint
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.sharded import reshard_models
 from shoal.integrations.base import TrainerRun
+from shoal.integrations.mixed_tensors import MIXED_TENSORS, allow_mixed_tensors
 from shoal.integrations.shard_saves import DURING_TRAINING, has_shards, shard_saves
 from shoal.integrations.sharding import (
     mark_replaced,
@@ -31,15 +32,19 @@ from shoal.integrations.sharding import (
     shard_optimizer,
     sharded_by_adapter,
 )
-from shoal.integrations.whole_state import select_part
+from shoal.integrations.whole_state import forget_hook, select_part
 
 # The rest is left for an evaluation, a merge, or the copy that a save makes.
 _MEMORY_SHARE = 0.5
-_HOOK_MODULES = ("shoal.integrations.sharding", "shoal.integrations.lightning.sharding")
+_HOOK_MODULES = (
+    "shoal.integrations.sharding",
+    "shoal.integrations.lightning.sharding",
+    "shoal.integrations.whole_state",
+)
 
 
 def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
-    """Make the model whole where it fits, and then the optimizers' state. All workers must call it.
+    """Make the model whole where it fits, and the optimizers' state in host memory. A collective.
 
     Returns:
         A stack that shards them again when it is closed, for more training in the same fleet.
@@ -56,19 +61,23 @@ def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
         return undo
     # The order of an optimizer's state depends on whether this worker has loaded it.
     moments = [
-        (optimizer.state[p], key)
+        (optimizer.state[p], p, key)
         for optimizer in optimizers
         for p in parameters
         for key, value in sorted(optimizer.state.get(p, {}).items())
         if is_sharded(value) and value.shape == p.shape
     ]
     model_bytes = sum(map(_count_bytes, parameters))
-    total_bytes = model_bytes + sum(_count_bytes(state[key]) for state, key in moments)
-    own = _measure_room_bytes(session.device), has_shards(run.read_script_states())
-    rooms, have_copies = zip(*run.workers.gather(own), strict=True)
-    room_bytes = min(rooms)
+    host_bytes = sum(_count_bytes(state[key]) for state, _, key in moments)
+    subject = "The optimizer's state"
+    if session.device.type == "cpu":
+        host_bytes += model_bytes
+        subject = "The model with its optimizer's state"
+    # A later worker has other free memory, but must get the model that its peers got.
+    recorded = run.files.read_choice("room") if is_passing else None
+    room_bytes, host_room_bytes, has_copies = recorded or _agree_on_room(run)
     undo.callback(setattr, shard_saves, "reason", DURING_TRAINING)
-    if any(have_copies):  # The script may copy them into the parameters, which must then match.
+    if has_copies:  # Each worker can then copy them into the parameters without a gather.
         shard_saves.reason = (
             "The model stays sharded after training, because a callback or a registered object holds "
             "sharded tensors too."
@@ -78,22 +87,35 @@ def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
         shard_saves.reason = _describe_shortage("The whole model", model_bytes, room_bytes)
         return undo
     shard_saves.reason = "They were taken from the model during training."
-    if total_bytes > room_bytes:
-        subject = "The model with its optimizer's state"
-        shard_saves.reason = _describe_shortage(subject, total_bytes, room_bytes)
-    read = _open_final_weights(session) if is_passing else _gather
+    if host_bytes > host_room_bytes:
+        shard_saves.reason = _describe_shortage(subject, host_bytes, host_room_bytes)
+        moments = []
+    read = _open_final_state(session) if is_passing else None
     with run.fleet.long_operation():
-        values = {parameter: read(parameter) for parameter in parameters}
-        if total_bytes <= room_bytes and not is_passing:
-            for state, key in moments:
-                state[key] = _gather(state[key])
+        values = {p: read(p, None).to(session.device) if read else _gather(p) for p in parameters}
+        for state, parameter, key in moments:
+            state[key] = read(parameter, key) if read else _gather(state[key]).cpu()
     whole = {sharded: revive_original(sharded, value) for sharded, value in values.items()}
     _replace(models, optimizers, whole, undo)
     names = session.executor.managed_optimizer.names  # The open fleet can still read its state.
     for sharded, parameter in whole.items():
         names[parameter] = names[sharded]
         undo.callback(names.pop, parameter)
+    allow_mixed_tensors()
+    undo.callback(MIXED_TENSORS.undo)
     return undo
+
+
+def _agree_on_room(run: TrainerRun) -> tuple[float, float, bool]:
+    """Return the least room on a device and on a host, and whether the run's state has sharded copies."""
+    devices = run.fleet._session.device, torch.device("cpu")
+    own = *map(_measure_room_bytes, devices), has_shards(run.read_script_states())
+    rooms, host_rooms, have_copies = zip(*run.workers.gather(own), strict=True)
+    agreed = min(rooms), min(host_rooms), any(have_copies)
+    if run.fleet.is_primary:
+        with suppress(OSError):  # A full run directory must not cost the script its final save.
+            run.files.write_choice("room", agreed)
+    return agreed
 
 
 def _replace(
@@ -109,6 +131,7 @@ def _replace(
         undo.callback(_copy_to_shard, parameter, sharded)
     for module in models.modules():
         undo.callback(remove_fsdp(module, _HOOK_MODULES))
+        forget_hook(module)
         for name, sharded in list(own_parameters(module).items()):
             if sharded in whole:
                 undo.callback(setattr, module, name, sharded)
@@ -126,14 +149,27 @@ def _gather(tensor: Any) -> Tensor:
     return tensor.detach().full_tensor().clone()
 
 
-def _open_final_weights(session: WorkerSession) -> Callable[[Any], Tensor]:
+def _open_final_state(session: WorkerSession) -> Callable[[Any, str | None], Tensor]:
     """A worker that passes through a finished fleet has no replica to gather from."""
     assert session.checkpoints is not None
     store = CheckpointDirectory(session.checkpoints.directory)
-    stored = open_checkpoint(store, name_step(session.progress.step))[0]["model"]
+    stored = open_checkpoint(store, name_step(session.progress.step))[0]
     entries = unwrap_compiled(session.executor.model).state_dict(keep_vars=True)
     names = {id(value): name for name, value in entries.items()}
-    return lambda parameter: stored[names[id(parameter)]].read().to(session.device)
+    optimizer = stored["optimizer"]
+    numbers = {
+        name: number
+        for group, own in zip(optimizer["param_groups"], optimizer["parameter_names"], strict=True)
+        for name, number in zip(own, group["params"], strict=True)
+    }
+
+    def read(parameter: Any, moment: str | None) -> Tensor:
+        if moment is None:
+            return stored["model"][names[id(parameter)]].read()
+        number = numbers[session.executor.managed_optimizer.names[parameter]]
+        return optimizer["state"][number][moment].read()
+
+    return read
 
 
 def _count_bytes(tensor: Tensor) -> int:

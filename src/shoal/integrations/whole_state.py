@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from shoal._support.dtensors import is_sharded, local_part, span_of, wrap_like
-from shoal._support.trees import map_tensors
+from shoal._support.trees import map_tensors, walk
 from shoal.fleet.step.sharded import list_fsdp_modules
 from shoal.integrations.base import patching, read_start_rank
 from shoal.integrations.workers import Workers
@@ -46,8 +46,9 @@ def write_gathered(
     while True:
         workers.follow()
         is_writer = workers.rank == 0
-        whole = _gather(read(), keep=is_writer)
-        if not workers.are_all_present():
+        state = read()
+        whole = _gather(state, keep=is_writer)
+        if any(is_sharded(leaf) for _, leaf in walk(state)) and not workers.are_all_present():
             return
         workers.follow()
         is_writer &= workers.rank == 0
@@ -56,6 +57,8 @@ def write_gathered(
                 write(whole)
         del whole
         if any(workers.gather(is_writer, call="a save of the sharded model")):
+            return
+        if workers.rank and not workers.can_gather:  # It only passes through a finished fleet.
             return
 
 
@@ -77,10 +80,11 @@ def write_unsharded(
     write: Callable[[], object],
 ) -> None:
     """Like :func:`write_gathered`, for a ``write`` that reads the models and optimizers themselves."""
-    if not needs_gather(
-        models, optimizers
-    ):  # Training has ended, or an enclosing call has gathered.
-        write()
+    if not needs_gather(models, optimizers):
+        if workers is None or workers.is_closed or workers.is_isolated:  # as in an enclosing call
+            write()
+        else:  # The model is whole after training, but the script may read the files next.
+            write_gathered(workers, lambda: None, lambda _: write())
         return
     parameters = _list_sharded(models) or list(nn.ModuleList(models).parameters())
     optimizers = [_unwrap(optimizer) for optimizer in optimizers]
@@ -160,6 +164,11 @@ def accept_whole_weights(model: nn.Module) -> None:
             module.register_load_state_dict_pre_hook(_shard_weights)
 
 
+def forget_hook(module: nn.Module) -> None:
+    """Note that the hook of :func:`accept_whole_weights` has been removed."""
+    _hooked.discard(module)
+
+
 def accept_whole_state(optimizer: Optimizer) -> None:
     """Do the same for an optimizer, and shard the state that it has already."""
     optimizer = _unwrap(optimizer)
@@ -167,13 +176,13 @@ def accept_whole_state(optimizer: Optimizer) -> None:
         _hooked.add(optimizer)
         optimizer.register_load_state_dict_pre_hook(_shard_state)
     for parameter, entry in optimizer.state.items():
-        entry.update({key: _shard_like(value, parameter) for key, value in entry.items()})
+        entry.update({key: match_layout(value, parameter) for key, value in entry.items()})
 
 
 def _shard_weights(module: nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
     for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
         if prefix + name in state:
-            state[prefix + name] = _shard_like(state[prefix + name], parameter)
+            state[prefix + name] = match_layout(state[prefix + name], parameter)
 
 
 def _shard_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
@@ -182,11 +191,13 @@ def _shard_state(optimizer: Optimizer, saved: dict[str, Any]) -> dict[str, Any]:
     state = dict(saved["state"])
     for key, parameter in zip(keys, own, strict=False):  # torch reports other lengths.
         if key in state:
-            state[key] = {name: _shard_like(value, parameter) for name, value in state[key].items()}
+            state[key] = {
+                name: match_layout(value, parameter) for name, value in state[key].items()
+            }
     return saved | {"state": state}
 
 
-def _shard_like(value: Any, parameter: Any) -> Any:
+def match_layout(value: Any, parameter: Any) -> Any:
     """Give a tensor of the parameter's shape its layout too. Return anything else as it is."""
     if is_sharded(value) and not is_sharded(parameter):  # The script has kept it during training.
         return value.full_tensor()

@@ -16,7 +16,7 @@ from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import TrainerRun, patching, refuse
 from shoal.integrations.framework_files import FrameworkFiles
-from shoal.integrations.lightning.csv_log import count_rows, rewind_csv
+from shoal.integrations.lightning.logs import count_rows, rewind_csv, use_version
 from shoal.integrations.lightning.metrics import find_metrics
 from shoal.integrations.lightning.package import (
     PACKAGE,
@@ -75,14 +75,14 @@ class TrainerState:
     def _follow_files(self, described: dict[str, Any]) -> None:
         if not self._trainer.strategy.has_opened_logs:
             for logger, version in zip(self._loggers, described["versions"], strict=False):
-                logger._version = version
+                use_version(logger, version)
         self.files = set(described.get("files", self.files))
         if self._arrived_rows is not None:
             self._arrived_rows = described.get("rows", [])
 
     def repeat_start(self, files: FrameworkFiles) -> None:
         """Use the directories of an attempt that ended before the run's first checkpoint."""
-        if (start := files.read_start()) is not None:
+        if (start := files.read_choice("start")) is not None:
             self._follow_files(start)
             for saver, directory in zip(self._savers, start["directories"], strict=False):
                 saver.dirpath = directory
@@ -90,14 +90,14 @@ class TrainerState:
     def rewind_files(self, run: TrainerRun) -> None:
         run.files.begin()
         rows, self._arrived_rows = self._arrived_rows or [], None
-        if not (run.fleet.is_primary and run.files.has_gone_back):
+        if not (run.fleet.is_primary and run.files.is_before_first_step):
             return
         for logger, count in zip(self._csv_loggers, rows, strict=False):
             rewind_csv(logger, count, run.files)
         if run.is_at_start:
             directories = [saver.dirpath and str(saver.dirpath) for saver in self._savers]
             start = {"directories": directories, "rows": [*map(count_rows, self._csv_loggers)]}
-            run.files.write_start(self._describe_files() | start)
+            run.files.write_choice("start", self._describe_files() | start)
 
     def state_dict(self) -> dict[str, Any]:
         trainer, validation = self._trainer, self._trainer.fit_loop.epoch_loop.val_loop

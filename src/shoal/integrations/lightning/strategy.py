@@ -43,7 +43,7 @@ from shoal.integrations.base import (
     taking_turns,
 )
 from shoal.integrations.framework_names import check_names
-from shoal.integrations.lightning.csv_log import continue_csv
+from shoal.integrations.lightning.logs import continue_csv
 from shoal.integrations.lightning.loops import ElasticEpochLoop, ElasticFitLoop, read_loader
 from shoal.integrations.lightning.metrics import synchronizing
 from shoal.integrations.lightning.package import (
@@ -112,7 +112,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     Attributes:
         fleet: this worker's fleet, from ``on_fit_start`` on.
         is_loading: whether Lightning is asking for a loader.
-        has_opened_logs: whether this worker has been the one that writes the logs.
+        has_opened_logs: whether this worker has been the one that writes the run's logs.
 
     Note:
         - Epoch-level metrics cover all workers, with or without ``sync_dist``. They lack the training
@@ -135,6 +135,7 @@ class ShoalStrategy(SingleDeviceStrategy):
     """
 
     strategy_name = "shoal"
+    _has_been_primary = False  # This process, under any Trainer.
 
     def __init__(
         self,
@@ -177,9 +178,11 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._loader_size: int | None = None
         self._reads: set[str] = set()
         self.global_rank = read_start_rank()
-        # A replaced or resumed rank 0 opens no logs before it knows those of the run.
-        self.has_opened_logs = self.is_global_zero and not may_join_a_run()
-        vars(rank_zero_only)["rank"] = self.global_rank or int(not self.has_opened_logs)
+        self._may_continue = may_join_a_run() or bool(resume)
+        self.has_opened_logs = self.is_global_zero and not self._may_continue
+        # Rank 0's replacement opens no logs before it joins, because a peer may be writing them.
+        is_newcomer = not (is_first_worker() or ShoalStrategy._has_been_primary)
+        vars(rank_zero_only)["rank"] = self.global_rank or int(is_newcomer)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> ShoalStrategy:
         """Share a running fleet with the copy of a callback that refers to the Trainer."""
@@ -283,8 +286,10 @@ class ShoalStrategy(SingleDeviceStrategy):
         self._progress_bar = bar if getattr(bar, "is_enabled", False) else None
         self._until_teardown.enter_context(self._turn)
         self._turn.enter_context(taking_turns())  # Every worker prepares the data.
-        if may_join_a_run():  # The files are the run's own.
+        if self._may_continue:  # The files are the run's own.
             warnings.filterwarnings("ignore", "Checkpoint directory .* exists and is not empty")
+            if vars(rank_zero_only)["rank"] == 0:  # Lightning is about to open the logs.
+                _continue_csv_logs(trainer)
         if not is_first_worker():
             _skip_saving_config(trainer)
 
@@ -487,10 +492,9 @@ class ShoalStrategy(SingleDeviceStrategy):
         was_primary = self.is_global_zero
         self.global_rank = vars(rank_zero_only)["rank"] = self._loop.trainer_run.workers.rank
         if self.is_global_zero and not (was_primary and self.has_opened_logs):
-            for logger in self._loop.trainer.loggers:
-                if isinstance(logger, loggers.CSVLogger):
-                    continue_csv(logger, is_open=self.has_opened_logs)
+            _continue_csv_logs(self._loop.trainer)
             self.has_opened_logs = True
+            ShoalStrategy._has_been_primary = True
         if self.is_global_zero == was_primary:
             return
         trainer, bar = self._loop.trainer, self._progress_bar
@@ -742,6 +746,12 @@ def _warn_about_shards(finding: str) -> None:
         "the rest. Read both values in the loader hook, such as train_dataloader(), instead.",
         finding,
     )
+
+
+def _continue_csv_logs(trainer: Any) -> None:
+    for logger in trainer.loggers:
+        if isinstance(logger, loggers.CSVLogger):
+            continue_csv(logger)
 
 
 def _skip_saving_config(trainer: Any) -> None:

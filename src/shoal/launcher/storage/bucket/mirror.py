@@ -40,7 +40,7 @@ from shoal.errors import UsageError
 from shoal.launcher.rundir import CONTROL_FILE, MANIFEST, UPLOADS_FILE, is_complete
 from shoal.launcher.storage.bucket.lease import HEARTBEAT_KEY, LEASE_KEY
 from shoal.launcher.storage.lease import LeaseLost, Repeater
-from shoal.launcher.worker.kept_files import KeptFiles
+from shoal.launcher.worker.kept_files import OTHER_VERSIONS, KeptFiles
 
 PART_BYTES = 1 << 20
 KEPT_CHECKPOINTS = 3
@@ -81,8 +81,9 @@ def is_script_file(name: str) -> bool:
 
 
 def is_input(name: str) -> bool:
-    """Exclude logs, the final model, the report, and what was saved outside the run directory."""
-    is_inside = is_script_file(name) and not name.startswith(f"{EXTERNAL_FILES}/")
+    """Exclude logs, the final model, the report, withdrawn saves, and those outside the run directory."""
+    unneeded = (f"{EXTERNAL_FILES}/", f"{OTHER_VERSIONS}/rewind-")
+    is_inside = is_script_file(name) and not name.startswith(unneeded)
     return is_inside or is_record(name) or name == _SUMMARY
 
 

@@ -1,4 +1,4 @@
-"""Continue Lightning's CSV log on a new primary, and after the run has gone back."""
+"""Continue Lightning's logs on a new primary, and after the run has gone back."""
 
 from __future__ import annotations
 
@@ -11,12 +11,29 @@ from typing import Any
 from shoal._support.fs import atomic_path
 from shoal.integrations.framework_files import FrameworkFiles
 
+# An event file of TensorBoard's is smaller than this while it has only its header.
+_EMPTY_EVENTS_BYTES = 100
 
-def continue_csv(logger: Any, *, is_open: bool) -> None:
+
+def use_version(logger: Any, version: int | str) -> None:
+    """Switch to the run's directory. Remove the one that set-up has opened, if nothing was written there."""
+    if logger._experiment is not None and logger.version != version:
+        logger.finalize("interrupted")
+        logger._experiment = None
+        directory = Path(logger.log_dir)
+        with suppress(OSError):
+            for path in directory.glob("events.out.tfevents.*"):
+                if path.stat().st_size < _EMPTY_EVENTS_BYTES:
+                    path.unlink()
+            directory.rmdir()
+    logger._version = version
+
+
+def continue_csv(logger: Any) -> None:
     """Keep the last primary's rows, which opening the logger would delete, and its columns."""
     header, *rows = _read_rows(logger)
-    if is_open:
-        logger.experiment.metrics_keys = header
+    if logger._experiment is not None:
+        logger.experiment.metrics_keys = header or logger.experiment.metrics_keys
         return
     with warnings.catch_warnings(action="ignore"):
         logger.experiment.metrics.extend(dict(zip(header, row, strict=False)) for row in rows)
@@ -24,7 +41,9 @@ def continue_csv(logger: Any, *, is_open: bool) -> None:
 
 
 def count_rows(logger: Any) -> int:
-    return len(_read_rows(logger)) - 1
+    with suppress(FileNotFoundError), _locate(logger).open(newline="") as file:
+        return max(0, sum(1 for _ in csv.reader(file)) - 1)
+    return 0
 
 
 def rewind_csv(logger: Any, count: int, files: FrameworkFiles) -> None:
@@ -35,7 +54,7 @@ def rewind_csv(logger: Any, count: int, files: FrameworkFiles) -> None:
         with atomic_path(_locate(logger)) as draft, draft.open("w", newline="") as file:
             csv.writer(file).writerows([header, *rows[:count]])
     if header:
-        continue_csv(logger, is_open=True)
+        continue_csv(logger)
 
 
 def _locate(logger: Any) -> Path:
