@@ -17,6 +17,7 @@ from shoal.errors import UsageError
 Settings = list[dict[str, float]]
 """The ``lr`` and other scheduled settings of each parameter group in one step."""
 
+DECAYED_SHARE = 0.3  # A rate has decayed once it is below this share of its peak.
 _TOLERANCE = 1e-3  # of a setting's peak
 _MAX_CHARACTERS = 100_000  # Workers get it in an environment variable, which Linux limits.
 
@@ -101,6 +102,28 @@ class RecordedSchedule:
     def is_constant(self) -> bool:
         """Whether the length of a run makes no difference."""
         return all(min(values) == max(values) for _, values in self.shapes)
+
+    @property
+    def decays(self) -> bool:
+        """Whether the highest rate at the end is far below the highest of the run."""
+        peak = max(group["lr"][0] for group in self.groups)
+        return max(group["lr"] for group in self.at_share(1.0)) < DECAYED_SHARE * peak
+
+    def with_cooldown(self, share: float) -> RecordedSchedule:
+        """Multiply the rates by a factor that falls linearly to 0 over the last ``share`` of the run."""
+        cooled = RecordedSchedule([], [], self.default_lrs)
+        for group in self.groups:
+            cooled.groups.append({})
+            for key, (peak, index) in group.items():
+                shape = self.shapes[index]
+                if key == "lr":
+                    positions = np.union1d(shape[0], [1 - share, 1])
+                    values = np.interp(positions, *shape) * np.minimum(1, (1 - positions) / share)
+                    shape = (positions.tolist(), values.round(6).tolist())
+                if shape not in cooled.shapes:
+                    cooled.shapes.append(shape)
+                cooled.groups[-1][key] = (peak, cooled.shapes.index(shape))
+        return cooled
 
     def at(self, step: int, steps: int) -> Settings:
         """Return the settings of ``step``, from 0, in a run of ``steps``. The last ones stay."""

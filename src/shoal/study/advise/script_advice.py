@@ -7,30 +7,27 @@ import json
 import re
 import shlex
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from shoal._support.fs import atomic_write
 from shoal.report.tables import Column, Table
+from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise import advice, growing_batch, short_runs
 from shoal.study.advise.growing_batch import GrowingOption
-from shoal.study.advise.script_options import OptionTable, ScriptOption
+from shoal.study.advise.script_options import COOLDOWN_SHARE, OptionTable, ScriptOption
 from shoal.study.advise.script_runs import ScriptMeasurement
-from shoal.study.studied_script import StudiedScript
 
 _LOOP = re.compile(rb"^\s*for .*\.(?:epochs|steps)\(", re.MULTILINE)
 
 
 def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str, Any], str]:
     """Return the advice as JSON and as text. ``directory`` keeps the text and the schedule."""
-    script, table, growing = measured.script, measured.table, measured.growing
-    schedule = _keep_schedule(
-        directory, {**(measured.own.schedule or {}), "default_lrs": measured.default_lrs}
-    )
+    table, growing = measured.table, measured.growing
     options = table.list_options()
     chosen = table.choose()
-    command = _write_command(script, chosen, schedule)
+    command = _write_command(measured, chosen, directory)
     answer = write_answer(table)
     warnings = _list_warnings(measured, chosen)
     notes = _list_notes(measured, chosen)
@@ -52,7 +49,7 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
         "command": command,
     }
     if growing:
-        growing_command = _write_command(script, growing, schedule)
+        growing_command = _write_command(measured, growing, directory)
         document["growing"] = asdict(growing) | {"command": growing_command}
         if table.settings.offers_growth:
             options.append(growing)
@@ -67,12 +64,28 @@ def _get_command_rate(option: ScriptOption) -> float:
     return option.command_lr_factor if isinstance(option, GrowingOption) else option.lr_factor
 
 
-def _write_command(script: StudiedScript, option: ScriptOption, schedule: Path) -> str:
+def _changes_training(measured: ScriptMeasurement, option: ScriptOption) -> bool:
+    own = measured.own
+    return (option.global_batch, option.max_steps) != (own.global_batch, own.steps)
+
+
+def _needs_cooldown(measured: ScriptMeasurement, option: ScriptOption) -> bool:
+    recorded = RecordedSchedule.from_dict(measured.own.schedule)
+    return _changes_training(measured, option) and not recorded.decays
+
+
+def _write_command(measured: ScriptMeasurement, option: ScriptOption, directory: Path) -> str:
+    """Return the option's command, and keep its schedule in ``directory``."""
+    script = measured.script
+    recorded = RecordedSchedule.from_dict(measured.own.schedule)
+    schedule = replace(recorded, default_lrs=measured.default_lrs)
+    if _needs_cooldown(measured, option):
+        schedule = schedule.with_cooldown(COOLDOWN_SHARE)
     words = ["--workers", option.workers, "--global-batch", option.global_batch]
     if isinstance(option, GrowingOption):
         words += ["--batch-growth", growing_batch.format_shares(option)]
     words += ["--max-steps", option.max_steps, "--lr-factor", _get_command_rate(option)]
-    words += ["--schedule", schedule]
+    words += ["--schedule", _keep_schedule(directory, schedule.to_dict())]
     return shlex.join(["shoal", "run", *map(str, words), script.path, *script.arguments])
 
 
@@ -93,7 +106,12 @@ def _list_notes(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:
         f"The runs had one seed. The advice cost {measured.total_trainings:.2f} times the "
         "script's samples in all.",
     ]
-    if (chosen.global_batch, chosen.max_steps) != (own.global_batch, own.steps):
+    if _needs_cooldown(measured, chosen):
+        notes.append(
+            "The script's rate ends high, which makes its final loss noisy. The command's schedule "
+            f"lowers it to 0 over the last {COOLDOWN_SHARE:.0%} of the steps."
+        )
+    if _changes_training(measured, chosen):
         notes.append(
             f"The command's steps include a margin over the predicted {chosen.steps.value:,.0f}. It "
             f"can still miss the loss, so compare its result with {measured.final_loss:.4g}."

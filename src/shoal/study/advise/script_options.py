@@ -16,6 +16,9 @@ _DEFAULT_WORKERS = 64
 # Too high a rate costs more steps than one that is too low by the same factor, and may diverge.
 RATE_MARGIN = 0.6
 STEP_MARGIN = 1.67  # A command trains this multiple of the predicted steps.
+# Without a decay, the final loss depends much on the last batches. So the rate of such a command falls
+# to 0 over this share of its steps, which lies within their margin.
+COOLDOWN_SHARE = 0.25
 
 
 @dataclass(frozen=True, kw_only=True)

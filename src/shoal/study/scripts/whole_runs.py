@@ -17,7 +17,7 @@ from shoal._support.journal import Journal, read
 from shoal.distributed.control.overrides import RunOverrides
 from shoal.errors import UsageError
 from shoal.fleet.step.batch_policy import Growing
-from shoal.scaling.recorded import RecordedSchedule, Settings
+from shoal.scaling.recorded import DECAYED_SHARE, RecordedSchedule, Settings
 from shoal.study.scripts.process import LoopPosition, TrialReport, TrialRequest, TrialServer
 from shoal.study.studied_script import StudiedScript
 
@@ -25,7 +25,6 @@ _PARTS = 20  # The training loss is that of the last two.
 _RECORDED_STEPS = 4096
 _LATE_SHARES = (0.86, 0.88, 0.9, 0.92, 0.94, 0.96, 0.98)
 _FEWEST_LATE_VALUES = 3
-_DECAYED_SHARE = 0.3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -266,7 +265,7 @@ def _has_decayed(reports: list[TrialReport]) -> bool:
     """Whether the last recorded rate is far below the peak."""
     rows = [row for report in reports for row in report.settings.values()]
     rates = [max(group.get("lr", 0.0) for group in row) for row in rows]
-    return bool(rates) and rates[-1] < _DECAYED_SHARE * max(rates)
+    return bool(rates) and rates[-1] < DECAYED_SHARE * max(rates)
 
 
 def _check_own_run(script: StudiedScript, reports: list[TrialReport]) -> None:
