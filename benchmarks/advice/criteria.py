@@ -21,16 +21,16 @@ steps that it predicts.
 """
 
 SCRIPTS = (
-    "plain_residual",
-    "plain_ratings",
-    "plain_friedman",
-    "ddp_convolution",
-    "accelerate_recurrent",
-    "accelerate_inpainting",
-    "lightning_rows",
-    "trainer_llama",
+    "plain_spirals",
+    "plain_cloze",
+    "plain_kinematics",
+    "plain_counts",
+    "ddp_gated",
+    "accelerate_autoencoder",
+    "accelerate_attention",
+    "lightning_patches",
 )
-ON_TWO_WORKERS = ("ddp_convolution",)
+ON_TWO_WORKERS = ("ddp_gated",)
 OPTIONS = ("--step-seconds=1", "--link=100gbe")
 FRESH_SEEDS = (301, 302, 303)
 
