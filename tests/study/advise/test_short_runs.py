@@ -14,6 +14,7 @@ import shoal
 from shoal.cli import main
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE, RunOverrides
 from shoal.errors import UsageError
+from shoal.fleet import default_group
 from shoal.report.run import load_run
 from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise.script_runs import measure_script
@@ -380,6 +381,57 @@ def test_a_changed_config_starts_afresh_and_refuses_the_old_command(capsys):
     assert "start afresh" in output.err and "advice/train/schedule-2.json" in commands[1]
     assert main(["run", "--run-dir=old", "--workers=1", *commands[0][4:]]) == 2
     assert "with lr [0.03], but this one has [0.01]" in "".join(capsys.readouterr())
+
+
+def train_plainly(model, optimizer):
+    with shoal.init(model, optimizer, run_dir="run") as fleet:
+        for x in fleet.steps(torch.ones(8, 1), local_batch=2, max_steps=9):
+            fleet.backward(model(x).mean())
+            fleet.step()
+
+
+def train_with_accelerate(model, optimizer):
+    from shoal.integrations.accelerate import Accelerator
+
+    accelerator = Accelerator(run_dir="run")
+    loader = torch.utils.data.DataLoader(torch.ones(8, 1), 2)
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    for _ in accelerator.epochs(1):
+        for x in loader:
+            accelerator.backward(model(x).mean())
+            optimizer.step()
+            optimizer.zero_grad()
+    accelerator.end_training()
+
+
+@pytest.mark.parametrize(
+    ("train", "workers", "lr", "outcome"),
+    [
+        (train_plainly, 4, 0.5, "silence"),
+        (train_plainly, 4, 2.0, "note"),
+        (train_plainly, 4, 1.0, "note"),
+        (train_plainly, 4, 0.1, "warning"),
+        (train_plainly, 1, 2.0, "error"),
+        pytest.param(train_with_accelerate, 4, 2.0, "note", marks=pytest.mark.slow),
+    ],
+)
+def test_a_rate_other_than_the_schedules_is_reported(
+    train, workers, lr, outcome, monkeypatch, caplog
+):
+    schedule = RecordedSchedule.fit({0: [{"lr": 0.5}]}, 1).to_dict() | {"default_lrs": [0.5]}
+    overrides = RunOverrides(global_batch=2, max_steps=2, schedule=schedule)
+    monkeypatch.setattr(RunOverrides, "from_environment", lambda: overrides)
+    monkeypatch.setattr(default_group.outside_peers(), "position", lambda: (0, workers))
+    model = torch.nn.Linear(1, 1, bias=False)
+    start, optimizer = model.weight.item(), torch.optim.SGD(model.parameters(), lr=lr)
+    if outcome == "error":
+        with pytest.raises(UsageError, match="Change the rate with --lr-factor"):
+            train(model, optimizer)
+        return
+    train(model, optimizer)
+    assert model.weight.item() == pytest.approx(start - 2 * 0.5, abs=1e-6)
+    assert ("has no effect" in caplog.text) == (outcome == "warning")
+    assert Path("run/events.jsonl").read_text().count("--schedule replaces") == (outcome == "note")
 
 
 def test_a_script_sees_its_own_rate_under_a_schedule(monkeypatch, caplog):

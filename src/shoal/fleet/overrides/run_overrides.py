@@ -39,27 +39,13 @@ _ONE_CYCLE = Patch(
 def impose_schedule(
     session: WorkerSession, overrides: RunOverrides, count_start_workers: Callable[[], int]
 ) -> None:
-    """Have every step use the overrides' schedule, whatever the script writes into the groups.
-
-    The schedule was recorded on one worker. On more, another rate need not mean that the script has
-    changed, because it may depend on the world size.
-    """
+    """Have every step use the overrides' schedule, whatever the script writes into the groups."""
     schedule = RecordedSchedule.from_dict(overrides.schedule)
     steps = overrides.schedule_steps or overrides.max_steps
     assert steps is not None
     own = list_default_lrs(split(session.executor.optimizer))
-    if schedule.default_lrs not in (None, own):
-        start_workers = count_start_workers()
-        if start_workers == 1:
-            raise UsageError(
-                f"The schedule replaces the rates of a script with lr {schedule.default_lrs}, but this "
-                f"one has {own}. Change the rate with --lr-factor, or run `shoal advise` on this script."
-            )
-        text = (
-            f"The script has lr {own} on {start_workers} workers. --schedule replaces it, and "
-            f"--lr-factor multiplies the {schedule.default_lrs} that was recorded on one worker."
-        )
-        session.on_step.append(partial(_note_at_start, session, text))
+    if schedule.default_lrs is not None and schedule.default_lrs != own:
+        _report_other_rates(session, own, schedule.default_lrs, count_start_workers())
 
     def find_settings() -> Settings:
         step = session.executor.progress.step
@@ -70,6 +56,31 @@ def impose_schedule(
 
     session.executor.rates.imposed = find_settings
     extend_one_cycle()
+
+
+def _report_other_rates(
+    session: WorkerSession, own: list[float], recorded: list[float], workers: int
+) -> None:
+    """The rates were ``recorded`` on one worker. On more, the script's may depend on the world size."""
+    mismatch = (
+        f"The schedule replaces the rates of a script with lr {recorded}, but this one has {own}"
+    )
+    remedy = "Change the rate with --lr-factor, or run `shoal advise` on this script."
+    if workers == 1 or len(own) != len(recorded):
+        raise UsageError(f"{mismatch}. {remedy}")
+    factors = (1, math.sqrt(workers), workers)
+    follows_workers = all(
+        any(math.isclose(rate, factor * before, rel_tol=0.01) for factor in factors)
+        for rate, before in zip(own, recorded, strict=True)
+    )
+    if not follows_workers:
+        _log.warning("%s on %d workers, which has no effect. %s", mismatch, workers, remedy)
+        return
+    text = (
+        f"The script has lr {own} on {workers} workers. --schedule replaces it, and "
+        f"--lr-factor multiplies the {recorded} that was recorded on one worker."
+    )
+    session.on_step.append(partial(_note_at_start, session, text))
 
 
 def _note_at_start(session: WorkerSession, text: str, step: CommittedStep) -> None:
