@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from pathlib import Path
 
 import pytest
@@ -108,6 +109,20 @@ def test_branch_continues_like_plain_pytorch(trained):
         workload.loss(model(x), y).mean().backward()
         optimizer.step()
     assert losses == pytest.approx([workload.loss(model(x), y).mean().item()] * 2, rel=1e-4)
+
+
+def test_the_options_that_a_limited_probe_suggests_search_further(trained, capsys, monkeypatch):
+    def loss(_trainer, batch, steps, lr):
+        return 1 / (1 + batch * steps / (1 + math.log(lr / 0.01) ** 2))
+
+    monkeypatch.setattr(BranchTrainer, "train", loss)
+    command = ["advise", "run", "--probe", "--recipe=line.toml", "--json"]
+    assert main([*command, "--probe-samples=512", "--max-trainings=384"]) == 0
+    out, log = capsys.readouterr()
+    assert main([*command, *re.search(r"pass (.*)\. That trains all", log)[1].split()]) == 0
+    first, second = json.loads(out), json.loads(capsys.readouterr().out)
+    assert first["reference"] == second["reference"]
+    assert first["global_batch"] < second["global_batch"]
 
 
 @pytest.mark.slow

@@ -337,6 +337,11 @@ def probe_run(
             limit_samples=limit_samples,
             loss_samples=loss_samples,
         )
+    if found.is_limited:
+        log(
+            f"To search further, pass --probe-samples {samples} --max-trainings "
+            f"{format_number(2 * limit_samples / run_samples)}. That trains all branches again."
+        )
     local_batch = min((recipe.settings if recipe else config)["local_batch"], found.global_batch)
     return ProbeResult(
         **vars(found),
@@ -376,7 +381,7 @@ def format_probe(result: ProbeResult) -> list[str]:
         "The answer is for training on from here. For a run from the start it can be many times too large.",
     ]
     if result.is_limited:
-        lines.append("The limit ended the search early. To finish it, raise --max-trainings.")
+        lines.append("The limit ended the search early.")
     elif result.is_lower_bound:
         lines.append("A larger batch needs more --probe-samples, and must fit the training set.")
     return format_verdict(headline, [], Table([reference, *result.branches], columns), lines)
