@@ -368,6 +368,11 @@ def advise(
     count_steps = recipes.plan_command_steps(spec, script, predictor)
     advice = advise_workers(predictor, step_time, local_batch, count_steps=count_steps, **limits)
     rules = link and compare_for_study(predictor, step_time, local_batch, link, link_workers)
+    if rules and not link_workers:
+        workers = rules.options[-1].workers
+        notes.append(
+            f"All-reduce is slow here. Add `--link-workers {workers}` to compare sync rules."
+        )
     if training_advice := recipes.build_training_advice(spec, predictor, advice):
         training_advice.write(study)
     if script is None:
@@ -394,7 +399,7 @@ def advise(
         echo(json.dumps({**document, "step_time": asdict(step_time), "command": command}))
     else:
         lines = format_options(advice, command, "lr factor" if script else "lr")
-        lines += ["", *format_rules(rules)] if rules else []
+        lines += ["", *format_rules(rules)] if rules and link_workers else []
         echo("\n".join(lines))
 
 

@@ -77,6 +77,23 @@ def test_study_compares_rules_if_the_link_is_slow(tmp_path, capsys):
     assert diloco["period"] == 425 and diloco["is_lower_bound"]
 
 
+def test_study_prints_the_table_of_rules_only_on_request(tmp_path, capsys):
+    import_table(tmp_path, TABLE)
+    command = [
+        "advise",
+        str(tmp_path),
+        *TIMING,
+        "--no-report",
+        "--parameters=25e6",
+        "--link=10mbit",
+    ]
+    assert main(command) == 0
+    text = capsys.readouterr().out
+    assert "--link-workers 4" in text and "Over 10mbit" not in text
+    assert main([*command, "--link-workers=4"]) == 0
+    assert "Over 10mbit" in capsys.readouterr().out
+
+
 def write_run(name, steps_per_halving, **config):
     """Two workers whose steps take 10 ms. The loss of an all-reduce run has a noise scale of 64."""
     noise = {"squares": 1.5, "pieces": 1, "share": 0.5, "mean_square": 2, "compute_seconds": 0.01}

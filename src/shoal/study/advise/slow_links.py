@@ -268,6 +268,7 @@ def compare_for_study(
         alone_steps=alone_steps,
         alone_seconds=alone_steps * step_time.compute_seconds * smallest / local_batch,
     )
+    advice.notes.append("These steps and times end at the goal, without the command's margin.")
     advice.notes.append(_NEXT_STEP)
     return advice
 
