@@ -10,6 +10,7 @@ import pytest
 import shoal
 from shoal.reproduce.jobs import JobPool
 from shoal.reproduce.leader.comparison import ComparisonSettings, open_cache, run_comparison
+from shoal.scaling.recorded import RecordedSchedule
 from shoal.study.advise.loss_surface import LossSurface
 from tests.launcher.bucket.server import BUCKET, serve_s3
 from tests.release import scenarios
@@ -142,6 +143,11 @@ def test_advice_on_a_script_reuses_its_runs_and_keeps_its_schedule(monkeypatch):
     monkeypatch.setattr(LossSurface, "fit", fit := Mock(wraps=LossSurface.fit))
     advice, released = scenarios.advise_script("--max-workers=8"), expected["advice"]
     assert runs.read_text() == stored
+
+    # The script's rate is constant, so the new command has a cool-down, in a file of its own.
+    assert "advice/studied/schedule-2.json" in advice["command"]
+    assert RecordedSchedule.read(runs.with_name("schedule-2.json")).decays
+    assert RecordedSchedule.read(runs.with_name("schedule.json")).is_constant
 
     # The first row is the single step that tries a larger batch.
     rows = [json.loads(line) for line in stored.splitlines()[1:]]

@@ -271,6 +271,11 @@ def test_step_time_is_that_of_buckets_sent_during_the_backward_pass(buckets, tra
     assert link.calibrate({2: end}).compute_seconds == pytest.approx(compute)
 
 
+def test_a_model_of_one_tensor_hides_no_transfer():
+    step_time = StepTime(compute_seconds=1).with_link("1gbit,0ms", 2**26, 2**26)
+    assert step_time.seconds(2) == pytest.approx(1 + step_time.transfer_seconds)
+
+
 def make_table(steps):
     return "global_batch,steps\n" + "".join(f"{b},{round(s)}\n" for b, s in steps)
 

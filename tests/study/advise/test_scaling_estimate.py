@@ -186,6 +186,8 @@ def test_answer_compares_with_the_script_as_it_is():
     table = replace(table, settings=AdviceSettings(price=3600, budget=4100))
     assert write_answer(table)[1].startswith("No command beats it in time within the budget.")
     assert (table.choose().max_steps, table.choose().lr_factor) == (STEPS, 1)
+    assert all("at a constant batch" in line for line in write_answer(table, replaces_growth=True))
+    assert "17.1m on 4 workers" in write_answer(replace(table, own_workers=4))[0]
 
 
 def test_a_batch_that_always_diverges_is_named_at_the_edge():

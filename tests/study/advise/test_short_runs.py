@@ -32,6 +32,16 @@ def test_recorded_schedule_keeps_the_proportions_of_each_group():
     for step in range(40):
         expected = [{"lr": pytest.approx(r, abs=1e-4)} for r in rates((step + 0.5) / 40)]
         assert schedule.at(step, 40) == expected
+    assert schedule.decays
+
+
+def test_cooldown_lowers_only_the_rates_and_only_at_the_end():
+    warm_up = ([0.0, 0.25], [0.0, 1.0])
+    schedule = RecordedSchedule([warm_up], [{"lr": (2, 0), "momentum": (0.9, 0)}, {"lr": (1, 0)}])
+    cooled = RecordedSchedule.from_dict(schedule.with_cooldown(0.25).to_dict())
+    assert cooled.decays and not schedule.decays
+    assert all(cooled.at(step, 8) == schedule.at(step, 8) for step in range(6))
+    assert cooled.at(7, 8) == [{"lr": 0.5, "momentum": 0.9}, {"lr": 0.25}]
 
 
 @pytest.mark.parametrize(
@@ -280,6 +290,8 @@ def test_command_states_its_cost_keeps_its_limit_and_restores_files(capsys):
     assert script.startswith("Your script:") and command == advice["command"]
     assert max(map(len, [script, advised, *details])) <= 80 and "grow" not in text
     assert sum(line.startswith("workers") for line in details) == 1
+    assert all(row["command_seconds"] == row["seconds"][0] for row in advice["options"])
+    assert "ends high" not in text
 
 
 @pytest.mark.processes
@@ -297,6 +309,8 @@ def test_each_kind_of_command_trains_what_it_quotes_if_the_rate_follows_the_worl
     fastest, alone = advise("--budget=1e6", "--growing"), advise("--max-workers=1")
     growing = fastest["growing"]
     assert fastest["workers"] == 4 and not growing["is_extrapolated"]
+    assert advise("--budget=1e6")["growing"] == growing
+    assert alone["total_trainings"] == fastest["total_trainings"]
     for number, (command, row) in enumerate(
         [
             (fastest["command"], fastest["options"][-1]),
@@ -391,9 +405,12 @@ def train_plainly(model, optimizer):
 
 
 def train_with_accelerate(model, optimizer):
+    from accelerate.state import AcceleratorState
+
     from shoal.integrations.accelerate import Accelerator
 
-    accelerator = Accelerator(run_dir="run")
+    AcceleratorState._reset_state(reset_partial_state=True)
+    accelerator = Accelerator(shoal={"run_dir": "run"})
     loader = torch.utils.data.DataLoader(torch.ones(8, 1), 2)
     model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
     for _ in accelerator.epochs(1):
@@ -402,6 +419,7 @@ def train_with_accelerate(model, optimizer):
             optimizer.step()
             optimizer.zero_grad()
     accelerator.end_training()
+    AcceleratorState._reset_state(reset_partial_state=True)
 
 
 @pytest.mark.parametrize(

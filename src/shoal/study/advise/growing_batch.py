@@ -8,7 +8,7 @@ because it has not been reliably cheaper than the constant batch.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from shoal.fleet.step.batch_policy import Growing
@@ -20,10 +20,10 @@ from shoal.study.advise.script_options import (
     OptionTable,
     ScriptOption,
 )
-from shoal.study.advise.short_runs import ScalingEstimate
+from shoal.study.advise.short_runs import RunSettings, ScalingEstimate
 
 # Later than the default of ``Growing``, which starts at an eighth of its final batch.
-_DOUBLES_AT = (0.3, 0.6)
+DOUBLES_AT = (0.3, 0.6)
 _FIRST_SHARE = 0.75  # of the best constant batch
 # Tuned steps and rates over those of the mean batch, in small networks under SGD, momentum and Adam.
 _USUAL_STEP_RATIO = 0.92
@@ -49,6 +49,7 @@ def offer(
     local_batch: int,
     train: Callable[[int, int, float, tuple[float, ...]], float],
     spare_samples: float,
+    stored: Sequence[RunSettings] = (),
 ) -> GrowingOption | None:
     """Predict for a growing batch, unless the fleet is too small for one or its run is unstable.
 
@@ -57,21 +58,23 @@ def offer(
             if the table's workers have another.
         train: Maps a final batch, steps, a rate and the shares of the doublings to a final loss.
         spare_samples: Those that a measurement may take.
+        stored: The runs whose results ``train`` already has.
     """
     if local_batch != table.local_batch:
         return None
-    estimate, ratio = table.estimate, 2 ** len(_DOUBLES_AT)
+    estimate, ratio = table.estimate, 2 ** len(DOUBLES_AT)
     most_workers = min(table.max_workers, table.max_batch // local_batch)
     first_workers = max(1, round(_FIRST_SHARE * table.choose().global_batch / local_batch))
     first_workers = min(first_workers, most_workers // ratio)
     if not first_workers:
         return None
-    policy = Growing(ratio * first_workers * local_batch, _DOUBLES_AT)
+    policy = Growing(ratio * first_workers * local_batch, DOUBLES_AT)
     mean_batch = _average_batch(policy)
     constant_steps = estimate.predict_steps(mean_batch)
     steps = math.ceil(_USUAL_STEP_RATIO * constant_steps)
     rate = short_runs.round_rate(_predict_rate(estimate, policy, steps))
-    is_measured = policy.count_samples(steps) <= spare_samples
+    is_stored = RunSettings(policy.samples, steps, rate) in stored
+    is_measured = is_stored or policy.count_samples(steps) <= spare_samples
     if is_measured:
         loss = train(policy.samples, steps, rate, policy.doubles_at)
         if not math.isfinite(loss):

@@ -28,7 +28,7 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     options = table.list_options()
     chosen = table.choose()
     command = _write_command(measured, chosen, directory)
-    answer = write_answer(table)
+    answer = write_answer(table, replaces_growth=measured.replaces_growth)
     warnings = _list_warnings(measured, chosen)
     notes = _list_notes(measured, chosen)
     document = {
@@ -41,8 +41,8 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
         "total_trainings": measured.total_trainings,
         "announced_trainings": measured.announced_trainings,
         "estimate": table.estimate.to_dict(),
-        "script": asdict(table.quote_script()),
-        "options": [asdict(option) for option in options],
+        "script": _to_dict(table.quote_script()),
+        "options": [_to_dict(option) for option in options],
         "growing": None,
         "warnings": warnings,
         "notes": notes,
@@ -50,7 +50,7 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     }
     if growing:
         growing_command = _write_command(measured, growing, directory)
-        document["growing"] = asdict(growing) | {"command": growing_command}
+        document["growing"] = _to_dict(growing) | {"command": growing_command}
         if table.settings.offers_growth:
             options.append(growing)
             notes += [growing_batch.describe(growing, chosen), f"`{growing_command}`"]
@@ -58,6 +58,11 @@ def write_advice(measured: ScriptMeasurement, directory: Path) -> tuple[dict[str
     text = "\n".join(advice.format_answer(answer, command, warnings, rows, notes))
     atomic_write(directory / "advice.txt", text + "\n")
     return document, text
+
+
+def _to_dict(option: ScriptOption) -> dict[str, Any]:
+    """Also give the quote under the keys that a study's advice has for it."""
+    return asdict(option) | {"command_seconds": option.seconds.value, "command_cost": option.cost}
 
 
 def _get_command_rate(option: ScriptOption) -> float:
@@ -143,13 +148,17 @@ def _keep_schedule(directory: Path, schedule: dict[str, Any]) -> Path:
     return path
 
 
-def write_answer(table: OptionTable) -> list[str]:
+def write_answer(table: OptionTable, *, replaces_growth: bool = False) -> list[str]:
     """Return a line with the script's time and cost, and one with those of the advised command."""
     script, chosen, settings = table.quote_script(), table.choose(), table.settings
     own, advised = (
         advice.format_quote(option.workers, option.seconds.value, option.cost)
         for option in (script, chosen)
     )
+    manner = "as it is"
+    if replaces_growth:
+        manner = "at a constant batch"
+        own = f"{own}, {manner}"
     if chosen != script:
         return [f"Your script:  {own}.", f"This command: {advised}."]
     aim = "in time multiplied by cost"
@@ -157,7 +166,7 @@ def write_answer(table: OptionTable) -> list[str]:
         aim = "in cost within the deadline"
     elif settings.budget:
         aim = "in time within the budget"
-    return [f"Your script: {own}.", f"No command beats it {aim}. This one trains it as it is."]
+    return [f"Your script: {own}.", f"No command beats it {aim}. This one trains it {manner}."]
 
 
 def _list_warnings(measured: ScriptMeasurement, chosen: ScriptOption) -> list[str]:

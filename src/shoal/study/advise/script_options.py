@@ -83,6 +83,7 @@ class OptionTable:
     step_time: StepTime
     local_batch: int
     max_batch: int
+    own_workers: int = 1  # Those of the script's own run
 
     @property
     def max_workers(self) -> int:
@@ -152,9 +153,9 @@ class OptionTable:
         )
 
     def quote_script(self) -> ScriptOption:
-        """Return the option of training the script as it is, on one worker."""
+        """Return the option of training the script as it is."""
         own = self.estimate.surface.own
-        return self._quote(1, own.global_batch, own.steps, 1.0)
+        return self._quote(self.own_workers, own.global_batch, own.steps, 1.0)
 
     def _predict(self, workers: int, batch: int) -> ScriptOption:
         estimate, own = self.estimate, self.estimate.surface.own

@@ -150,6 +150,10 @@ def measure_script(
         budget = SampleBudget(
             own.samples, (limit - own_cost) * own.samples - reserve, first_samples
         )
+        communication = StepTime(compute_seconds=0).with_link(
+            settings.link, script.gradient_bytes, facts["largest_tensor_bytes"]
+        )
+        own_workers = int(statistics.mode(earlier.workers)) if earlier else 1
         while True:
             if own.value is None:
                 _explain_training_loss(script, own, name, metric, log)
@@ -161,11 +165,19 @@ def measure_script(
                     f"The shortened runs train for up to {format_duration(seconds, coarse=True)}, plus "
                     "each one's start-up and validation."
                 )
-            shortened = _ShortenedRuns(runs, own, settings, budget, own_cost, log)
+            shortened = _ShortenedRuns(
+                runs,
+                own,
+                settings,
+                budget,
+                own_cost,
+                log,
+                communication=communication,
+                own_workers=own_workers,
+            )
             try:
                 table = shortened.measure_constant_batches()
-                spare = budget.count_left() if settings.offers_growth else 0
-                growing = growing_batch.offer(table, script.local_batch, shortened.train, spare)
+                growing = shortened.offer_growing_batch(table)
                 break
             except _MissingValueError:
                 own = replace(own, value=None)
@@ -197,6 +209,9 @@ class _ShortenedRuns:
         budget: SampleBudget,
         own_cost: int,
         log: Callable[[str], object],
+        *,
+        communication: StepTime,
+        own_workers: int,
     ) -> None:
         self._runs = runs
         self._own = own
@@ -204,9 +219,12 @@ class _ShortenedRuns:
         self._budget = budget
         self._own_cost = own_cost
         self._log = log
+        self._communication = communication
+        self._own_workers = own_workers
         self._max_batch = settings.find_max_batch(runs.script, own.global_batch)
         self._step_seconds: list[float] = []
         self._legacy_runs = _find_legacy_runs(runs, own)
+        self._stored_growing = runs.list_stored(own, batch_growth=growing_batch.DOUBLES_AT)
 
     def measure_constant_batches(self) -> OptionTable:
         own = self._own
@@ -222,9 +240,17 @@ class _ShortenedRuns:
         )
         return self._tabulate(estimate)
 
+    def offer_growing_batch(self, table: OptionTable) -> GrowingOption | None:
+        """Count the stored runs with a growing batch, and train another only on request."""
+        self._budget.spent_samples += sum(run.samples for run in self._stored_growing)
+        spare = self._budget.count_left() if self._settings.offers_growth else 0
+        stored = _list_settings(self._stored_growing)
+        return growing_batch.offer(table, self._runs.script.local_batch, self.train, spare, stored)
+
     def train(self, batch: int, steps: int, rate: float, growth: tuple[float, ...] = ()) -> float:
         run = self._runs.train(self._own, batch, steps, rate, batch_growth=growth)
-        self._budget.spent_samples += run.samples
+        if run not in self._stored_growing:
+            self._budget.spent_samples += run.samples
         loss = _read_loss(run, self._own)
         if batch == self._own.global_batch and not growth and math.isfinite(loss):
             self._step_seconds.append(run.step_seconds)
@@ -239,13 +265,14 @@ class _ShortenedRuns:
         settings, script, own_batch = self._settings, self._runs.script, self._own.global_batch
         local_batch = settings.find_local_batch(script, own_batch)
         measured_seconds = statistics.median(self._step_seconds) * local_batch / own_batch
-        step_time = StepTime(compute_seconds=settings.step_seconds or measured_seconds)
+        seconds = settings.step_seconds or measured_seconds
         return OptionTable(
             estimate=estimate,
             settings=settings,
-            step_time=step_time.with_link(settings.link, script.gradient_bytes),
+            step_time=replace(self._communication, compute_seconds=seconds),
             local_batch=local_batch,
             max_batch=self._max_batch,
+            own_workers=self._own_workers,
         )
 
 

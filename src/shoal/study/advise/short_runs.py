@@ -67,7 +67,7 @@ def find_mean_batch(global_batch: int, epoch_samples: int | None) -> int:
 
 
 class RunSettings(NamedTuple):
-    """What identifies a shortened run with a constant batch."""
+    """What identifies a shortened run. A growing batch is given by its final size."""
 
     global_batch: int
     steps: int

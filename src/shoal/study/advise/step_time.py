@@ -54,7 +54,7 @@ class StepTime:
 
     Attributes:
         transfer_seconds: The time to send all gradients once.
-        overlap_share: The share of the gradients beyond one bucket.
+        overlap_share: The share of the gradients outside the largest bucket.
     """
 
     compute_seconds: float
@@ -80,14 +80,17 @@ class StepTime:
     def seconds(self, workers: int) -> float:
         return self.compute_seconds + self.communication_seconds(workers)
 
-    def with_link(self, name: str, gradient_bytes: float) -> StepTime:
+    def with_link(
+        self, name: str, gradient_bytes: float, largest_tensor_bytes: int = 0
+    ) -> StepTime:
         """Take the communication cost from a link, as :func:`parse_link` takes it."""
         link = parse_link(name)
+        bucket_bytes = max(AllReduce.bucket_bytes, largest_tensor_bytes)  # No tensor is split.
         return replace(
             self,
             worker_seconds=2 * link.latency_seconds,
             transfer_seconds=gradient_bytes / link.bytes_per_second,
-            overlap_share=1 - AllReduce.bucket_bytes / max(gradient_bytes, AllReduce.bucket_bytes),
+            overlap_share=1 - bucket_bytes / max(gradient_bytes, bucket_bytes),
         )
 
     def calibrate(self, measured: dict[int, float]) -> StepTime:

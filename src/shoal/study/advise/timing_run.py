@@ -122,10 +122,13 @@ def model_step_time(
     else:
         raise UsageError("To set the step time, pass --step-seconds with --local-batch, or --run.")
     size = 4 * (parameters or 0)
+    tensor_bytes: list[int] = []
     if spec is not None and not size:
-        size = sum(p.nbytes for p in spec.resolved.build(0).parameters() if p.requires_grad)
+        tensor_bytes = [p.nbytes for p in spec.resolved.build(0).parameters() if p.requires_grad]
+        size = sum(tensor_bytes)
     link = link or "10gbe"
-    step_time = StepTime(compute_seconds=0).with_link(link, size).calibrate(measured)
+    communication = StepTime(compute_seconds=0).with_link(link, size, max(tensor_bytes, default=0))
+    step_time = communication.calibrate(measured)
     if len(measured) > 1:
         network = f"is extrapolated from {min(measured)} to {max(measured)} workers"
     elif size:

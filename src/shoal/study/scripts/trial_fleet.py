@@ -420,6 +420,7 @@ class TrialFleet(Fleet):
             "samples": source.length,
             "steps": min(filter(None, lengths), default=None),
             "gradient_bytes": sum(p.nbytes for p in parameters),
+            "largest_tensor_bytes": max((p.nbytes for p in parameters), default=0),
             "base_lrs": session.executor.rates.base,
             "default_lrs": list_default_lrs(split(session.executor.optimizer)),
             "first_loss": self._first_loss,

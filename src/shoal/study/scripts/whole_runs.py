@@ -130,8 +130,10 @@ class WholeRuns:
         overrides = replace(overrides, seed=seed, batch_growth=tuple(batch_growth))
         return self._train(overrides, global_batch, steps, own)
 
-    def list_stored(self, own: WholeRun, *, only_legacy: bool = False) -> list[WholeRun]:
-        """List the stored results of :meth:`train` with a constant batch and seed 0, the oldest first.
+    def list_stored(
+        self, own: WholeRun, *, batch_growth: tuple[float, ...] = (), only_legacy: bool = False
+    ) -> list[WholeRun]:
+        """List the stored results of :meth:`train` with this growth and seed 0, the oldest first.
 
         Args:
             only_legacy: List only those that release 0.4.0 stored.
@@ -141,6 +143,7 @@ class WholeRuns:
             if only_legacy and key not in self._legacy_keys:
                 continue
             overrides = _build_overrides(own, run.global_batch, run.steps, run.lr_factor)
+            overrides = replace(overrides, batch_growth=batch_growth)
             if key == self._compute_key(overrides, run.steps):
                 stored.append(run)
         return stored
