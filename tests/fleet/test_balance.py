@@ -26,6 +26,8 @@ from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier, digest, same_bits
 from tests.fleet.test_real_fleet import Run
 
+pytestmark = pytest.mark.slow
+
 
 class Worker:
     """Trains batches at a given speed, and counts its micro-batches by step."""
@@ -200,7 +202,6 @@ class TestRuns:
         monkeypatch.setattr(balance, "WINDOW_SECONDS", 100.0)
         assert set(list_shares(run())) == {(2, 2)}
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("at", [6, 7, 10])
     @pytest.mark.parametrize("event", ["kills", "leaves", "joins", "failures"])
     def test_changes_of_membership_do_not_change_the_bits(self, event, at):

@@ -19,6 +19,8 @@ from shoal.launcher.outputs.summary import sample_coverage
 from shoal.testing.threads import run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, train, train_plain
 
+pytestmark = pytest.mark.slow
+
 IDS = torch.arange(54)
 FEW = IDS[:30]  # two full steps and a short one
 

@@ -14,6 +14,8 @@ from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.data_parity import SCENARIOS, build, check_parity, collect, train, train_plain
 from tests.launcher.supervised import Run
 
+pytestmark = pytest.mark.slow
+
 RULES = [None, shoal.sync.Leader(sync_every=2)]
 
 
@@ -66,7 +68,6 @@ def test_stateful_stream_matches_the_plain_loop(limit, scenario, tmp_path, caplo
     assert "Replaying" not in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings(
     "ignore:'set_vital' is deprecated", "ignore:This DataLoader will create"
 )
@@ -76,7 +77,6 @@ def test_loader_processes_resume_through_torchdata(tmp_path, caplog):
     assert "Replaying" not in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scenario", ["kill_and_join", "resume", "leader_resume"])
 @pytest.mark.parametrize("shuffled", [False, True])
 def test_hugging_face_stream_matches_the_plain_loop(shuffled, scenario, tmp_path, caplog):

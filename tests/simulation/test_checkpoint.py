@@ -19,6 +19,8 @@ from shoal.sync import AllReduce, Leader, LeaderGated, LocalSGD, SparseLoCo
 from tests.simulation.test_simulate import RUNS
 from tests.simulation.tiny_simulation import setup, tiny
 
+pytestmark = pytest.mark.slow
+
 EVENTS = (
     ClusterEvent(kind="kill", at_samples=150),
     ClusterEvent(kind="join", at_samples=300, workers=2),
@@ -62,7 +64,6 @@ def interrupted(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.slow
 def test_every_rule_resumes_through_kills_and_joins(interrupted, name):
     rule, changes = CASES[name]
 

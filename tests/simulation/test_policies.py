@@ -13,6 +13,8 @@ from shoal.workloads.workload import Workload, cross_entropy
 from tests.simulation.tiny_simulation import run as _run
 from tests.simulation.tiny_simulation import setup, tiny
 
+pytestmark = pytest.mark.slow
+
 STATISTICS = 4 * (6 + 6) + 8
 """Bytes of a mean, a variance and a count."""
 TWO_ROUNDS = 2 * 16 * 4 * 4

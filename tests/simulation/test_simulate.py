@@ -28,6 +28,8 @@ from shoal.sync import (
 )
 from tests.simulation.tiny_simulation import BYTES, kinds, plain_without_engine, run, setup
 
+pytestmark = pytest.mark.slow
+
 SGD = OptimizerConfig(kind="sgd", lr=0.02)
 
 RUNS = {
@@ -57,7 +59,6 @@ RUNS = {
 
 
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.slow
 def test_vectorized_run_matches_eager_run(name):
     rule, changes = RUNS[name]
     ours = run(rule, **changes)
@@ -87,7 +88,6 @@ def test_auto_mode_picks_the_faster_trainer(activation, local_batch, engine):
 
 
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.slow
 def test_runs_are_deterministic(name, monkeypatch):
     rule, changes = RUNS[name]
     first = run(rule, **changes).to_dict()
@@ -231,7 +231,6 @@ CHANGES = (
 
 
 @pytest.mark.parametrize("name", [n for n in RUNS if n not in ("powersgd", "leader groups")])
-@pytest.mark.slow
 def test_membership_changes_under_every_rule(name):
     rule, changes = RUNS[name]
     found = run(rule, **changes, events=CHANGES, samples=2600)
@@ -425,7 +424,6 @@ def test_result_is_json_and_labeled_as_simulated():
     assert json.loads(json.dumps(found, allow_nan=False)) == found
 
 
-@pytest.mark.slow
 def test_hundreds_of_workers_with_membership_changes():
     events = tuple(ClusterEvent(kind="kill", at_seconds=0.1 * w, worker=w) for w in range(1, 40, 2))
     found = run(

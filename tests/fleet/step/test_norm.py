@@ -15,6 +15,8 @@ from shoal import VirtualWorld
 from shoal.testing.threads import ThreadScript, run_workers
 from tests.fleet.small_fleet import Run, classes, classifier, plain, same_bits, train
 
+pytestmark = pytest.mark.slow
+
 
 class Crossed(nn.Module):
     """Calls its BatchNorm layers out of registration order, starting on the input."""
@@ -96,7 +98,6 @@ def test_sync_with_uneven_micro_batch_counts(make: Any) -> None:
     assert runs[0].scores[-1]["loss"] < runs[0].scores[0]["loss"] * 1.2
 
 
-@pytest.mark.slow
 def test_sync_with_idle_workers() -> None:
     runs = on_threads(4, batch_norm="sync", batch_policy="constant:8", local_batch=8)
     assert all(same_bits(run.model, runs[0].model) for run in runs)

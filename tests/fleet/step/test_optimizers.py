@@ -15,6 +15,8 @@ from shoal.data import Order
 from shoal.testing.threads import Ended, ThreadScript, run_workers
 from tests.fleet.small_fleet import classes, classifier
 
+pytestmark = pytest.mark.slow
+
 DATA = classes(25)  # with a global batch of 12, an epoch's last step has idle workers
 EPOCHS = 4
 DOUBLED = shoal.scaling.Linear(reference_batch=6)
@@ -161,7 +163,6 @@ every_script = pytest.mark.parametrize("script", SCRIPTS.values(), ids=SCRIPTS)
 @pytest.mark.parametrize(
     "sync", [None, shoal.sync.Leader(sync_every=2)], ids=["allreduce", "leader"]
 )
-@pytest.mark.slow
 def test_alone_and_resumed(script, sync, tmp_path, caplog):
     options = {"sync": sync, "run_dir": tmp_path, "resume": True}
     for step in (4, 6):
@@ -260,7 +261,6 @@ def test_a_group_added_to_the_first_of_two_optimizers_reaches_a_joiner():
     torch.testing.assert_close(run_workers(2, worker, ThreadScript(joins={1: 4}))[1], worker())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("when", ["step", "shoal"])
 def test_accelerate_wrappers_and_a_transformers_scheduler(when, tmp_path):
     prepare = pytest.importorskip("accelerate").Accelerator(cpu=True).prepare

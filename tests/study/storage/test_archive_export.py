@@ -31,6 +31,8 @@ from shoal.trials.records import CONFIRM, Outcome, SearchKey
 from tests.study.planted import list_crossings
 from tests.study.storage.small_study import ERROR, KEY, OTHER, write_study, write_trial
 
+pytestmark = pytest.mark.slow
+
 SPEC = {
     "format": 1,
     "name": "small study",
@@ -86,7 +88,6 @@ def test_a_round_trip_changes_nothing(study, tmp_path):
     same(study, read_archive(tmp_path / "thrice"))
 
 
-@pytest.mark.slow
 def test_export_includes_study_metadata(tmp_path):
     space = {"lr": Log(min=0.1, max=1.0), "momentum": ReverseLog(min=0.5, max=0.99)}
     spec = StudySpec(
@@ -354,7 +355,6 @@ TRIALS = "study,curve,global_batch,trial,outcome,end_step\nmnist,sgd,8,1,reached
     ],
     ids=["mark", "utf-16", "semicolons", "excel", "crlf", "spaces", "case", "empty", "points"],
 )
-@pytest.mark.slow
 def test_csv_as_spreadsheets_save_it(tmp_path, saved):
     for name, encode in (("ours", str.encode), ("theirs", saved)):
         (tmp_path / name).mkdir()
