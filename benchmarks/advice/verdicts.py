@@ -18,8 +18,8 @@ _HEAD = (
     "Guess's loss",
     "Command's steps",
     "Command's samples",
-    "Command's cost",
-    "Guess's cost",
+    "Command's steps \N{MULTIPLICATION SIGN} samples",
+    "Guess's steps \N{MULTIPLICATION SIGN} samples",
 )
 
 
@@ -70,6 +70,9 @@ class Judged:
         self.script = Outcome.compare(own, own)
         self.guess = Outcome.compare(result["baselines"]["guess"], own)
         self.command = Outcome.compare(own if self.is_kept else result.get("command", []), own)
+        self.seed_misses = [
+            not float(run["loss"]) <= self.script.loss for run in result.get("command", [])
+        ]
 
     def list_cells(self) -> list[str]:
         command, guess = self.command, self.guess
@@ -87,10 +90,12 @@ def _format_verdicts(scripts: Sequence[Judged]) -> list[str]:
     total = len(scripts)
     reached = sum(judged.command.is_reached for judged in scripts)
     within = sum(judged.trainings <= judged.announced for judged in scripts)
+    misses = [is_miss for judged in scripts for is_miss in judged.seed_misses]
     words = {True: "met", False: "NOT met"}
     return [
         f"{reached} of {total} commands reach the loss: {words[reached >= criteria.MIN_REACHED]}. "
         f"{sum(judged.is_kept for judged in scripts)} of them keep the script as it is.",
+        f"{sum(misses)} of {len(misses)} single runs of a command miss the script's mean loss.",
         f"{within} of {total} cost no more than announced: {words[within == total]}.",
         f"{sum(judged.command.beats_script for judged in scripts)} commands beat the script.",
         f"{sum(judged.guess.is_reached for judged in scripts)} guesses reach the loss, and "

@@ -102,7 +102,7 @@ def test_readme_figures_are_in_the_sections_that_they_cite():
 
 def test_sample_advice_is_the_stored_output():
     assert find_blocks("docs/advice.md", "console") == [
-        read("results/advice/ddp_convolution/advice.txt")
+        read("results/advice/accelerate_autoencoder/advice.txt")
     ]
 
 
