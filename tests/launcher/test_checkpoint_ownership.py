@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from shoal._support.file_events import Action, Change
 from shoal._support.journal import Journal, read
 from shoal.errors import UsageError
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
@@ -15,7 +16,6 @@ from shoal.launcher.outputs.summary import build_summary
 from shoal.launcher.resume_arguments import ResumeOptions
 from shoal.launcher.script_checkpoints import ScriptCheckpoints
 from shoal.launcher.worker.checkpoint_claims import list_claims
-from shoal.launcher.worker.file_events import Action, Change
 from shoal.launcher.worker.script_link import ScriptLink
 from shoal.report import write_run_report
 from tests.launcher.fake_restarts import FakeRun

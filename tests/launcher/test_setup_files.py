@@ -15,7 +15,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from shoal.launcher.worker import file_events
+from shoal._support import file_events
 from shoal.launcher.worker.kept_files import KeptFiles
 from shoal.launcher.worker.setup_files import SetupGuard
 

@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlsplit
 
+from shoal._support.file_events import Action, Change, add_listener, list_caches
+from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
-from shoal.launcher.worker.file_events import Action, Change, add_listener, list_caches
-from shoal.launcher.worker.import_watch import after_import
 
 _DATABASE_LOG = re.compile("-(journal|wal|shm)$")
 _LARGE_MAP_BYTES = 2**26

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from shoal._support import journal
+from shoal._support.file_events import Action, Change, add_listener, remove_listener
 from shoal._support.fs import atomic_path
 from shoal._support.patches import Patch, Undo
-from shoal.launcher.worker.file_events import Action, Change, add_listener, remove_listener
 
 _log = logging.getLogger(__name__)
 

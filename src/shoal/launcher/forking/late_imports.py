@@ -36,6 +36,7 @@ MIN_MODULES = 100
 # A larger number, or a text with so many digits, may be a time or an id, which differs in every import.
 _MAX_SETTING = 10**8
 _UNIQUE_TEXT = re.compile(r"[0-9a-f]{8}")
+_WATCHING_MODULES = ("shoal.launcher.", "shoal._support.file_events")
 _TORCH_SETTINGS = ("<class 'torch.dtype'>", "<class 'torch.device'>")
 
 _RECORDER = Patch(
@@ -296,4 +297,4 @@ def _describe(key: str, value: Any) -> str:
 def _is_launchers_wrapper(value: Any) -> bool:
     if type(value) is not FunctionType or not hasattr(value, "__wrapped__"):
         return False
-    return str(value.__globals__.get("__name__")).startswith("shoal.launcher.")
+    return str(value.__globals__.get("__name__")).startswith(_WATCHING_MODULES)

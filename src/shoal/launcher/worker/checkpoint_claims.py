@@ -12,10 +12,10 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from shoal._support.file_events import Action, Change, add_observer
 from shoal._support.patches import Patch
 from shoal.distributed.control.client import ControlClient, RequestRejected
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
-from shoal.launcher.worker.file_events import Action, Change, add_observer
 
 _TIMEOUT_SECONDS = 2.0  # A save may be using a preemption's grace time.
 _SPAWNED = Patch(

@@ -9,8 +9,8 @@ import random
 import sys
 from typing import Any
 
+from shoal._support.import_watch import after_import
 from shoal._support.start_seeds import Seeds, derive_seeds, has_numpy_seed, has_python_seed
-from shoal.launcher.worker.import_watch import after_import
 
 _separate_seeds: list[Seeds] = []
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from shoal._support.first_use import on_first_use
+from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch, Undo
 from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
@@ -28,7 +29,6 @@ from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.size_placeholders import fill_placeholders
 from shoal.launcher.worker import script_traits
 from shoal.launcher.worker.generators import separate_generators
-from shoal.launcher.worker.import_watch import after_import
 
 if TYPE_CHECKING:
     from shoal.distributed.control.client import BackgroundCaller, ControlClient

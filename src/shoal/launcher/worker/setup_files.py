@@ -23,12 +23,12 @@ import threading
 from pathlib import Path
 from typing import Any
 
+from shoal._support import file_events
+from shoal._support.file_events import Action, Change
 from shoal._support.fs import atomic_path
 from shoal._support.heap import list_instances
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
-from shoal.launcher.worker import file_events
-from shoal.launcher.worker.file_events import Action, Change
 from shoal.launcher.worker.kept_files import KeptFiles, is_text
 
 _FORK_SERVER = "imports"

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from shoal.launcher.worker.file_events import Change
+from shoal._support.file_events import Change
 from shoal.launcher.worker.setup_files import SetupGuard, find_writers
 
 

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from shoal._support import loader_signals
 from shoal._support.heap import list_instances, list_types
+from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
 from shoal._support.processes import die_with_parent
 from shoal._support.setup_end import end_setup, on_setup_end
@@ -33,7 +34,6 @@ from shoal.launcher.forking.late_imports import LateImports
 from shoal.launcher.forking.preload import ARGUMENT_MACROS, correct_rank_holders
 from shoal.launcher.forking.server import serve
 from shoal.launcher.worker.generators import list_unseeded, seed_generators
-from shoal.launcher.worker.import_watch import after_import
 from shoal.launcher.worker.script_link import ScriptLink
 from shoal.launcher.worker.setup_files import protect_run_files
 from shoal.launcher.worker.stacks import print_stack_on_signal

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from shoal._support.import_watch import after_import
 from shoal._support.patches import Patch
-from shoal.launcher.worker.import_watch import after_import
 
 # Module, function, and the position and keyword of its path.
 _NATIVE_WRITERS = (
