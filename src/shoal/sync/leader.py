@@ -133,7 +133,8 @@ class Leader(ScoringRule[LeaderState]):
     anchor: float = fraction(0.0)
     momentum_policy: MomentumPolicy = choice(*MOMENTUM_POLICIES)
     statistics_policy: StatisticsPolicy = choice("own", "leader", "mean", "recompute")
-    output: Literal["leader", "mean", "near", "own"] | None = None
+    # Stored simulations are named after the repr, and this field does not change training.
+    output: Literal["leader", "mean", "near", "own"] | None = field(default=None, repr=False)
 
     name = "leader"
     alone = "plain SGD: the only worker leads, and a leader is not pulled"
