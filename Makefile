@@ -59,7 +59,7 @@ $(VENV)/%/site-packages: tests/frameworks/requirements-%.txt | $(STAMP)
 
 # PART=N runs only that part of the cells, and CELLS selects them by name, as `pytest -k` does.
 test-frameworks: install $(VENV)/trl/site-packages $(VENV)/deepspeed/site-packages
-	$(PYTEST) --dist loadgroup tests/frameworks -k "$(CELLS)" $(if $(PART),--frameworks-part $(PART))
+	$(PYTEST) --dist worksteal tests/frameworks -k "$(CELLS)" $(if $(PART),-n 0 --frameworks-part $(PART))
 
 test-install: install test-oldest
 	$(BIN)/python -m pytest tests/install -m "not (versions or nightly)"

@@ -161,7 +161,6 @@ CELLS = [
         mode,
         event,
         id=f"{framework.script}-{mode.value}-{event.name.lower()}",
-        marks=pytest.mark.xdist_group(framework.script),
     )
     for framework, mode in ROWS
     for event in Event

@@ -49,6 +49,17 @@ def _name_package(frame: FrameType) -> str:
     return frame.f_globals.get("__name__", "").partition(".")[0]
 
 
+def _add_local_rank_read(places: Places, frame: FrameType, *, is_copy: bool) -> None:
+    while _name_package(frame) in sys.stdlib_module_names and frame.f_back:
+        is_copy = True
+        frame = frame.f_back
+    if is_copy and f"-packages{os.sep}" in frame.f_code.co_filename:
+        return  # Libraries such as tqdm search all variables for their own.
+    is_getter = frame.f_code.co_name == "get_node_local_rank"
+    if is_getter or _name_package(frame) not in ("torch", "shoal"):
+        add_read(places, MAYBE_RANK, frame, frame)
+
+
 def watch_reads(places: Places) -> Undo:
     """Add the script's reads to ``places`` until the result is called."""
     read: Callable[[Any, str], str] = type(os.environ).__getitem__
@@ -62,20 +73,15 @@ def watch_reads(places: Places) -> Undo:
         return list_names(environment)
 
     def read_and_record(environment: Any, name: str) -> str:
-        if name in VARIABLES:
+        if name in VARIABLES or name == "LOCAL_RANK":
             frame = sys._getframe(1)
             while frame.f_code.co_name in ("get", "getenv") and frame.f_back:
                 frame = frame.f_back
-            package = _name_package(frame)
-            if package not in _NOT_THE_SCRIPT and (frame.f_code, frame.f_lasti) not in copies:
+            is_copy = (frame.f_code, frame.f_lasti) in copies
+            if name == "LOCAL_RANK":
+                _add_local_rank_read(places, frame, is_copy=is_copy)
+            elif _name_package(frame) not in _NOT_THE_SCRIPT and not is_copy:
                 add_read(places, VARIABLES[name], frame, frame)
-        elif name == "LOCAL_RANK":
-            frame = sys._getframe(1)
-            while _name_package(frame) in sys.stdlib_module_names and frame.f_back:
-                frame = frame.f_back
-            is_getter = frame.f_code.co_name == "get_node_local_rank"
-            if is_getter or _name_package(frame) not in ("torch", "shoal"):
-                add_read(places, MAYBE_RANK, frame, frame)
         return read(environment, name)
 
     patches = ExitStack()

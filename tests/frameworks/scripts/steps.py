@@ -8,6 +8,9 @@ from pathlib import Path
 
 def begin(step, rank):
     """Call it before a step, with the number of steps so far."""
+    # At the top of this file, the call would make the scripts' further imports late ones.
+    atexit.unregister(wait_for_gloo)
+    atexit.register(wait_for_gloo)
     Path(f"control/step-{step}-rank-{rank}").write_text(str(os.getpid()))
     while Path(f"control/hold-{step}").exists():
         time.sleep(0.02)
@@ -17,7 +20,6 @@ def begin(step, rank):
         time.sleep(0.02)
 
 
-@atexit.register
 def wait_for_gloo():
     """Gloo's thread needs the GIL to free the last collective's tensors, and cannot be waited for.
 
