@@ -81,6 +81,11 @@ def kill_rank_zero(job):
     with start_and_hold(job, MID_EPOCH):
         pids = job.list_pids(MID_EPOCH)
         os.kill(pids[0], signal.SIGKILL)
+        if job.mode is Mode.PORTED:  # The survivor could finish before the replacement has started.
+            (job.control / "slow").touch()
+    if job.mode is Mode.PORTED:
+        job.wait_until(lambda: "makes 2 workers" in job.output, "the replacement's join")
+        (job.control / "slow").unlink()
     job.wait()
     if job.mode is Mode.PORTED:
         assert pids[1] in job.list_pids(LAST_STEP), "The survivor has restarted."
