@@ -7,6 +7,7 @@ same result from the start.
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import logging
 import re
@@ -20,6 +21,7 @@ from shoal.errors import UsageError
 from shoal.simulation.cluster import Scheduler
 from shoal.simulation.config import SimulationConfig
 from shoal.simulation.training import EagerTrainer
+from shoal.sync.leader import Leader
 from shoal.workloads.batches import GeneratorStates, hash_batch
 from shoal.workloads.fingerprint import describe_code
 
@@ -96,7 +98,13 @@ def _hash_configuration(setup: SimulationConfig) -> str:
     settings = vars(setup) | {"workload": setup.workload.fingerprint}
     model = setup.workload.build(setup.seed)
     optimizer = type(setup.optimizer.spec.build(model.named_parameters()))
-    code = [describe_code(part) for part in (setup.rule, setup.schedule, optimizer)]
+    rule = setup.rule
+    if isinstance(
+        rule, Leader
+    ):  # Earlier releases lack this field, which a simulation does not use.
+        rule = copy.copy(rule)
+        vars(rule).pop("output", None)
+    code = [describe_code(part) for part in (rule, setup.schedule, optimizer)]
     versions = _FORMAT, torch.__version__
     text = repr([versions, settings, code, hash_batch(model.state_dict())])
     return hashlib.sha256(re.sub(r" at 0x\w+", "", text).encode()).hexdigest()[:16]
