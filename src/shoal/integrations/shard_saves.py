@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
+from types import ModuleType
 from typing import Any
 
 import safetensors.torch
@@ -67,6 +68,8 @@ class ShardSaves:
                 )
             return write(*args, **kwargs)
 
+        if isinstance(owner, ModuleType):  # Pickle looks for it there, as for a pool of processes.
+            checked.__module__ = owner.__name__
         _WRITERS.set(owner, name, checked)
 
 
