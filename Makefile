@@ -46,8 +46,9 @@ CAMPAIGN := tests/faults/test_campaign.py
 
 # These tests often wait for processes, so three at a time fill two cores.
 test-slow: install
-	$(PYTEST) -n 3 $(SLOW_AND_SLICE) --ignore $(CAMPAIGN) --durations 20
 	$(PYTEST) -n 0 $(SLOW_AND_SLICE) $(CAMPAIGN)
+	$(PYTEST) -n 3 $(SLOW_AND_SLICE) --ignore $(CAMPAIGN) --durations 20 \
+		$(if $(SKIP_AFTER),--skip-after $(SKIP_AFTER))
 
 test-all: install
 	$(PYTEST) -m "$(REGULAR)"

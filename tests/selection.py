@@ -1,6 +1,7 @@
 """A pytest plugin with the options that select the fast tests, and a part of the long ones."""
 
 import ast
+import time
 
 import pytest
 
@@ -24,6 +25,12 @@ def pytest_addoption(parser):
         type=int,
         metavar="N",
         help="of the frameworks' tests, keep only part N modulo the number of parts",
+    )
+    parser.addoption(
+        "--skip-after",
+        type=int,
+        metavar="UNIX_TIME",
+        help="skip the tests that have not started by then, except those in tests/release",
     )
 
 
@@ -66,3 +73,12 @@ def pytest_collection_modifyitems(config, items):
         left_out = set(tests) - set(tests[start : start + FRAMEWORK_TESTS_PER_PART])
     config.hook.pytest_deselected(items=[item for item in items if item in left_out])
     items[:] = [item for item in items if item not in left_out]
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    """Apply ``--skip-after`` before any fixture starts. The summary then lists each file."""
+    deadline = item.config.getoption("skip_after")
+    file = item.nodeid.partition("::")[0]
+    if deadline is not None and time.time() > deadline and not file.startswith("tests/release/"):
+        pytest.skip(f"no time was left for {file}")

@@ -1,5 +1,6 @@
-"""The options of ``selection.py`` leave no test out of every run."""
+"""Which tests the options of ``selection.py`` run, and which they leave out."""
 
+import time
 from unittest.mock import Mock
 
 import pytest
@@ -55,3 +56,23 @@ def test_only_a_file_without_fast_tests_is_not_imported(source, is_ignored, tmp_
     assert not selection.pytest_ignore_collect(path, Mock(getoption={}.get))
     fast = Mock(getoption={"fast": True}.get)
     assert bool(selection.pytest_ignore_collect(path, fast)) == is_ignored
+
+
+@pytest.mark.parametrize(
+    ("file", "hours_left", "expected"),
+    [
+        ("tests/study/test_a.py", None, None),
+        ("tests/study/test_a.py", 1, None),
+        ("tests/study/test_a.py", -1, "no time was left for tests/study/test_a.py"),
+        ("tests/release/test_a.py", -1, None),
+    ],
+)
+def test_only_the_tests_of_releases_start_after_the_deadline(file, hours_left, expected):
+    options = {} if hours_left is None else {"skip_after": time.time() + 3600 * hours_left}
+    item = Mock(nodeid=f"{file}::test_one", config=Mock(getoption=options.get))
+    reason = None
+    try:
+        selection.pytest_runtest_setup(item)
+    except pytest.skip.Exception as skipped:
+        reason = skipped.msg
+    assert reason == expected
