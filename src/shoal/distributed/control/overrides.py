@@ -37,6 +37,7 @@ class RunOverrides:
         keeps_warnings: in a trial, warn about a changing batch and a schedule's length as the real run does.
         end_step: end the run after that step, as ``fleet.stop()`` does. Schedules keep their length.
         goal, predicted_steps: what advice expects of the run. The launcher reports whether it held.
+        adapt: the framework whose trainers get shoal's adapter, although the script does not ask for it.
     """
 
     global_batch: int | None = None
@@ -55,6 +56,7 @@ class RunOverrides:
     end_step: int | None = None
     goal: str | None = None
     predicted_steps: int | None = None
+    adapt: str | None = None
 
     def __post_init__(self) -> None:
         for name in ("global_batch", "max_steps", "epoch_steps", "stop_step"):
