@@ -40,6 +40,14 @@ BatchPolicyOption = Annotated[
         rich_help_panel=TRAINING_SETTINGS,
     ),
 ]
+AdaptOption = Annotated[
+    str | None,
+    typer.Option(
+        "--adapt",
+        metavar="transformers|lightning",
+        help="Apply shoal's adapter to the script's Trainer, so that the script needs no edit.",
+    ),
+]
 
 
 def add_batch_policy(overrides: RunOverrides, text: str | None) -> RunOverrides:

@@ -19,6 +19,7 @@ from shoal._support.console import LiveDisplay, echo
 from shoal._support.urls import parse_url
 from shoal.cli.options import (
     TRAINING_SETTINGS,
+    AdaptOption,
     BatchPolicyOption,
     ScalingOption,
     add_batch_policy,
@@ -61,6 +62,12 @@ _COMMON_OPTIONS = (
     "--json --report --no-report --smoke --module -m --global-batch --lr-factor --schedule "
     "--resume-from --scaling --local-batch"
 )
+# Restart mode refuses these, or they continue a run. A command that an error suggests omits them.
+_NOT_FOR_A_NEW_RESTART_RUN = (
+    "--adapt --global-batch --batch-growth --batch-policy --scaling --lr-factor --max-steps --schedule "
+    "--advice --replica-size --groups --group-by --rebalance --resume --module -m"
+)
+_TYPED_OPTIONS = "shoal.typed_options"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -683,6 +690,7 @@ def run(
             rich_help_panel=_RESTART_MODE,
         ),
     ] = False,
+    adapt: AdaptOption = None,
 ) -> None:
     """Run a training script on a fleet of workers and replace those that fail.
 
@@ -702,6 +710,7 @@ def run(
         seed=seed,
         max_steps=max_steps,
         scaling=scaling,
+        adapt=adapt,
     )
     overrides = add_batch_policy(overrides, batch_policy)
     if schedule is not None:
@@ -790,6 +799,7 @@ def run(
         overrides=overrides,
         hash_seed=choose_hash_seed(seed),
         forks=not no_fork,
+        typed_options=tuple(context.meta.get(_TYPED_OPTIONS, ())),
     )
     # The replica size is checked against the number of workers, which torchrun's flags may set.
     config = torchrun.apply(config)
@@ -1031,13 +1041,17 @@ class _RunCommand(TyperCommand):
             for name in parameter.opts + parameter.secondary_opts
         }
         args, index = list(args), 0
+        kept = ctx.meta[_TYPED_OPTIONS] = []
         while index < len(args) and args[index].startswith("-") and args[index] != "--":
             given, equals, value = args[index].partition("=")
             name = given.replace("_", "-")
             if name in UNSUPPORTED:
                 raise UsageError(f"torchrun's {given} is not supported. {UNSUPPORTED[name]}.")
             args[index] = name + equals + value
-            index += 1 + (takes_value.get(name, False) and not equals)
+            end = index + 1 + (takes_value.get(name, False) and not equals)
+            if name not in _NOT_FOR_A_NEW_RESTART_RUN.split():
+                kept += args[index:end]
+            index = end
         return super().parse_args(ctx, args)
 
 

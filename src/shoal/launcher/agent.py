@@ -80,6 +80,7 @@ _TRAINING_OPTIONS = (
     "max_steps",
     "schedule",
     "groups",
+    "adapt",
 )
 
 

@@ -20,6 +20,7 @@ from shoal.distributed.control.client import SUPERVISOR_FILE_VARIABLE
 from shoal.distributed.control.event_script import worker_counts
 from shoal.distributed.control.failover import LEASE_VARIABLE
 from shoal.distributed.control.overrides import OVERRIDES_VARIABLE
+from shoal.integrations.adapt import ADAPT_VARIABLE, COMMAND_VARIABLE
 from shoal.launcher.config import LaunchConfig
 from shoal.launcher.forking.client import FORK_VARIABLE, ChildProcess
 from shoal.launcher.forking.preload import RESUME_ARGUMENTS_VARIABLE
@@ -244,6 +245,8 @@ def worker_environment(
         LEASE_VARIABLE,
         RUN_FILES_VARIABLE,
         RESUME_ARGUMENTS_VARIABLE,
+        ADAPT_VARIABLE,
+        COMMAND_VARIABLE,
     )
     for key in ("SHOAL_RESUME", "SHOAL_GROUP", "SHOAL_REPLICA_SIZE", *optional):
         environment.pop(key, None)  # These would be an enclosing run's.
@@ -257,6 +260,9 @@ def worker_environment(
         environment["SHOAL_REPLICA_SIZE"] = str(config.replica_size)
     if config.resume_arguments or config.local_batch:
         environment[RESUME_ARGUMENTS_VARIABLE] = "1"
+    if config.overrides.adapt:
+        environment[ADAPT_VARIABLE] = config.overrides.adapt
+        environment[COMMAND_VARIABLE] = config.user_command.to_json()
     if not config.forks:
         environment[FORK_VARIABLE] = "0"
     if config.resume:

@@ -9,10 +9,12 @@ from dataclasses import asdict, dataclass, replace
 from itertools import pairwise
 from typing import Any
 
+from shoal._support.config import suggest
 from shoal.errors import UsageError
 
 OVERRIDES_VARIABLE = "SHOAL_OVERRIDES"
 SCALING_RULES = ("auto", "dynamic", "square_root", "linear", "unscaled")
+FRAMEWORKS = ("transformers", "lightning")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,6 +81,10 @@ class RunOverrides:
             raise UsageError(f"--lr-factor must be finite and above 0, got {self.lr_factor:g}.")
         if self.seed is not None and not 0 <= self.seed < 2**64:
             raise UsageError(f"--seed must be from 0 to 2**64 - 1, got {self.seed}.")
+        if self.adapt is not None and self.adapt not in FRAMEWORKS:
+            raise UsageError(
+                f"--adapt {self.adapt} is no framework that shoal adapts. {suggest(self.adapt, FRAMEWORKS)}"
+            )
 
     @property
     def advised_end(self) -> int | None:

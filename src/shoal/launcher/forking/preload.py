@@ -21,6 +21,7 @@ from types import FrameType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
 from shoal._support.patches import Patch
+from shoal.integrations.adapt import ADAPT_VARIABLE
 from shoal.launcher.forking.imports import is_library_file
 from shoal.launcher.forking.late_imports import LateImport
 
@@ -67,7 +68,7 @@ _FORK = Patch(
 
 def is_per_process(name: str) -> bool:
     """Return whether a variable may differ between the forks of one server."""
-    is_common = name in ("SHOAL_START_SEED", RESUME_ARGUMENTS_VARIABLE)
+    is_common = name in ("SHOAL_START_SEED", ADAPT_VARIABLE, RESUME_ARGUMENTS_VARIABLE)
     return (name.startswith("SHOAL_") and not is_common) or name in _TORCHRUN_VARIABLES
 
 

@@ -186,6 +186,10 @@ class RestartCoordinator:
         self._began_at = self._decided_at = self.registry.clock()
         if mode is not Mode.RESTART and self.config.replica_size > 1:
             text = f"Elastic mode: each replica is sharded over {self.config.replica_size} workers."
+        elif framework := self.config.overrides.adapt:
+            text = (
+                f"Elastic mode: with the {framework} adapter, a failure restarts only that worker."
+            )
         elif mode is not Mode.RESTART:
             text = "Elastic mode: the script calls shoal, so a failure restarts only that worker."
         elif self.config.may_restart:

@@ -25,6 +25,7 @@ from shoal._support.ports import reserve_port
 from shoal._support.rank_reads import early_reads, watch_reads
 from shoal._support.setup_end import end_setup
 from shoal.errors import ResumableStop, ShoalError
+from shoal.integrations.adapt import is_adapting
 from shoal.launcher.checkpoint_pattern import CheckpointPattern
 from shoal.launcher.size_placeholders import fill_placeholders
 from shoal.launcher.worker import script_traits
@@ -133,7 +134,7 @@ class ScriptLink:
         self._port = reply["variables"].get("MASTER_PORT")
         self._is_rank_zero = reply["variables"].get("RANK") == "0"
         on_first_use.append(self._note_use)
-        self.uses_shoal = reply["mode"].startswith("elastic")
+        self.uses_shoal = reply["mode"].startswith("elastic") or is_adapting()
         self._stop_noting_reads = watch_reads(early_reads)
         if not self.uses_shoal:
             after_import("torch.optim.optimizer", self._count_steps)

@@ -27,6 +27,7 @@ from shoal._support.setup_end import end_setup, on_setup_end
 from shoal._support.stand_ins import on_stand_ins
 from shoal._support.start_seeds import read_start_seed
 from shoal.errors import DivergedError, PlannedRestart, ResumableStop, ShoalError, UsageError
+from shoal.integrations import adapt
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.launcher.forking.imports import LeadingImports
 from shoal.launcher.forking.late_imports import LateImports
@@ -257,6 +258,7 @@ def prepare() -> None:
     after_import("torch.utils.data", protect_loader_processes)
     after_import("accelerate.state", hide_ranks_from_accelerate)
     after_import("transformers.training_args", use_own_gpu)
+    adapt.watch_imports()
     # These imports are most of a worker's start-up, and a sixth of them is garbage collection.
     for name in ("torch", *TRAINING_MODULES):
         after_import(name, lambda _module: None)
@@ -283,6 +285,7 @@ def main(script: str, arguments: list[str]) -> int:
     late = LateImports()
     preload_and_fork([script, *arguments], late)
     die_with_parent(int(os.environ.pop(PARENT_VARIABLE)))
+    adapt.watch_imports()  # A server that takes every command had no variables.
     sys.path[0] = find_import_root(script)
     protect_run_files()
     on_stand_ins[:] = [guard_files]
