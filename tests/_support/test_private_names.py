@@ -179,6 +179,32 @@ def test_a_renamed_module_or_class_is_missing_too():
     assert names.list_missing() == ["torch._gone.a", "torch.nn._Gone.b"]
 
 
+@pytest.mark.parametrize("place", ["broken:Trainer", ":Trainer"], ids=["module", "lazy"])
+@pytest.mark.parametrize(
+    ("source", "kind", "text"),
+    [
+        ("import a_missing_dependency", ModuleNotFoundError, "a_missing_dependency"),
+        ("import json.removed", ModuleNotFoundError, "json.removed"),
+        ("from json import removed", ImportError, "cannot import name 'removed'"),
+        ("import json; json.removed", AttributeError, "has no attribute 'removed'"),
+    ],
+)
+def test_a_broken_dependency_shows_its_own_error(tmp_path, monkeypatch, place, source, kind, text):
+    package = tmp_path / f"library_{tmp_path.name}"
+    package.mkdir()
+    lazy = "def __getattr__(name):\n    from .broken import Trainer\n    return Trainer\n"
+    (package / "__init__.py").write_text(lazy)
+    (package / "broken.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(kind, match=text):
+        private_names.PrivateNames(package.name, {place: "_step"}).check()
+
+
+def test_a_library_that_is_not_installed_is_not_called_another_version():
+    with pytest.raises(ModuleNotFoundError, match="an_absent_library"):
+        private_names.PrivateNames("an_absent_library", {"trainer:Trainer": "_step"}).check()
+
+
 def test_a_method_that_another_library_has_replaced_hides_no_name(monkeypatch):
     monkeypatch.setattr(torch.utils.data.DataLoader, "__init__", lambda self: None)
     monkeypatch.setattr(torch.utils.data.DataLoader, "__iter__", lambda self: None)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import dis
 import functools
+import importlib
 import logging
 import os
-import pkgutil
 import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -315,9 +315,8 @@ def describe_missing(library: str, names: list[str], effect: str = "") -> str:
 
 def has_name(place: str, name: str) -> bool:
     """Return whether an object has this attribute, or is a class or function whose code defines it."""
-    try:
-        owner = pkgutil.resolve_name(place)
-    except (ImportError, AttributeError):
+    owner = _find_owner(place)
+    if owner is None:
         return False
     if hasattr(owner, name):
         return True
@@ -332,6 +331,31 @@ def has_name(place: str, name: str) -> bool:
         for code in _read_code(source)
         if code.co_qualname.partition(".")[0] == scope
     )
+
+
+def _find_owner(place: str) -> Any:
+    """Return the object at a place, or None if the library has no such module or class.
+
+    A module that exists but fails to import raises its own error, which no other version would fix.
+    """
+    module, _, path = place.partition(":")
+    try:
+        owner = importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        absent = error.name or ""
+        is_renamed = "." in absent and f"{module}.".startswith(f"{absent}.")
+        if is_renamed:
+            return None
+        raise
+    for attribute in filter(None, path.split(".")):
+        try:
+            owner = getattr(owner, attribute)
+        except AttributeError as error:
+            # A lazy module imports here, so the error may be about another object.
+            if error.name in (None, attribute):
+                return None
+            raise
+    return owner
 
 
 @functools.lru_cache(maxsize=4)
