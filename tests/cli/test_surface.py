@@ -34,7 +34,7 @@ run: TRAIN.PY [ARGS]... --workers --replica-size --groups --group-by --rebalance
   --global-batch --lr-factor --seed --max-steps --module/-m --auto-resume --notice-command --sigterm-is-notice
   --all-output --no-fork --nproc-per-node --nnodes --standalone --rdzv-endpoint --rdzv-backend --rdzv-id
   --master-addr --master-port --node-rank --local-addr --tls-cert --tls-key --tls-ca --schedule --batch-growth
-  --scaling --batch-policy --local-batch --signals-to-handle --gather-machines --trust-resume-from
+  --scaling --batch-policy --local-batch --signals-to-handle --gather-machines --trust-resume-from --adapt
 simulate: FILE --out --json
 status: RUN --watch --json --prometheus
 study compare: STUDY... --out --goal --study --trials --train-samples --json
