@@ -300,8 +300,8 @@ def test_what_a_callback_adds_to_the_trainers_state_survives_a_resume_and_a_join
 
 def test_the_order_follows_the_seed_of_rank_zero():
     def run(fleet, seed):
-        trainer = build(fleet, seed=seed, train_sampling_strategy="random", max_steps=2)
-        torch.manual_seed(99)
+        trainer = build(fleet, train_sampling_strategy="random", max_steps=2)
+        trainer.args.data_seed = seed
         trainer.train()
         return trainer.model.weight
 
@@ -309,7 +309,7 @@ def test_the_order_follows_the_seed_of_rank_zero():
         return run({"world": world, "batch_policy": "constant:8"}, 1 + world.number)
 
     assert not torch.allclose(run({}, 1), run({}, 2))
-    assert_close(survivors(2, worker, ThreadScript()), [run({}, 1)] * 2)
+    assert_close(survivors(2, worker, ThreadScript()), [run(None, 1)] * 2)
 
 
 def test_the_survey_of_shoal_check_shifts_the_seed():
@@ -515,8 +515,8 @@ def test_a_second_train_is_as_in_trainer():
 
 def test_trainers_that_shoal_cannot_drive_are_named(monkeypatch, caplog):
     trainer = build(None)
-    monkeypatch.setattr(adapter.transformers, "__version__", "5.19.0")
-    with pytest.raises(shoal.UsageError, match=r"transformers>=5\.20"):
+    monkeypatch.setattr(adapter.transformers, "__version__", "5.5.4")
+    with pytest.raises(shoal.UsageError, match=r"transformers>=5\.6"):
         elastic(trainer)
     monkeypatch.setattr(adapter.transformers, "__version__", "5.99.0")
     trainer._buffered_inputs = None  # As in TRL's GRPOTrainer.

@@ -208,7 +208,7 @@ TRANSFORMERS = PrivateNames(
     "transformers",
     {
         "integrations:WandbCallback": "_initialized",
-        "trainer:Trainer": "_evaluate _globalstep_last_logged _initial_global_step _internal_call "
+        "trainer:Trainer": "_evaluate _globalstep_last_logged _internal_call "
         "_load_from_checkpoint _load_optimizer_and_scheduler _maybe_log_save_evaluate _run_epoch "
         "_save_checkpoint _total_loss_scalar _tr_loss _track_num_input_tokens _train_batch_size",
         "training_args:TrainingArguments": "_n_gpu _setup_devices",

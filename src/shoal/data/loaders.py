@@ -275,7 +275,7 @@ def parse_loader(
 
 def _warn_about_iter(kind: type) -> None:
     # These loaders only set the epoch and move batches to the device, which shoal does too.
-    if not kind.__module__.startswith(("accelerate.", "litdata.")):
+    if not kind.__module__.startswith(("accelerate.", "litdata.", "swift.dataloader.shard")):
         _log.warning(
             "shoal reads the loader's data set itself, so %s.__iter__ does not run. Move any "
             "processing from there into collate_fn.",

@@ -60,6 +60,7 @@ from shoal.fleet.state.packing import PackedState, capture_files, extracted, rea
 from shoal.fleet.training_step import StepState, TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.accelerate_evaluation import EvaluationRounds
+from shoal.integrations.accelerate_state import report_ranks
 from shoal.integrations.manual_updates import ManualUpdates, needs_closure
 from shoal.integrations.sharding import (
     end_evaluation,
@@ -81,7 +82,9 @@ _log = logging.getLogger(__name__)
 __all__ = ["Accelerator"]
 
 private_names.ACCELERATE.check()
-redirect_functions()  # A script may use accelerate.utils before it creates its Accelerator.
+# A script may use its ranks and accelerate.utils before it creates its Accelerator.
+redirect_functions()
+report_ranks()
 
 _ZERO_GRAD = Patch(
     "`torch.nn.Module.zero_grad`",
@@ -167,10 +170,6 @@ class Accelerator(FleetAccelerator):
         self._has_left_epochs = False
         self._while_whole = ExitStack()
         self._is_fast_forwarding = False
-
-    @property
-    def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
-        return self.rank
 
     @property
     def is_last_process(self) -> bool:  # pyright: ignore[reportIncompatibleMethodOverride]

@@ -165,6 +165,10 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
         return self.processes
 
     @property
+    def process_index(self) -> int:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return self.rank
+
+    @property
     def is_main_process(self) -> bool:
         return self.rank == 0
 
@@ -306,8 +310,13 @@ _COLLECTIVES: dict[str, Callable[..., Any]] = {
 }
 
 
+def find_collectives() -> Collectives:
+    """Return this thread's latest accelerator, or else the workers that the run started with."""
+    return getattr(_current, "peers", lambda: None)() or Collectives()
+
+
 def _call(collective: Any, original: Any, *args: Any, **kwargs: Any) -> Any:
-    peers = getattr(_current, "peers", lambda: None)() or Collectives()
+    peers = find_collectives()
     return collective(peers, *args, **kwargs) if peers.has_peers else original(*args, **kwargs)
 
 

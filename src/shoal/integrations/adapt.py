@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass
 from types import ModuleType
 
 from shoal._support.import_watch import after_import
+from shoal.integrations import transformers_adapt
 
 # The run's ``RunOverrides.adapt``. A fork server gets no overrides, since they may differ between its forks.
 ADAPT_VARIABLE = "SHOAL_ADAPT"
@@ -77,14 +78,12 @@ def watch_imports() -> None:
         return
     _framework = os.environ.get(ADAPT_VARIABLE)
     if _framework == "transformers":
-        after_import("transformers.training_args", _watch_transformers)
+        after_import("accelerate.state", transformers_adapt.watch_accelerate)
+        after_import("transformers.training_args", transformers_adapt.watch_arguments)
+        after_import("transformers.trainer", transformers_adapt.watch_trainers)
     elif _framework == "lightning":
         for package in LIGHTNING_PACKAGES:
             after_import(package, _watch_lightning)
-
-
-def _watch_transformers(_module: ModuleType) -> None:
-    importlib.import_module("shoal.integrations.transformers_adapt").watch_trainers()
 
 
 def _watch_lightning(package: ModuleType) -> None:

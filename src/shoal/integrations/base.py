@@ -2,6 +2,9 @@
 
 A framework plans its schedules once, for the workers that the run starts with, as it would under DDP.
 A step of that many workers is a *reference step*. After a resize a step counts as more or less than one.
+
+Under ``--adapt`` the global batch is *held*, unless the user has chosen a batch or a rule. Every step is
+then a reference step, and the framework sees the DDP run of the starting workers at any size.
 """
 
 from __future__ import annotations
@@ -40,11 +43,12 @@ from shoal.fleet.init import init
 from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
-from shoal.fleet.step.batch_policy import Growing, batch_policy, find_imposed_policy
+from shoal.fleet.step.batch_policy import Constant, Growing, batch_policy, find_imposed_policy
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.framework_files import FrameworkFiles
 from shoal.integrations.manual_updates import ManualUpdates
 from shoal.integrations.rank_entries import Framework, RankEntries
+from shoal.integrations.sample_order import FrameworkOrder, SampleOrder
 from shoal.integrations.workers import Workers
 from shoal.sync import AllReduce
 
@@ -204,7 +208,10 @@ class TrainerRun:
     """Connect one framework trainer to a fleet: :meth:`open`, :meth:`join`, then :meth:`epochs`.
 
     Attributes:
-        accumulation: batches in a step of one worker alone. If the batch grows, in a final step.
+        is_held: whether every step has the batches of DDP on the planned workers.
+        order: the run's, or None if shoal shuffles the samples itself.
+        accumulation: batches in a step of one worker alone, or of one rank if the batch is held. If the
+            batch grows, in a final step.
         planned_workers: the workers of a reference step. A run keeps the number that it began with.
         framework_trainer: the object that a study asks to validate, if there is one.
         epoch_batches: batches in an epoch; infinite for a stream without a length.
@@ -225,6 +232,7 @@ class TrainerRun:
         options: Mapping[str, Any],
         *,
         limit_batches: float = 1.0,
+        framework_order: FrameworkOrder | None = None,
     ) -> None:
         self._policy = batch_policy(
             options.get("batch_policy", "proportional"), options.get("scaling")
@@ -255,18 +263,24 @@ class TrainerRun:
                 ),
             }
         )
-        self.loader = loader
         self._options = options
+        self._given_accumulation = accumulation
+        self.planned_workers = count_start_workers()
+        self.is_held = holds_batch(options)
+        self.order = self._choose_order(framework_order)
         self.batch_size = _read_batch_size(loader)
         self._local_batch = self.batch_size * accumulation
+        if self.is_held:
+            self._policy = Constant(self._local_batch * self.planned_workers)
+            self._options = {**options, "batch_policy": self._policy}
+        self._arrange(loader, framework_order)
         if (size := self._policy.global_batch(self._local_batch, sys.maxsize)) % self.batch_size:
             raise UsageError(
                 f"The batch_policy has a global batch of {size}. Make it a multiple of the batch size, "
                 f"{self.batch_size}."
             )
-        self.accumulation = self._batches_per_step(1)
-        self.planned_workers = count_start_workers()
-        self.epoch_batches = count_batches(loader)
+        self.accumulation = accumulation if self.is_held else self._batches_per_step(1)
+        self.epoch_batches = count_batches(self.loader)
         self._limit_steps = None
         if isinstance(limit_batches, float):
             is_whole = limit_batches == 1
@@ -289,6 +303,28 @@ class TrainerRun:
         self._received: Any = None
         self._saves_as_primary = True
 
+    def _choose_order(self, framework_order: FrameworkOrder | None) -> SampleOrder | None:
+        """Return the order of a new run. One that is stored arrives with the run's state."""
+        if framework_order is None:
+            return None
+        seed = self._options.get("seed") if self.overrides.seed is None else self.overrides.seed
+        if self.is_held:
+            return SampleOrder(framework_order.seed if seed is None else seed, self.planned_workers)
+        # A sync rule may cut shoal's permutation into fixed shards, and reads lost samples again.
+        keeps_own_order = seed is not None or _has_sync_rule(self._options)
+        if keeps_own_order and not self.overrides.adapt:
+            return None
+        return SampleOrder(framework_order.seed if seed is None else seed)
+
+    def _arrange(self, loader: DataLoader[Any], framework_order: FrameworkOrder | None) -> None:
+        """Set :attr:`loader` to one that reads the framework's ``loader`` in the run's order."""
+        self._given_loader = loader
+        self._framework_order = framework_order
+        self._arranged_order = self.order
+        self.loader = loader
+        if framework_order is not None and self.order is not None:
+            self.loader = framework_order.arrange(self.order, self._given_accumulation)
+
     def _fit_loader(self, loader: DataLoader[Any]) -> None:
         if isinstance(self._policy, Growing):
             _fit_batch_size(loader, self._policy.batches[0])
@@ -304,7 +340,7 @@ class TrainerRun:
         """Name the setting that needs the fleet to make the updates, if there is one."""
         options = self._options
         conflicts = {
-            "a sync rule": not isinstance(options.get("sync") or AllReduce(), AllReduce),
+            "a sync rule": _has_sync_rule(options),
             "--replica-size": is_sharded_run(),
             "a scaling rule": options.get("scaling") is not None,
             "deterministic=True": options.get("deterministic"),
@@ -358,7 +394,7 @@ class TrainerRun:
             self.files = FrameworkFiles(self.fleet, may_continue=may_continue)
             if self.updates is not None:
                 self.updates.attach(self.fleet._session)
-            self.use_loader(self.loader)
+            self._open_source()
             self._policy = self.source.batching.policy  # A run keeps the advice that it began with.
             self._adapt_length_check(self._schedulers if paces_schedulers else [])
             self.rank_entries = RankEntries(
@@ -387,13 +423,19 @@ class TrainerRun:
         is_exact = self.workers.step_together or self.fleet.step_count <= self._first_step + 2
         return is_exact and self.step_batches == self.reference_batches
 
-    def use_loader(self, loader: DataLoader[Any]) -> None:
-        self.loader = loader
+    def use_loader(
+        self, loader: DataLoader[Any], framework_order: FrameworkOrder | None = None
+    ) -> None:
+        """Train on another loader from now on."""
         self._fit_loader(loader)
+        self._arrange(loader, framework_order)
+        self._open_source()
+
+    def _open_source(self) -> None:
         if self._limit_steps is None:
-            self.epoch_batches = count_batches(loader)
+            self.epoch_batches = count_batches(self.loader)
         self.source = self.fleet.source(
-            loader,
+            self.loader,
             local_batch=self._local_batch,
             limit_steps=self._limit_steps,
             to_device=self._moves_batches,
@@ -458,6 +500,8 @@ class TrainerRun:
         """
         with self._closing_on_error():
             is_primary = self.fleet.is_primary  # The first use joins.
+            if self.order != self._arranged_order:
+                self.use_loader(self._given_loader, self._framework_order)
             if missing_checkpoint and not self.fleet._progress.step:
                 raise UsageError(
                     f"There is no complete checkpoint at {missing_checkpoint}, and the run has no state "
@@ -468,10 +512,19 @@ class TrainerRun:
                     "Under a sync rule a run cannot start in the middle of an epoch. Pass a checkpoint "
                     "from an epoch's end, or continue the run with `shoal run --resume`."
                 )
+        if self.is_held and is_primary and self.is_at_start:
+            self._note_held_batch()
         if resume_option and is_primary and self.fleet.step_count != self._first_step:
             _log.warning(
                 "Ignored %s. The run continues from step %d.", resume_option, self.fleet.step_count
             )
+
+    def _note_held_batch(self) -> None:
+        text = (
+            f"The global batch stays {self.reference_batches * self.batch_size} at every size, as under "
+            f"torchrun with a world size of {self.planned_workers}."
+        )
+        self.fleet._session.recorder.event({"kind": "note", "text": text})
 
     def replan(self, create_schedulers: Callable[[], Iterable[Any]]) -> None:
         """Give the schedulers the lengths that follow from ``planned_workers``, after it has changed.
@@ -723,6 +776,7 @@ class TrainerRun:
         return {
             "position": asdict(self.position),
             "planned_workers": self.planned_workers,
+            "order": None if self.order is None else asdict(self.order),
             "extra_steps": self.extra_steps,
             "zeroed": sorted(self.zeroed),
             "moment": self.files.mark_moment(),
@@ -750,6 +804,8 @@ class TrainerRun:
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         self.position = EpochPosition(**state_dict["position"])
         self.planned_workers = state_dict.get("planned_workers", 1)  # 0.2 planned for one.
+        order = state_dict.get("order")  # Up to 0.6, shoal shuffled the samples of every run.
+        self.order = None if order is None else SampleOrder(**order)
         self.extra_steps = state_dict.get("extra_steps", 0)
         self.zeroed = set(state_dict.get("zeroed", ()))
         self.files.load_moment(state_dict.get("moment"))
@@ -788,6 +844,18 @@ class TrainerRun:
 
     def isolating(self) -> AbstractContextManager[None]:
         return self.workers.isolating()
+
+
+def holds_batch(options: Mapping[str, Any]) -> bool:
+    """Whether the run is under ``--adapt``, and nothing else decides its batch or its learning rate."""
+    overrides = RunOverrides.from_environment()
+    is_imposed = overrides.global_batch or overrides.batch_policy or overrides.scaling
+    is_given = {"batch_policy", "scaling"} & options.keys() or _has_sync_rule(options)
+    return bool(overrides.adapt) and not (is_imposed or is_given)
+
+
+def _has_sync_rule(options: Mapping[str, Any]) -> bool:
+    return not isinstance(options.get("sync") or AllReduce(), AllReduce)
 
 
 def close_unless_sharded(fleet: Fleet) -> None:

@@ -8,16 +8,12 @@ from shoal.integrations.base import (
     TrainerRun,
     check_unwrapped,
     close_unless_sharded,
-    count_start_workers,
-    is_launched,
     is_sharded_run,
     join_modules,
     may_join_a_run,
     patching,
-    read_start_rank,
     refuse,
     require_extra,
-    taking_turns,
 )
 
 require_extra("transformers", "transformers", "accelerate")
@@ -57,9 +53,16 @@ from shoal.fleet.fleet import Fleet
 from shoal.fleet.training_step import TrainingStep
 from shoal.integrations.accelerate_collectives import FleetAccelerator, redirect_functions
 from shoal.integrations.sharding import LayerClasses, end_evaluation, shard_model, shard_optimizer
+from shoal.integrations.transformers_arguments import (
+    check_arguments,
+    claim_arguments,
+    refuse_options,
+    watch_arguments,
+)
 from shoal.integrations.transformers_checkpoints import BestCheckpoint, limit_bucket
 from shoal.integrations.transformers_device import use_own_gpu
 from shoal.integrations.transformers_evaluation import can_split, evaluate_shares
+from shoal.integrations.transformers_order import TrainerOrder
 from shoal.integrations.transformers_state import AddedAttributes, TransformersState
 from shoal.integrations.unsharding import unshard
 from shoal.integrations.whole_state import accept_whole_weights, write_unsharded
@@ -75,7 +78,7 @@ if read_start_seed() is not None:
 
 TrainerT = TypeVar("TrainerT", bound=Trainer)
 
-_OLDEST_VERSION = (5, 20)
+_OLDEST_VERSION = (5, 6)
 _NEWEST_TESTED_VERSION = Version(private_names.TESTED_VERSIONS["transformers"]).release
 
 _CLASSES = Patch(
@@ -83,14 +86,11 @@ _CLASSES = Patch(
     active="From `elastic()` or `ShoalTrainer()` on",
     purpose="An instance of any subclass gets the fleet's loop, ranks and collectives.",
 )
-_ARGUMENTS = Patch(
-    "The rank and size of a trainer's `TrainingArguments`, and their `main_process_first`",
-    active="From `elastic()` or `ShoalTrainer()` on",
-    purpose="They report the workers, although there is no process group.",
-)
 
 private_names.ACCELERATE.check()
-redirect_functions()  # A script may use accelerate.utils before it creates its trainer.
+# A script may use its ranks and accelerate.utils before it creates its trainer.
+redirect_functions()
+watch_arguments()
 
 
 def elastic(
@@ -124,8 +124,8 @@ def elastic(
         - ``data_seed`` also seeds dropout.
         - Joiners and resumes get the ``TrainerState``, ``ExportableState`` callbacks, what
           ``_load_from_checkpoint`` reads, and TRL's synchronized reference model.
-        - If ``resume_from_checkpoint`` names the checkpoint of a shuffled run without shoal, the rest
-          of that epoch has another order.
+        - The samples have Trainer's own order, unless there is a ``seed`` or a sync rule, or the
+          sampler draws from torch's global generator, as ``group_by_length`` does.
         - With a bucket, ``save_total_limit`` applies there too.
         - With ``load_best_model_at_end``, a machine that does not see the best checkpoint keeps a copy
           in ``output_dir/.best-model``.
@@ -173,8 +173,8 @@ class ShoalTrainer(Trainer):
     ) -> None:
         for value in (args, *positional):
             if isinstance(value, TrainingArguments):
-                _check_arguments(value)
-                _claim_arguments(value)
+                check_arguments(value)
+                claim_arguments(value)
         if positional or not isinstance(args, TrainingArguments | None):
             super().__init__(model, args, *positional, **keywords)
         else:  # The next base class may have another second parameter, as DPOTrainer has.
@@ -193,11 +193,12 @@ class ShoalTrainer(Trainer):
         self._is_scheduler_planned = False
         _CLASSES.set(self.accelerator, "__class__", FleetAccelerator)
         redirect_functions(self.accelerator)
-        _claim_arguments(self.args)
+        claim_arguments(self.args)
         self._set_rank(self.args.process_index)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> TrainOutput:
         """Train as ``Trainer`` does. A joining worker does not need ``resume_from_checkpoint``."""
+        _check_loop(self)  # Under --adapt, a subclass was half built at the first check.
         self._missing_checkpoint = None
         if (path := resume_from_checkpoint) and may_join_a_run():
             # The primary may have deleted it, or still be writing the latest. This file comes last.
@@ -229,12 +230,15 @@ class ShoalTrainer(Trainer):
     def _load_data(self, load: Callable[[], Any]) -> Any:
         if self._is_fleet_open:  # A callback is asking.
             return load()
-        with patching(self.accelerator, prepare_data_loader=lambda loader, **_: loader):
-            return load()
+        self._order = TrainerOrder(self, load)
+        return self._order.loader
 
     def _plan(self, plan: Callable[..., Any], args: Any, loader: Any) -> tuple[Any, ...]:
         """Give Trainer the lengths of DDP on the planned workers, and no epochs to run itself."""
-        run = self._run = TrainerRun(loader, args.gradient_accumulation_steps, self._options)
+        order = self._order if self._order.has_indexed_batches else None
+        run = self._run = TrainerRun(
+            loader, args.gradient_accumulation_steps, self._options, framework_order=order
+        )
         run.framework_trainer = self
         if is_sharded_run():
             uses_bf16 = self.accelerator.mixed_precision == "bf16"
@@ -367,7 +371,10 @@ class ShoalTrainer(Trainer):
         if args.eval_on_start and run.is_at_start:
             with fleet.long_operation(), patching(self, _split_validation=False):
                 self._evaluate(None, self._ignored_keys, skip_scheduler=True)
-        limits = (None, args.max_steps) if args.max_steps > 0 else (total, None)
+        if args.max_steps > 0:
+            limits = None, args.max_steps
+        else:
+            limits = total, self.state.max_steps if self._ends_inside_epoch else None
         with closing(run.epochs(*limits)) as epochs:
             for is_under_way in epochs:
                 with run.running_hooks(replay=is_under_way):
@@ -428,8 +435,8 @@ class ShoalTrainer(Trainer):
             self.control.should_training_stop = False  # The fleet knows the end exactly.
         self._apply_trainer_control()
 
-    def _fetch_batches(self, step: TrainingStep) -> tuple[list[Any], Any, float]:
-        """Return this worker's batches, ``num_items_in_batch`` as in DDP, and the step's FLOPs."""
+    def _fetch_batches(self, step: TrainingStep) -> tuple[list[Any], list[Any], float]:
+        """Return this worker's batches, each one's ``num_items_in_batch`` as in DDP, and the step's FLOPs."""
         run, args = self._run, self.args
         counted = len(step) - step.plan.fillers
         with patching(args.distributed_state, num_processes=1):  # The items are summed below.
@@ -446,7 +453,31 @@ class ShoalTrainer(Trainer):
             total_items, flos = map(sum, zip(*counts, strict=True))
             if sums_items:
                 items = own.new_tensor(total_items)
-        return batches, items, flos
+        if run.is_held and items is not None and not sums_items:
+            return batches, self._count_rank_items(step, batches, items), flos
+        return batches, [items] * len(batches), flos
+
+    def _count_rank_items(self, step: TrainingStep, batches: list[Any], total: Any) -> list[Any]:
+        """Return, for each batch, the items of the DDP rank that would have had it."""
+        run = self._run
+        count, ranks = run.count_shares(step)
+        per_rank = math.ceil(count / ranks)
+        shares = step.plan.counted_shares or step.plan.all_shares
+        if all(share == per_rank for share in shares):
+            return [total] * len(batches)
+        first = sum(shares[: step.plan.membership.ranks[0]])
+        own = {}
+        with patching(self.args.distributed_state, num_processes=1):
+            for index, batch in enumerate(batches[: len(step) - step.plan.fillers], first):
+                own[index] = float(
+                    self.get_batch_samples(iter([batch]), 1, self.args.device)[1] or 0
+                )
+        items = {index: n for part in run.workers.gather(own) for index, n in part.items()}
+        by_rank = [0.0] * ranks
+        for index, n in items.items():
+            by_rank[index // per_rank] += n
+        found = [torch.as_tensor(total).new_tensor(by_rank[index // per_rank]) for index in own]
+        return found + [total] * step.plan.fillers
 
     @property
     def _counts_flos(self) -> bool:
@@ -454,7 +485,9 @@ class ShoalTrainer(Trainer):
         is_overridden = type(self).floating_point_ops is not Trainer.floating_point_ops
         return is_overridden or hasattr(self.model, "num_parameters")
 
-    def _accumulate_gradients(self, step: TrainingStep, batches: list[Any], items: Any) -> None:
+    def _accumulate_gradients(
+        self, step: TrainingStep, batches: list[Any], items: list[Any]
+    ) -> None:
         """Run Trainer's own loss formula with the numbers that it would have under DDP."""
         run = self._run
         counted = len(step) - step.plan.fillers
@@ -470,7 +503,7 @@ class ShoalTrainer(Trainer):
             for number, inputs in enumerate(batches, 1):
                 self.accelerator.sync_gradients = number == len(step)
                 self._track_num_input_tokens(inputs if number <= counted else _drop_rows(inputs))
-                self.training_step(self.model_wrapped, inputs, items)
+                self.training_step(self.model_wrapped, inputs, items[number - 1])
                 if number < len(step):
                     self._call_event("on_substep_end")
 
@@ -491,6 +524,13 @@ class ShoalTrainer(Trainer):
             spans = [(1, max(0, rest - run.position.batches))]
         steps = sum(count * math.ceil(batches / run.step_batches) for count, batches in spans)
         self.state.max_steps = run.fleet.step_count + steps
+        if self._ends_inside_epoch:
+            run.limit_steps(self.state.max_steps)
+
+    @property
+    def _ends_inside_epoch(self) -> bool:
+        """Whether the fleet needs the predicted step count as its limit. A growing batch has its own."""
+        return bool(self.args.num_train_epochs % 1) and self._run.growth is None
 
     def _set_rank(self, rank: int) -> None:
         vars(self.args.distributed_state).update(process_index=rank, local_process_index=rank)
@@ -701,66 +741,25 @@ def _check_trainer(trainer: Any) -> None:
             *_NEWEST_TESTED_VERSION,
             transformers.__version__,
         )
-    _check_arguments(trainer.args)
+    advice = "Run: pip install 'transformers>={}.{}'".format(*_OLDEST_VERSION)
+    refuse({f"transformers {transformers.__version__}": (version < _OLDEST_VERSION, advice)})
+    check_arguments(trainer.args)
     check_unwrapped(trainer.model)
+    _check_loop(trainer)
+
+
+def _check_loop(trainer: Any) -> None:
     name = type(trainer).__name__
-    refuse(
+    refuse_options(
+        trainer.args,
         {
-            f"transformers {transformers.__version__}": (
-                version < _OLDEST_VERSION,
-                "Run: pip install 'transformers>={}.{}'".format(*_OLDEST_VERSION),
-            ),
             f"{name}, which regroups its batches and reuses them over several steps": (
                 hasattr(trainer, "_buffered_inputs"),
-                "Run it with torchrun or accelerate launch, without shoal.",
+                "It runs without the adapter.",
             ),
             f"{name}, which has its own _run_epoch()": (
                 type(trainer)._run_epoch is not Trainer._run_epoch,
-                "Move the change to training_step() or a callback.",
+                "A change in training_step() or a callback would work.",
             ),
-        }
+        },
     )
-
-
-def _check_arguments(args: TrainingArguments) -> None:
-    unsupported = (
-        "auto_find_batch_size",
-        "deepspeed",
-        "enable_jit_checkpoint",
-        "parallelism_config",
-        "save_on_each_node",
-    )
-    optim = str(getattr(args.optim, "value", args.optim))
-    refuse(
-        {
-            **{name: (getattr(args, name), "Remove it.") for name in unsupported},
-            "fsdp": (args.fsdp, "Remove it, and shard with `shoal run --replica-size K`."),
-            f"optim={optim!r}": (
-                optim.endswith(("lomo", "layerwise")),
-                "Choose one that does not update during backward.",
-            ),
-            "train_sampling_strategy='batch_rebalance'": (
-                args.train_sampling_strategy == "batch_rebalance",
-                "Use 'random'.",
-            ),
-            "DataParallel, torchrun or accelerate launch": (
-                args.n_gpu > 1 or args.parallel_mode.value == "distributed",
-                "Start the script with `shoal run`.",
-            ),
-        }
-    )
-
-
-def _claim_arguments(args: TrainingArguments) -> None:
-    """Give the arguments this worker's rank."""
-    # The copy leaves Accelerate's shared state, which keeps seeing a single process.
-    state, rank, size = copy.copy(args.distributed_state), read_start_rank(), count_start_workers()
-    vars(state).update(process_index=rank, local_process_index=rank, num_processes=size)
-    _ARGUMENTS.set(args, "distributed_state", state)
-    if is_launched() and TrainingArguments.main_process_first is not _main_process_first:
-        _ARGUMENTS.set(TrainingArguments, "main_process_first", _main_process_first)
-
-
-def _main_process_first(*_: Any, **__: Any) -> Any:
-    """Replace the method of ``TrainingArguments``, whose barrier needs a process group."""
-    return taking_turns()

@@ -27,6 +27,7 @@ from shoal._support.bucket import URL_VARIABLE
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import keeping_weights, patching
+from shoal.integrations.output_directory import identify_command, is_run_directory
 from shoal.integrations.rank_entries import SaveHooks
 
 _log = logging.getLogger(__name__)
@@ -138,6 +139,7 @@ class TransformersState:
                 if state.get("args", {}) != self._first_arguments.get(key, {})
             },
             "output_dir": trainer.args.output_dir,
+            "command": identify_command(),
             "log_directories": [board.logging_dir for board in self._boards],
         }
 
@@ -146,6 +148,8 @@ class TransformersState:
         vars(trainer.state).update(state_dict["state"])
         vars(trainer).update(state_dict["totals"])
         origin = state_dict.get("output_dir")
+        if is_run_directory(origin, state_dict.get("command")):
+            trainer.args.output_dir = origin
         trainer.state.best_model_checkpoint = self._relocate(
             trainer.state.best_model_checkpoint, origin
         )

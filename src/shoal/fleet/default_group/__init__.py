@@ -1,6 +1,7 @@
 """A default process group for ``torch.distributed`` that follows the fleet's membership."""
 
 from shoal.fleet.default_group.registration import (
+    assuming_position,
     attach,
     detach,
     init_process_group,
@@ -11,6 +12,7 @@ from shoal.fleet.default_group.registration import (
 )
 
 __all__ = [
+    "assuming_position",
     "attach",
     "detach",
     "init_process_group",

@@ -98,6 +98,7 @@ def hide_ranks_from_accelerate(module: Any) -> None:
         if _link.may_be_unported:
             return initialize(state, *args, **kwargs)
         hidden = {n: os.environ.pop(n) for n in ("LOCAL_RANK", "WORLD_SIZE") if n in os.environ}
+        kwargs.pop("backend", None)  # A leftover ddp_backend names a group that does not exist.
         try:
             initialize(state, *args, **kwargs)
         finally:

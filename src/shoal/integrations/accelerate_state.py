@@ -1,0 +1,110 @@
+"""Let Accelerate's ``PartialState`` report this worker's ranks, although it has no process group.
+
+Its shared dictionary keeps describing one process, so Accelerate wraps and shards nothing. Scripts, tools
+and ``TrainingArguments`` read the worker's values through properties, which take precedence over it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import wraps
+from typing import Any
+
+import accelerate.data_loader
+from accelerate.state import AcceleratorState, PartialState
+
+from shoal._support.patches import Patch, list_active
+from shoal.fleet import default_group
+from shoal.integrations.accelerate_collectives import find_collectives
+from shoal.integrations.base import is_launched, taking_turns
+
+_RANKS = Patch(
+    "The ranks, size and barriers of `accelerate.PartialState`",
+    active="From the import of the Accelerate or Trainer adapter on",
+    purpose="Every worker would be the main process, and rank 0 of 1.",
+)
+
+
+class _LoaderState(PartialState):
+    """The state as Accelerate's loaders see it. They must not divide their batches."""
+
+    process_index = 0
+    num_processes = 1
+
+    def __init__(self) -> None:
+        self.__dict__ = vars(PartialState())
+
+
+def _read_rank() -> int:
+    return find_collectives().rank
+
+
+def _read_local_rank() -> int:
+    return int(os.environ.get("LOCAL_RANK", "0"))  # Tools choose their GPU by it.
+
+
+def _count_processes() -> int:
+    """Count the workers that a collective would cover here."""
+    peers = find_collectives()
+    if peers.workers is not None:
+        return peers.workers.share_position[1]
+    return default_group.outside_peers().position()[1] if peers.has_peers else 1
+
+
+def _make_property(name: str, read: Callable[[], int]) -> property:
+    def get(state: Any) -> int:
+        values = vars(state)
+        if name not in values:
+            raise AttributeError(name)  # Accelerate's __getattr__ explains it.
+        is_shared = values is state._shared_state  # A trainer sets the values of its own copy.
+        return read() if is_shared and is_launched() else values[name]
+
+    def store(state: Any, value: int) -> None:
+        vars(state)[name] = value
+
+    return property(get, store)
+
+
+def _wait_for_everyone() -> None:
+    find_collectives().wait_for_everyone()
+
+
+def take_turns() -> AbstractContextManager[Any]:
+    """Run a block on one worker at a time. Any of them may be the first on its machine."""
+    return taking_turns() if find_collectives().workers is None else nullcontext()
+
+
+def _replace_method(name: str, replacement: Callable[[], Any]) -> None:
+    original = getattr(PartialState, name)
+
+    @wraps(original)
+    def method(state: PartialState) -> Any:
+        return replacement() if is_launched() else original(state)
+
+    _RANKS.set(PartialState, name, method)
+
+
+def report_ranks() -> None:
+    """Patch Accelerate. Outside ``shoal run`` nothing changes. Idempotent."""
+    if _RANKS in list_active():
+        return
+    for kind, name, read in (
+        (PartialState, "process_index", _read_rank),
+        (PartialState, "num_processes", _count_processes),
+        (PartialState, "local_process_index", _read_local_rank),
+        (AcceleratorState, "local_process_index", _read_local_rank),
+    ):
+        _RANKS.add(kind, name, _make_property(name, read))
+    # Without this, `on_main_process` and its like would run their function on every worker.
+    has_others = property(lambda state: state.num_processes > 1 or state.process_index > 0)
+    _RANKS.set(PartialState, "use_distributed", has_others)
+    _replace_method("wait_for_everyone", _wait_for_everyone)
+    _replace_method("main_process_first", take_turns)
+    _replace_method("local_main_process_first", take_turns)
+    _RANKS.set(
+        accelerate.data_loader,
+        "PartialState",
+        lambda: _LoaderState() if is_launched() else PartialState(),
+    )

@@ -1,0 +1,137 @@
+"""``TrainingArguments`` on a worker: their ranks, and the options that are refused.
+
+This module does not import ``Trainer``, so it can run as soon as the arguments' class exists.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import os
+import sys
+from collections.abc import Mapping
+from functools import wraps
+from typing import Any
+
+from transformers.training_args import TrainingArguments
+
+from shoal._support.patches import Patch, list_active
+from shoal.errors import UsageError
+from shoal.integrations.accelerate_state import report_ranks, take_turns
+from shoal.integrations.adapt import format_restart_advice, is_adapting
+from shoal.integrations.base import count_start_workers, is_launched, read_start_rank, refuse
+
+_CLASS = Patch(
+    "`TrainingArguments.main_process_first`, and their warning about a process group",
+    active="From the import of the Trainer adapter on",
+    purpose="The workers take turns instead of waiting at a barrier, and shoal's group is no mistake.",
+)
+_STATE = Patch(
+    "The `distributed_state` of a trainer's `TrainingArguments`",
+    active="From `elastic()` or `ShoalTrainer()` on",
+    purpose="The rank and size follow the fleet.",
+)
+
+
+def watch_arguments() -> None:
+    """Give all ``TrainingArguments`` this worker's ranks, from their creation on. Idempotent."""
+    report_ranks()
+    if _CLASS in list_active():
+        return
+    original = TrainingArguments.main_process_first
+
+    @wraps(original)
+    def main_process_first(*args: Any, **kwargs: Any) -> Any:
+        return take_turns() if is_launched() else original(*args, **kwargs)
+
+    _CLASS.set(TrainingArguments, "main_process_first", main_process_first)
+    logger = logging.getLogger(TrainingArguments.__module__)
+    logger.addFilter(_is_true_message)
+    _CLASS.track(lambda: logger.removeFilter(_is_true_message))
+
+
+def _is_true_message(record: logging.LogRecord) -> bool:
+    is_about_group = str(record.msg).startswith("torch.distributed process group is initialized")
+    return not (is_about_group and is_launched())
+
+
+def claim_arguments(args: TrainingArguments) -> None:
+    """Give the arguments a state of their own, in which the trainer keeps its rank and size."""
+    state = copy.copy(args.distributed_state)
+    rank = read_start_rank()
+    vars(state).update(
+        process_index=rank, local_process_index=rank, num_processes=count_start_workers()
+    )
+    _STATE.set(args, "distributed_state", state)
+
+
+def refuse_options(args: TrainingArguments, options: Mapping[str, tuple[object, str]]) -> None:
+    """Like ``refuse``. Under ``--adapt`` the error ends with the run's command in restart mode."""
+    try:
+        refuse(options)
+    except UsageError as error:
+        if not is_adapting():
+            raise
+        pattern = os.path.join(args.output_dir or "trainer_output", "checkpoint-*")
+        advice = format_restart_advice(_choose_resume_arguments(), f"{pattern}/trainer_state.json")
+        raise UsageError(f"{error}\n{advice}") from None
+
+
+def _choose_resume_arguments() -> str:
+    """After a configuration file, LLaMA-Factory takes only ``key=value``."""
+    has_file = any(word.endswith((".yaml", ".yml", ".json")) for word in sys.argv[1:2])
+    if "llamafactory" in sys.modules and has_file:
+        return "resume_from_checkpoint={directory}"
+    return "--resume_from_checkpoint {directory}"
+
+
+def check_backends(args: TrainingArguments) -> None:
+    """Refuse the libraries that would distribute the model. It works before ``__post_init__``."""
+
+    def is_set(variable: str) -> bool:
+        return os.environ.get(variable, "").lower() == "true"
+
+    refuse_options(
+        args,
+        {
+            "deepspeed": (args.deepspeed or is_set("ACCELERATE_USE_DEEPSPEED"), "Remove it."),
+            "fsdp": (
+                args.fsdp or is_set("ACCELERATE_USE_FSDP"),
+                "Remove it, and shard with `shoal run --replica-size K`.",
+            ),
+        },
+    )
+
+
+def check_arguments(args: TrainingArguments) -> None:
+    """Raise one error that names the unsupported options."""
+    check_backends(args)
+    unsupported = (
+        "auto_find_batch_size",
+        "enable_jit_checkpoint",
+        "parallelism_config",
+        "save_on_each_node",
+    )
+    optim = str(getattr(args.optim, "value", args.optim))
+    refuse_options(
+        args,
+        {
+            **{name: (getattr(args, name), "Remove it.") for name in unsupported},
+            f"optim={optim!r}": (
+                optim.endswith(("lomo", "layerwise")),
+                "Choose one that does not update during backward.",
+            ),
+            "train_sampling_strategy='batch_rebalance'": (
+                args.train_sampling_strategy == "batch_rebalance",
+                "Use 'random'.",
+            ),
+            "split_batches": (
+                is_adapting() and getattr(args.accelerator_config, "split_batches", False),
+                "Remove it, and divide the batch size by the number of workers.",
+            ),
+            "DataParallel, torchrun or accelerate launch": (
+                args.n_gpu > 1 or args.parallel_mode.value == "distributed",
+                "Start the script with `shoal run`.",
+            ),
+        },
+    )
