@@ -17,6 +17,7 @@ from shoal._support.warning_log import EVENT
 from shoal.errors import UNUSABLE_DEVICE, UsageError
 from shoal.fleet import default_group
 from shoal.fleet.checks.missing_gpu import check_cpu_is_meant
+from shoal.fleet.script.advice import advise
 from shoal.fleet.step.other_modules import list_wrappers
 
 _log = logging.getLogger(__name__)
@@ -50,8 +51,12 @@ def resolve_device(
         name = "cuda" if torch.cuda.is_available() and not stays_on_cpu else "cpu"
         if stays_on_cpu and torch.cuda.is_available() and default_group.read_backend() != "gloo":
             _log.warning(
-                "The script has wrapped its model in DDP on the CPU, so it trains there. To use this "
-                'machine\'s GPUs, move the model first, or pass device="cuda" to shoal.init.',
+                "The script has wrapped its model in DDP on the CPU, so it trains there.%s",
+                advise(
+                    'To use this machine\'s GPUs, move the model first, or pass device="cuda" to '
+                    "shoal.init.",
+                    "To use this machine's GPUs, choose them in the tool's options.",
+                ),
                 extra=EVENT,
             )
     try:
@@ -76,9 +81,15 @@ def resolve_device(
     if is_on_other_gpu and device.index is None:
         # Following the script would break those that choose by rank, and rely on this move after a resize.
         _log.warning(
-            f"The script has put its model on {script_device}, but this worker's GPU is cuda:{index}, so "
-            "shoal moves the model there. Choose the GPU by LOCAL_RANK, or pass the script's choice to "
-            "shoal.init as its device argument."
+            "The script has put its model on %s, but this worker's GPU is cuda:%d, so shoal moves the "
+            "model there.%s",
+            script_device,
+            index,
+            advise(
+                "Choose the GPU by LOCAL_RANK, or pass the script's choice to shoal.init as its device "
+                "argument.",
+                "To choose the GPUs, set CUDA_VISIBLE_DEVICES.",
+            ),
         )
     torch.cuda.set_device(index)
     return torch.device("cuda", index)

@@ -21,6 +21,7 @@ from shoal._support.warning_log import EVENT
 from shoal.distributed.base import Change, World
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.optim.combined import split
+from shoal.fleet.script.advice import advise
 from shoal.fleet.state.progress import TrainingProgress
 from shoal.fleet.state.weights import unwrap_compiled
 from shoal.fleet.step.batch_policy import idle_remedy, idle_workers
@@ -131,13 +132,20 @@ class RunRecorder:
             return
         self._checked_workers.add(workers)
         if 0 in plan.membership.ranks:
+            idle = idle_workers(plan.global_batch, micro_batch, workers)
+            options = "pass a larger --global-batch"
+            if workers <= plan.global_batch:
+                options = "give the tool a smaller batch per device and more accumulation steps"
             _log.warning(
-                "%d of %d workers get no samples with a global batch of %d and micro-batches of %d: %s.",
-                idle_workers(plan.global_batch, micro_batch, workers),
+                "%d of %d workers get no samples with a global batch of %d and micro-batches of %d:%s",
+                idle,
                 workers,
                 plan.global_batch,
                 micro_batch,
-                idle_remedy(plan.global_batch, workers),
+                advise(
+                    f"{idle_remedy(plan.global_batch, workers)}.",
+                    f"run at most {workers - idle} worker(s), or {options}.",
+                ),
             )
 
     def record_step(

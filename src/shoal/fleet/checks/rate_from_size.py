@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Sequence
 
+from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
 from shoal.scaling import Unscaled
@@ -54,13 +55,16 @@ class RateFromSizeCheck:
         expected_batch = (scaling.first_batch or 0) * self._workers / scaling.first_step.workers
         is_only_scaling = scaling.rule == Unscaled() and step.plan.global_batch == expected_batch
         if not is_only_scaling and 0 in step.plan.membership.ranks:
+            first = scaling.first_step.workers
             _log.warning(
                 "The script's loop sets the learning rate itself, from %g for %d worker(s). The run "
                 "needs the %g that it started with, since its batch or its scaling rule already "
-                "accounts for the workers. At %s, compute the rate for %d worker(s), and resume.",
+                "accounts for the workers.%s",
                 own_rate,
                 self._workers,
                 rates.base[0],
-                ", ".join(self._lines),
-                scaling.first_step.workers,
+                advise(
+                    f"At {', '.join(self._lines)}, compute the rate for {first} worker(s), and resume.",
+                    f"Resume with --workers {first}:{first}.",
+                ),
             )

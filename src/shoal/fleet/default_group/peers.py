@@ -20,6 +20,7 @@ from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.evaluation.evaluator import gather_in_step, run_rounds
 from shoal.fleet.loop import TrainingLoop
+from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.step.collectives import StepCollectives, mismatch_error
@@ -166,8 +167,12 @@ class FleetPeers:
             )
         elif "SHOAL_GROUP" in os.environ:
             _log.warning(
-                "With --groups, torch.distributed covers this worker's group, and every group has a rank "
-                "0. Write files under `if fleet.is_primary:`."
+                "With --groups, torch.distributed covers this worker's group, and every group has "
+                "a rank 0.%s",
+                advise(
+                    "Write files under `if fleet.is_primary:`.",
+                    "Several workers may write the same files. If they do, omit --groups.",
+                ),
             )
 
     def position(self) -> tuple[int, int]:

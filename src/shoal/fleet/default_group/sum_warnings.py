@@ -14,6 +14,7 @@ import torch
 from shoal._support.patches import Patch, Undo
 from shoal._support.warning_log import caveats
 from shoal.fleet.default_group.peers import FleetPeers, Peers
+from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import describe_frame, find_caller, list_frames
 from shoal.fleet.training_step import StepState
 
@@ -63,10 +64,15 @@ class SumWarnings:
         self._local_read = ""
         if _precedes_weighted_pass(peers):
             _log.warning(
-                "The workers have unequal shares of this step, so shoal weights their losses by samples. "
-                "If the sum at %s normalizes the loss, as a count of tokens does, this step's gradient is "
-                'inexact. Pass drop_last=True, or use fleet.backward(loss, weight=tokens, reduction="sum").',
+                "The workers have unequal shares of this step, so shoal weights their losses by "
+                "samples. If the sum at %s normalizes the loss, as a count of tokens does, this "
+                "step's gradient is inexact.%s",
                 find_caller(),
+                advise(
+                    "Pass drop_last=True, or use fleet.backward(loss, weight=tokens, "
+                    'reduction="sum").',
+                    "To avoid that, turn on the tool's option that drops the last batch.",
+                ),
             )
 
 

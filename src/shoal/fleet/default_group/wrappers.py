@@ -28,6 +28,7 @@ from shoal._support.trees import map_children
 from shoal.distributed.virtual import VirtualWorld
 from shoal.errors import UsageError
 from shoal.fleet.default_group.peers import FleetPeers, Peers, average
+from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_caller
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.compression import hook_dtypes
@@ -235,10 +236,10 @@ class _Averager:
     def _warn_about_sync_rule(self, session: WorkerSession) -> None:
         if session.rounds is not None:
             _log.warning(
-                "The script trains the DistributedDataParallel module that it calls at %s, but a sync "
-                "rule and --groups combine only the model that shoal.init got. Pass both in one "
-                "nn.ModuleList.",
+                "The script trains the DistributedDataParallel module that it calls at %s, but a "
+                "sync rule and --groups combine only the model that shoal.init got.%s",
                 self._place,
+                advise("Pass both in one nn.ModuleList.", "Use all-reduce without --groups."),
             )
 
 

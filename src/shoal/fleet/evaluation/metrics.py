@@ -17,6 +17,7 @@ from torch import Tensor
 from shoal._support import private_names
 from shoal._support.patches import Patch
 from shoal.errors import UsageError
+from shoal.fleet.script.advice import advise
 
 _log = logging.getLogger(__name__)
 
@@ -138,9 +139,12 @@ def warn_about_local_metrics(enabled: bool) -> None:
         if kwargs.get("should_sync", True) and not is_complete:
             _SYNC.undo()
             _log.warning(
-                "%s.compute() sees only this worker's samples. Pass the metric to fleet.evaluate(..., "
-                "metrics=) or to fleet.all_reduce(), or create it with sync_on_compute=False.",
+                "%s.compute() sees only this worker's samples.%s",
                 type(metric).__name__,
+                advise(
+                    "Pass the metric to fleet.evaluate(..., metrics=) or to fleet.all_reduce(), or "
+                    "create it with sync_on_compute=False."
+                ),
             )
 
     _SYNC.set(base, "sync", sync)

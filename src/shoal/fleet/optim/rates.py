@@ -28,6 +28,7 @@ from shoal.fleet.optim.schedulers import (
     SchedulerFinder,
     unwrap_scheduler,
 )
+from shoal.fleet.script.advice import advise
 from shoal.fleet.script.stack import ScriptStack
 from shoal.fleet.state.codec import is_plain
 from shoal.scaling.recorded import Settings
@@ -181,10 +182,11 @@ class LearningRates:
                 logger.warning(
                     "The script set the lr of parameter group %d to %s while it showed the scaled rate "
                     "%s. The new value is taken as unscaled. If it was computed from the old one, as in "
-                    '`lr *= 0.1`, it is now scaled twice: pass scheduler="manual" to shoal.init.',
+                    "`lr *= 0.1`, it is now scaled twice:%s",
                     i,
                     _read(group),
                     shown,
+                    advise('pass scheduler="manual" to shoal.init.', "omit --scaling."),
                 )
 
     def ignore_reload(self, *_: object) -> None:
@@ -230,8 +232,9 @@ class LearningRates:
             for name in self.restore(target[1]):
                 logger.warning(
                     "The run has a scheduler (%s) that this worker lacks, so its learning rate may "
-                    "differ. Create all schedulers before the training loop.",
+                    "differ.%s",
                     name,
+                    advise("Create all schedulers before the training loop."),
                 )
 
     def end_batches(self, epoch: int | None) -> None:

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from shoal._support.torch_internals import inner_schedulers_of, milestones_of
 from shoal.errors import UsageError
 from shoal.fleet.optim.schedulers import SchedulerClock
+from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.step.executor import CommittedStep
 from shoal.fleet.step.plan import StepPlan
@@ -255,4 +256,7 @@ class ScheduleLengthCheck:
             )
             if lines := self.list_lines():
                 problem += f". The script read len(loader) at {', '.join(lines)}"
-            _log.warning("The %s schedule %s. %s", type(scheduler).__name__, problem, advice)
+            advice = advise(
+                advice, "Keep the global batch and the length that the tool has planned for."
+            )
+            _log.warning("The %s schedule %s.%s", type(scheduler).__name__, problem, advice)

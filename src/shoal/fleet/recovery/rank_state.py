@@ -47,6 +47,7 @@ from shoal.distributed.transfer.serialization import (
 )
 from shoal.fleet.recovery.rollback import Rollback
 from shoal.fleet.recovery.worker_state import WorkerState
+from shoal.fleet.script.advice import advise
 from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
 
 _log = logging.getLogger(__name__)
@@ -438,11 +439,11 @@ class RankState:
                 self._not_loaded[part.name] = state
                 _log.warning(
                     "This worker had rank %d, and its %r did not load all of rank %d's state. A "
-                    "replacement gets that state only if it comes before the next step. Create the "
-                    "object on every rank.",
+                    "replacement gets that state only if it comes before the next step.%s",
                     earlier_rank,
                     part.name,
                     record.rank,
+                    advise("Create the object on every rank."),
                 )
 
     def _note_interruption(self, earlier_rank: int | None, rank: int) -> None:

@@ -32,6 +32,7 @@ from shoal._support.tensors import is_dense
 from shoal._support.torch_internals import non_persistent_names, own_buffers, version_of
 from shoal.distributed.transfer.serialization import copy_to_host
 from shoal.fleet.recovery.worker_state import WorkerState
+from shoal.fleet.script.advice import advise
 from shoal.fleet.state.codec import is_marked
 from shoal.fleet.state.parts import Origin, Ownership, Part, save_parts
 from shoal.fleet.state.staging import stage, unstage
@@ -304,10 +305,11 @@ class Rollback:
     def _warn_about_repeat(self, name: str, reason: str) -> None:
         _log.warning(
             "Step %d is retried, and the registered %r %s. What the step did to it before the "
-            "update happens twice. Change it after the update instead.",
+            "update happens twice.%s",
             self._progress.step,
             name,
             reason,
+            advise("Change it after the update instead."),
         )
 
     def end_step(self) -> None:

@@ -24,6 +24,7 @@ from shoal.fleet.optim.optimizer import rename_parameters
 from shoal.fleet.optim.scaling import read_settings
 from shoal.fleet.optim.scheduler_roles import has_scheduler_members, is_scheduler
 from shoal.fleet.optim.schedulers import unwrap_scheduler
+from shoal.fleet.script.advice import advise
 from shoal.fleet.state.attributes import ChangedAttributes, rename_attributes
 from shoal.fleet.state.model import ModelState, check_unchanged, rename_model_entries
 from shoal.fleet.state.parts import Origin, Ownership, Part, PartList, Stateful, save_parts
@@ -409,10 +410,11 @@ class WorkerState:
         model = {name: dtensors.local_part(value) for name, value in model.items()}
         if names := [name for name, v in model.items() if hasattr(v, "__tensor_flatten__")]:
             logger.warning(
-                "The model's %s is a %s, which shoal cannot put in a checkpoint or send to a joiner. "
-                "Use plain tensors, or save the model yourself.",
+                "The model's %s is a %s, which shoal cannot put in a checkpoint or send to a "
+                "joiner.%s",
                 names[0],
                 type(model[names[0]]).__name__,
+                advise("Use plain tensors, or save the model yourself.", "Run without --adapt."),
             )
 
     def save_model_and_moments(self) -> dict[str, Any]:
@@ -510,9 +512,13 @@ class WorkerState:
             has_undone = self._model.undo_setup(state, versions)
         if has_undone:
             logger.warning(
-                "Ignored the weights that the script set before training, because the run continues "
-                "from step %d. To change the weights of a run in progress, do so inside the loop.",
+                "Ignored the weights that the script set before training, because the run "
+                "continues from step %d.%s",
                 self.progress.step,
+                advise(
+                    "To change the weights of a run in progress, do so inside the loop.",
+                    "To start from other weights, use a new --run-dir.",
+                ),
             )
 
     def check_batching(self, own: dict[str, Any]) -> None:
@@ -647,10 +653,13 @@ class WorkerState:
             ignored=ignored,
         ):
             logger.warning(
-                "This worker initialized %s differently from rank 0, and the script holds a copy of it, "
-                "as in a target network or an EMA. The copy keeps this worker's values. Pass it to "
-                "fleet.register() before the loop, or build the model from one seed on all workers.",
+                "This worker initialized %s differently from rank 0, and the script holds a copy "
+                "of it, as in a target network or an EMA. The copy keeps this worker's values.%s",
                 name,
+                advise(
+                    "Pass it to fleet.register() before the loop, or build the model from one seed "
+                    "on all workers."
+                ),
             )
 
     def _check_run(self, state: Mapping[str, Any]) -> None:
@@ -687,7 +696,12 @@ class WorkerState:
             base_lrs[: len(saved)] = saved
             if self.explains_rates(own, saved):
                 return
-            advice = "" if from_peer else " To change it, pass keep_lr=False to shoal.init."
+            advice = ""
+            if not from_peer:
+                advice = advise(
+                    "To change it, pass keep_lr=False to shoal.init.",
+                    "To change it, pass --lr-factor.",
+                )
             logger.warning("Ignored the optimizer's lr %s. The run keeps %s.%s", own, saved, advice)
         else:
             step = self.progress.step

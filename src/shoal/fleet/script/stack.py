@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import itertools
@@ -49,7 +50,7 @@ MODULE_INTERNALS = frozenset(vars(nn.Module()))
 """The attributes that every module has."""
 
 # The modules that are not the script's, by the package that called shoal. There are thousands.
-_library_modules: dict[str, set[str]] = {}
+_library_modules: dict[tuple[str, bool], set[str]] = {}
 
 
 @dataclass(frozen=True)
@@ -72,10 +73,11 @@ class Scope:
 class ScriptStack:
     """The script's part of the training thread's stack. Create it during ``shoal.init``.
 
-    The script is all code that is not installed, and the package that called ``shoal.init``.
+    The script is all code outside site-packages, and the package that called ``shoal.init``.
 
     Attributes:
         thread: the identifier of the thread that trains.
+        skips_installed: whether the script also excludes what pip has installed into another directory.
     """
 
     def __init__(self) -> None:
@@ -83,6 +85,7 @@ class ScriptStack:
         names = (_name_module(frame.f_globals) for frame in self._list_frames())
         caller = next((name for name in names if not name.startswith("shoal.fleet")), "")
         self._package = caller.partition(".")[0]
+        self.skips_installed = False
 
     def _list_frames(self) -> Iterator[FrameType]:
         frame = sys._current_frames().get(self.thread)
@@ -96,6 +99,8 @@ class ScriptStack:
         if package in _LIBRARY_PACKAGES or file.startswith(_LIBRARY_DIRECTORIES[1]):
             return False
         is_installed = file.startswith(_LIBRARY_DIRECTORIES) or f"-packages{os.sep}" in file
+        if self.skips_installed and not is_installed:
+            is_installed = _is_installed_elsewhere(package, file)
         return package == self._package or not is_installed
 
     def defines(self, kind: type) -> bool:
@@ -151,7 +156,7 @@ class ScriptStack:
     def list_modules(self) -> dict[str, dict[str, Any]]:
         """Return the globals of the script's own modules, by name."""
         modules = sys.modules.copy()
-        known = _library_modules.setdefault(self._package, set())
+        known = _library_modules.setdefault((self._package, self.skips_installed), set())
         found: dict[str, dict[str, Any]] = {}
         for name in modules.keys() - known:
             # The name decides first, because a forked worker copies the pages of what it examines.
@@ -254,6 +259,27 @@ def _read_cell(cell: Any) -> object:
         return cell.cell_contents
     except ValueError:  # The variable is not bound yet.
         return None
+
+
+@functools.cache
+def _is_installed_elsewhere(package: str, file: str) -> bool:
+    """Whether an installer has put a module's file where it is, as ``pip install --target`` does."""
+    path = Path(file)
+    for top in (path, *path.parents):
+        if top.name in (package, f"{package}.py") and top.name in _list_installed(top.parent):
+            return True
+    return False
+
+
+@functools.cache
+def _list_installed(directory: Path) -> frozenset[str]:
+    """Return the entries of a directory that an installer has recorded. An editable project has none."""
+    names: set[str] = set()
+    for record in directory.glob("*.dist-info/RECORD"):
+        with contextlib.suppress(OSError):
+            rows = record.read_text(errors="replace").splitlines()
+            names.update(row.partition(",")[0].partition("/")[0] for row in rows)
+    return frozenset(names)
 
 
 def _name_module(namespace: Mapping[str, Any]) -> str:

@@ -7,6 +7,7 @@ import logging
 from shoal._support.warning_log import caveats
 from shoal.distributed.base import Membership
 from shoal.fleet.recovery.worker_state import WorkerState
+from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.session.steps import StepTracker
 
@@ -56,7 +57,7 @@ class PartialResults:
             "The result lacks their values, and so does any update or logged mean that uses it."
             if is_committed
             else "The step is retried, so a log that the script writes itself gets an extra row with "
-            "that result. fleet.log() leaves that row out.",
+            f"that result.{advise('fleet.log() leaves that row out.', '')}",
         )
 
     def note_if_epoch_is_partial(self, call: str) -> None:
@@ -64,8 +65,8 @@ class PartialResults:
         if self._is_epoch_partial and not self._steps.in_step:
             caveats.info(
                 "If %s at %s combines totals of training steps, it lacks some samples in an epoch that "
-                "lost a worker or was resumed. Reduce in each step instead, before the update, and "
-                "register the total.",
+                "lost a worker or was resumed.%s",
                 call,
                 find_script_line(),
+                advise("Reduce in each step instead, before the update, and register the total."),
             )

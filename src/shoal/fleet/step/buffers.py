@@ -30,6 +30,7 @@ from torch import Tensor, nn
 
 from shoal._support.tensors import byte_view
 from shoal._support.torch_internals import NormBase, copy_all, non_persistent_names, own_buffers
+from shoal.fleet.script.advice import advise
 from shoal.fleet.step.method_patches import MethodPatches
 from shoal.fleet.step.reducer import AllReduceCall
 
@@ -317,9 +318,10 @@ class ModelBuffers:
                     self._has_warned = True
                     logger.warning(
                         "Buffer %s was edited between steps, and not equally on all workers. This "
-                        "worker computed one step with another value than rank 0, whereas DDP copies "
-                        "it before the forward pass. Make the same edit on every worker.",
+                        "worker computed one step with another value than rank 0, whereas DDP "
+                        "copies it before the forward pass.%s",
                         self._names[i],
+                        advise("Make the same edit on every worker."),
                     )
             for i in indices:
                 self._base[i].copy_(current[i])
@@ -356,9 +358,12 @@ class ModelBuffers:
                     self._reshaped.add(i)
                     logger.warning(
                         "Buffer %s changed its shape or dtype after shoal.init, so it is not "
-                        "synchronized after each step. Register it with its "
-                        "final shape, or with persistent=False if it is a cache.",
+                        "synchronized after each step.%s",
                         self._names[i],
+                        advise(
+                            "Register it with its final shape, or with persistent=False if it is a "
+                            "cache."
+                        ),
                     )
             buffers.append(buffer.detach())
         return buffers

@@ -37,6 +37,7 @@ from shoal.distributed.base import Membership, SyncPointWorld
 from shoal.distributed.socket_meter import SocketMeter
 from shoal.errors import ExchangeFailed, UsageError
 from shoal.fleet.batches.source import BatchSource
+from shoal.fleet.script.advice import advise
 from shoal.fleet.session import Collective, Lifecycle, WorkerSession
 from shoal.fleet.state.progress import StopPoint
 from shoal.fleet.step.executor import CommittedStep
@@ -357,9 +358,10 @@ class HierarchicalStrategy(AllReduceStrategy):
         representative.close()
         if not self._is_run_over:
             _log.warning(
-                "Group %d has ended early while other groups continue, so it saves its own model. Call "
-                "fleet.stop() to end all groups with one model.",
+                "Group %d has ended early while other groups continue, so it saves its own "
+                "model.%s",
                 self._link.group,
+                advise("Call fleet.stop() to end all groups with one model.", ""),
             )
 
     # Inter-group operations

@@ -28,6 +28,7 @@ from shoal.fleet.state.plain_values import KEPT
 from shoal.fleet.variables import objects
 from shoal.fleet.variables.carried_v1 import VariablesV1
 from shoal.fleet.variables.encoding import Decoder, Encoder, NotCarried, RecordedTensors, TooLarge
+from shoal.fleet.variables.library_attributes import is_library_setting
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar
 from shoal.fleet.variables.report import join_names
 from shoal.fleet.variables.search import Baseline, Change, Record
@@ -191,7 +192,8 @@ class CarriedVariables:
                 continue
             except NotCarried as error:
                 self._large.add(key)
-                self._warn_not_carried(change.subject, str(error))
+                if not is_library_setting(change, baseline.stack):
+                    self._warn_not_carried(change.subject, str(error))
                 continue
             self.has_counter |= type(change.value) is int
             if encoder.size > SMALL_BYTES or not self._large.isdisjoint(encoder.aliased):

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 
 from shoal._support.dtensors import is_sharded
 from shoal.data.loaders import LoaderSettings
-from shoal.fleet.script.stack import Scope
+from shoal.fleet.script.stack import Scope, ScriptStack
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.variables.coverage import Coverage, is_loader_iterator
 from shoal.fleet.variables.objects import MISSING, Kind, is_scalar, layout_of, list_bases
@@ -41,9 +41,9 @@ class ChangeTracker:
         ignored: the names that the script has passed to ``ignore_state``.
     """
 
-    def __init__(self, session: WorkerSession) -> None:
+    def __init__(self, session: WorkerSession, stack: ScriptStack) -> None:
         self._session = session
-        self._stack = session.executor.rates.script
+        self._stack = stack
         self._loop_baselines: list[Baseline] = []
         self.epoch_baseline: Baseline | None = None
         self.epoch: int | None = None
@@ -68,7 +68,8 @@ class ChangeTracker:
 
     def begin_loop(self) -> Baseline:
         """Record the variables that are bound now, and are new since the last loop."""
-        self._stack.thread = threading.get_ident()
+        for stack in (self._stack, self._session.executor.rates.script):
+            stack.thread = threading.get_ident()
         self.epoch_baseline = None
         self.epoch = None
         self._epoch_variables = {}

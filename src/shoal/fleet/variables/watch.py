@@ -6,6 +6,7 @@ goes on. Every worker compares its own, since only one rank may change a variabl
 
 from __future__ import annotations
 
+import copy
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
@@ -23,6 +24,7 @@ from shoal.fleet.state.parts import Ownership, Part
 from shoal.fleet.variables import report
 from shoal.fleet.variables.carried import RANK_NAME, REGISTERED_NAME, CarriedVariables
 from shoal.fleet.variables.coverage import SavedLeaves
+from shoal.fleet.variables.library_attributes import is_library_setting
 from shoal.fleet.variables.objects import MISSING, Kind
 from shoal.fleet.variables.search import MAX_RECORDS, Baseline, Change, Record
 from shoal.fleet.variables.second_loaders import SecondLoaders
@@ -71,7 +73,10 @@ class ScriptVariables:
     ) -> None:
         self._session = session
         self._unregistered = unregistered
-        self._tracker = ChangeTracker(session)
+        self._stack = copy.copy(session.executor.rates.script)
+        # Stored runs may carry the variables of a package that is installed outside site-packages.
+        self._stack.skips_installed = not carries
+        self._tracker = ChangeTracker(session, self._stack)
         self._carried: CarriedVariables | None = None
         if carries:
             is_strict = unregistered == "error"
@@ -83,7 +88,7 @@ class ScriptVariables:
         self._index_matches: dict[str, set[int]] = {}
         self._running_totals: set[str] = set()
         self._hook_matches: Counter[str] = Counter()
-        self._loaders = SecondLoaders(session.executor.rates.script, self._tracker.ignored)
+        self._loaders = SecondLoaders(self._stack, self._tracker.ignored)
         self._steps = 0
         self._has_missed_steps = False
         self._epochs = 0
@@ -213,7 +218,7 @@ class ScriptVariables:
 
     def _list_findings(self, is_mid_epoch: bool) -> list[report.Finding]:
         tracker = self._tracker
-        found = tracker.compare()
+        found = [each for each in tracker.compare() if not is_library_setting(each[1], self._stack)]
         changes = [change for _, change in found]
         # If such a total affects training, the few steps of `shoal check` show that. A best score may also
         # begin at zero, but changes later.
@@ -316,8 +321,8 @@ class ScriptVariables:
     def list_state(self, also: Mapping[str, str]) -> dict[str, Variable]:
         """Return what training has changed and no other part holds, by name, without a copy.
 
-        A name is a location, such as ``ema.module.weight``, ``self.best`` or ``helper.global_step``. Timers
-        and the names of ``ignore_state`` are left out. The result is the same with ``carry_variables``.
+        A name is a location, such as ``ema.module.weight``, ``self.best`` or ``helper.global_step``. Timers,
+        libraries' settings and the names of ``ignore_state`` are left out, also with ``carry_variables``.
 
         Args:
             also: the holders of names to return even if they are unchanged or missing here.
@@ -329,7 +334,7 @@ class ScriptVariables:
                 if record.is_compared and record.get() is not MISSING:
                     state |= self._read_wanted(baseline, record, also)
         for baseline, change in tracker.compare():
-            if tracker.is_timer(change):
+            if tracker.is_timer(change) or is_library_setting(change, self._stack):
                 state.pop(change.name, None)
                 continue
             has_holder = change.field is not None and change.record.scope is None

@@ -1,0 +1,23 @@
+"""Choose a message's advice. Under ``--adapt`` the user owns none of the code, only the command."""
+
+from __future__ import annotations
+
+from shoal.distributed.control.overrides import RunOverrides
+
+_RESTART_MODE = "If that affects the result, run without --adapt."
+
+
+def is_adapted() -> bool:
+    """Whether the launcher has applied an adapter to code that does not know about shoal."""
+    return RunOverrides.from_environment().adapt is not None
+
+
+def advise(edit: str, command: str = _RESTART_MODE) -> str:
+    """Return the end of a message, with a space before it.
+
+    Args:
+        edit: what to change in the script.
+        command: what to do under ``--adapt`` instead, or "" if nothing is needed.
+    """
+    advice = command if is_adapted() else edit
+    return f" {advice}" if advice else ""
