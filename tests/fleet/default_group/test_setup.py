@@ -1,16 +1,9 @@
-"""Collectives outside a fleet, for workers that start after the others have made them."""
+"""The ranks and the size that workers see outside a fleet."""
 
-from functools import partial
-from itertools import count
 from types import SimpleNamespace
 
-import pytest
-
-import shoal
 from shoal.distributed.control.setup_client import SetupClient
 from shoal.distributed.election import assign_ranks
-from shoal.fleet.default_group.peers import SetupPeers
-from shoal.fleet.default_group.registration import _replay
 from shoal.launcher.membership.registry import WorkerRegistry
 from shoal.launcher.membership.setup_exchange import SetupExchange
 
@@ -42,34 +35,12 @@ class Run:
     def active(self):
         return [self.get(name) for name in self.names]
 
-    def connect(self, name):
-        """Return a worker's rank, size and gather."""
-        rank, size = self.exchange.position(name)
-        keys = count()
-
-        def gather(payload):
-            parts = self.exchange.gather(str(next(keys)), rank, payload.hex(), (), 0)
-            return [None if part is None else bytes.fromhex(part) for part in parts]
-
-        return rank, size, gather
-
-
-def test_a_run_that_starts_with_one_worker_records_its_calls():
-    run = Run("w0")
-    first = SetupPeers(*run.connect("w0"))
-    first.gather("barrier()", b"")
-    first.gather("broadcast()", b"w0")
-    run.names.append("w1")
-    assert SetupPeers(*run.connect("w1")).gather("broadcast()", b"w1") == [b"w0"]
-    with pytest.raises(shoal.UsageError, match="this worker called all_reduce"):
-        SetupPeers(*run.connect("w1")).gather("all_reduce()", b"w1")
-
 
 def test_the_start_up_size_outlasts_the_workers_that_the_run_started_with():
     run = Run("w0")
-    run.connect("w0")
+    run.exchange.position("w0")
     run.names.append("w1")
-    run.connect("w1")
+    run.exchange.position("w1")
     run.names = ["w1", "w2"]
     assert run.exchange.position("w2") == (0, 1)
 
@@ -87,7 +58,7 @@ def test_an_additional_worker_is_not_the_main_process_of_a_run_that_started_with
 
 def test_a_replacement_gets_the_free_rank_although_an_additional_worker_is_older():
     run = Run("w0", "w1")
-    run.connect("w0")
+    run.exchange.position("w0")
     run.names.append("w2")
     assert run.exchange.position("w2") == (1, 2)
     run.names = ["w1", "w2", "w3"]
@@ -114,9 +85,3 @@ def test_rank_zero_stays_on_the_first_machine_and_a_resize_removes_the_last_rank
     for size, names in (2, ["w1", "w3"]), (1, ["w3"]):
         registry.resize(size)
         assert [m.name for m in registry.active()] == names
-
-
-def test_a_replacement_passes_a_call_that_the_survivor_of_a_fleet_made_alone():
-    rank, size, gather = Run("w1", "w2").connect("w2")
-    peers = SetupPeers(rank, size, partial(_replay, SimpleNamespace(gather=gather)))
-    assert peers.gather("barrier()", b"") == [b"", b""]

@@ -65,13 +65,6 @@ def _label(call: str, payload: bytes) -> bytes:
     return call.encode() + b"\0" + payload
 
 
-_BARRIER = _label("barrier()", b"")
-
-
-def _is_barrier(parts: Sequence[bytes | None]) -> bool:
-    return _BARRIER in parts and all(part in (None, _BARRIER) for part in parts)
-
-
 def _remove_labels(parts: Sequence[bytes], names: Sequence[str]) -> list[bytes]:
     split = [part.partition(b"\0") for part in parts]
     calls = [call.decode() or "no collective" for call, _, _ in split]
@@ -98,9 +91,6 @@ class SetupPeers:
             return [payload] * size
         own = _label(call, payload)
         parts = self._gather(own)
-        # A later worker gets recorded results. It may skip a barrier, as after a finished download.
-        while own != _BARRIER and _is_barrier(parts):
-            parts = self._gather(own)
         present = {f"rank {rank}": part for rank, part in enumerate(parts) if part is not None}
         found = _remove_labels([*present.values(), own], [*present, "this worker"])[:-1]
         payloads = iter(found)
