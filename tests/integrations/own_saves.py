@@ -9,7 +9,7 @@ import peft
 import pytest
 import safetensors.torch
 import torch
-from torch.distributed.tensor import DTensor
+from torch.distributed.tensor import DTensor, Replicate, distribute_tensor
 from torch.utils.data import DataLoader
 from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -41,6 +41,15 @@ def train_plainly(model, optimizer, steps):
 def prepare(model):
     accelerator = Accelerator(cpu=True, shoal={"unregistered_state": "ignore"})
     return accelerator, *accelerator.prepare(model, make_optimizer(model), DataLoader(TOKENS, 2))
+
+
+def check_as_replicated(weight, expected):
+    assert weight.placements == (Replicate(),)
+    squares = weight.to_local().detach().square().sum()
+    torch.distributed.all_reduce(squares, group=weight.device_mesh.get_group())
+    torch.testing.assert_close(squares, expected.square().sum())
+    rebuilt = distribute_tensor(weight.detach(), weight.device_mesh, weight.placements)
+    torch.testing.assert_close(rebuilt.full_tensor(), expected)
 
 
 def check_refusals(model, reason):
@@ -97,6 +106,7 @@ def train_in_two_loops(model, plain):
     assert type(model) is LlamaForCausalLM
     gathered = {name: value.full_tensor() for name, value in model.state_dict().items()}
     torch.testing.assert_close(gathered, plain.state_dict())
+    check_as_replicated(model.lm_head.weight, plain.lm_head.weight)
     torch.testing.assert_close(*(one.state_dict()["state"] for one in (optimizer, plain_optimizer)))
     assert b"shoal" not in pickle.dumps(model)
     accelerator.save_model(model, "final")

@@ -56,7 +56,7 @@ def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
     if not models or not (is_passing or session.member.lifecycle is Lifecycle.FINISHED):
         return undo
     reshard_models()
-    parameters = [p for p in models.parameters() if is_sharded(p)]
+    parameters: list[Any] = [p for p in models.parameters() if is_sharded(p)]
     if not parameters:
         return undo
     # The order of an optimizer's state depends on whether this worker has loaded it.
@@ -101,7 +101,7 @@ def unshard(run: TrainerRun, optimizers: Sequence[Optimizer]) -> ExitStack:
     for sharded, parameter in whole.items():
         names[parameter] = names[sharded]
         undo.callback(names.pop, parameter)
-    allow_mixed_tensors()
+    allow_mixed_tensors(parameters[0].device_mesh)
     undo.callback(MIXED_TENSORS.undo)
     return undo
 

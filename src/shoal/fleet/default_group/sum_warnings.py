@@ -27,6 +27,39 @@ TO_LOCAL = Patch(
 )
 
 
+class WholeReads:
+    """Where the script has asked for the shard of a weight that an adapter has made whole again."""
+
+    def __init__(self) -> None:
+        self._place = ""
+        self._knows_placements = False
+
+    def reset(self) -> None:
+        self._place = ""
+        self._knows_placements = False
+
+    def note_to_local(self) -> None:
+        self._place = find_caller()
+
+    def note_placements(self) -> None:
+        self._knows_placements = True
+
+    def check_sum(self, workers: int) -> None:
+        place, self._place = self._place, ""
+        if place and workers > 1 and not self._knows_placements:
+            caveats.info(
+                "After training, to_local() at %s returns the whole weight. If the sum at %s adds up "
+                "shards, it counts that weight %d times. For that, pass "
+                "group=parameter.device_mesh.get_group().",
+                place,
+                find_caller(),
+                workers,
+            )
+
+
+whole_reads = WholeReads()
+
+
 class SumWarnings:
     def __init__(self, replica_size: int) -> None:
         self._replica_size = replica_size
@@ -51,6 +84,7 @@ class SumWarnings:
         self._local_read = ""
 
     def check_sum(self, peers: Peers) -> None:
+        whole_reads.check_sum(peers.position()[1])
         replicas = peers.position()[1] // self._replica_size
         if self._local_read and replicas > 1:
             caveats.info(
