@@ -2,7 +2,7 @@
 
 import enum
 import json
-from collections import deque
+from collections import deque, namedtuple
 from fractions import Fraction
 
 import numpy as np
@@ -66,6 +66,30 @@ class Unusual(torch.optim.Optimizer):
                 state["master"] -= rate * int(state["count"] % 3) * group["squash"](update)
                 state["phase"] = Phase.LATE
                 p.copy_(state["master"])
+
+
+Moments = namedtuple("Moments", "mean squares")
+Count = namedtuple("Count", "steps")
+
+
+class Named(torch.optim.Optimizer):
+    """Its state has named tuples, which torch's own ``load_state_dict`` cannot rebuild."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.05})
+
+    @torch.no_grad()
+    def step(self):
+        for p in self.param_groups[0]["params"]:
+            first = Moments(torch.zeros_like(p), torch.ones_like(p, dtype=torch.float64))
+            recent = self.state[p].setdefault("recent", deque([first], maxlen=2))
+            steps = self.state[p].get("count", Count(0)).steps + 1
+            assert recent.maxlen == 2 and recent[-1].squares.dtype == torch.float64
+            recent.append(
+                Moments(recent[-1].mean.lerp(p.grad, 0.5), recent[-1].squares + p.grad**2)
+            )
+            self.state[p]["count"] = Count(steps)
+            p -= self.param_groups[0]["lr"] / steps * recent[0].mean / recent[-1].squares.float()
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -162,6 +186,7 @@ def fleet_run(make, *, stop_at=None, **options):
     "make",
     [
         Unusual,
+        Named,
         Wrapper,
         OmitsInner,
         OmitsOwn,
@@ -170,7 +195,7 @@ def fleet_run(make, *, stop_at=None, **options):
         pytest.param(fabric_optimizer, marks=pytest.mark.slow),
     ],
 )
-@pytest.mark.fast_cases(1)
+@pytest.mark.fast_cases(2)
 def test_joins_idle_steps_and_resumes_equal_the_plain_loop(make, tmp_path, caplog):
     expected = plain_run(make)
     fleet_run(make, run_dir=tmp_path, stop_at=4)

@@ -410,11 +410,17 @@ def _loading(optimizer: torch.optim.Optimizer, *, keep_dtypes: bool) -> Iterator
                 if number in state_dict["state"]:
                     saved[parameter] = state_dict["state"][number]
         optimizer.state.clear()
+        # torch passes a generator to each container's class, which a named tuple does not take.
+        state_dict["state"] = {
+            key: _remove_field_names(values) if isinstance(key, int) else values
+            for key, values in state_dict["state"].items()
+        }
 
     def undo_casts(_: object) -> None:
         for parameter, values in saved.items():
-            if keep_dtypes and parameter in optimizer.state:
-                optimizer.state[parameter] = _undo_cast(optimizer.state[parameter], values)
+            if parameter in optimizer.state:
+                loaded = _restore_field_names(optimizer.state[parameter], values)
+                optimizer.state[parameter] = _undo_cast(loaded, values) if keep_dtypes else loaded
 
     with ExitStack() as hooks:
         if _has_load_hooks(optimizer):
@@ -433,6 +439,39 @@ def _loading(optimizer: torch.optim.Optimizer, *, keep_dtypes: bool) -> Iterator
         attributes["state"] = state
 
 
+def _is_named_tuple(value: object) -> bool:
+    return isinstance(value, tuple) and hasattr(value, "_fields")
+
+
+def _remove_field_names(value: Any) -> Any:
+    """Return ``value`` with plain tuples in place of named ones."""
+    if not _holds_named_tuple(value):
+        return value
+    if isinstance(value, dict):
+        return {key: _remove_field_names(item) for key, item in value.items()}
+    kind: Any = tuple if _is_named_tuple(value) else type(value)
+    return kind(map(_remove_field_names, value))
+
+
+def _holds_named_tuple(value: Any) -> bool:
+    items = value.values() if isinstance(value, dict) else value
+    is_container = isinstance(value, dict | list | tuple | deque)
+    return _is_named_tuple(value) or (is_container and any(map(_holds_named_tuple, items)))
+
+
+def _restore_field_names(loaded: Any, saved: Any) -> Any:
+    """Invert :func:`_remove_field_names`, except where the optimizer has converted its state."""
+    if not _holds_named_tuple(saved):
+        return loaded
+    if isinstance(saved, dict) and isinstance(loaded, dict):
+        return {key: _restore_field_names(item, saved.get(key)) for key, item in loaded.items()}
+    if isinstance(loaded, list | tuple | deque) and len(loaded) == len(saved):
+        items = map(_restore_field_names, loaded, saved)
+        named: Any = saved
+        return named._make(items) if _is_named_tuple(saved) else type(loaded)(items)
+    return loaded
+
+
 def _undo_cast(loaded: Any, saved: Any) -> Any:
     """Undo what torch does to a state: it casts every tensor, and rebuilds every iterable."""
     if isinstance(saved, Tensor) and isinstance(loaded, Tensor):
@@ -443,5 +482,7 @@ def _undo_cast(loaded: Any, saved: Any) -> Any:
         return {k: _undo_cast(v, saved[k]) if k in saved else v for k, v in loaded.items()}
     if isinstance(saved, list | tuple | deque) and len(saved) == len(loaded):
         items = list(map(_undo_cast, loaded, saved))
-        return deque(items, saved.maxlen) if isinstance(saved, deque) else type(saved)(items)
+        if isinstance(saved, deque):
+            return deque(items, saved.maxlen)
+        return getattr(type(saved), "_make", type(saved))(items)
     return saved if isinstance(saved, str) else loaded
