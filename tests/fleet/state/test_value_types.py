@@ -106,6 +106,11 @@ TYPES = {
     "mixed NumPy numbers": lambda n: [np.int8(n), np.float32(n / 3), np.float64(n / 3)],
     "arrays": lambda n: [np.arange(n + 1.0)[::-1], np.array(["a" * n]), np.array([n, None])],
     "tensors": lambda n: [torch.full((2,), n).bfloat16(), (torch.eye(2) * n).to_sparse()],
+    "parameters": lambda n: [
+        nn.Parameter(torch.ones(n)),
+        Box(nn.Parameter(torch.ones(2) * n, False)),
+    ],
+    "frozen parameter": lambda n: nn.Parameter(torch.full((2,), n), requires_grad=False),
     "torch's values": lambda n: [torch.Size([n]), torch.int8, torch.device("cpu")],
     "nested objects": lambda n: Box(Namespace(inner=SimpleNamespace(recent=deque([Box(n)], 3)))),
     "keys": lambda n: {n / 2: 1, (n, "a"): 2, None: 3, Phase.LATE: 4, np.int64(-1): 5},
@@ -218,7 +223,7 @@ class TestEveryType:
 
 @pytest.mark.parametrize("name", TYPES)
 def test_a_decoded_value_has_the_same_state(name):
-    codec = ValueCodec()
+    codec = ValueCodec(marks_devices=True)
     state = transfer(codec.encode(TYPES[name](2)))
     value = codec.decode(upgrade(state), lambda: TYPES[name](0))
     assert describe(value) == describe(TYPES[name](2))

@@ -9,7 +9,8 @@ place, and describes itself under ``"shoal.class"``, so that its tensors keep th
 
 A state travels in host memory, so a worker on a GPU *marks* each of the script's tensors as ``on_device`` or
 ``on_host``. The first kind returns to the loading worker's own GPU. A tensor without a mark comes from a CPU
-worker or an earlier release, and goes to the device of the tensor that it replaces.
+worker or an earlier release, and goes to the device of the tensor that it replaces. One more mark,
+``nn_parameter``, says that such a tensor is an ``nn.Parameter``.
 """
 
 from __future__ import annotations
@@ -95,7 +96,8 @@ class ValueCodec:
         live: objects whose state is carried elsewhere. They are references.
         parameters: stored as their indices, and decoded as themselves.
         weights: tensors that are stored as their names, and decoded as copies.
-        marks_devices: whether all tensors return to their device. Those inside objects always do.
+        marks_devices: whether all tensors return to their device, and parameters as ``nn.Parameter``.
+            Those inside objects always do.
         device: this worker's.
         filled: the ids of this process's tensors into which a GPU's tensor is decoded, to save a copy there.
         copied: which of ``Tensor`` and ``ndarray`` do not share memory with the state once decoded.
@@ -160,12 +162,12 @@ def node(kind: str, value: Any, **details: Any) -> dict[str, Any]:
 
 
 def is_marked(state: Any) -> bool:
-    return type(state) is dict and state.get(TYPE) in ("on_device", "on_host")
+    return type(state) is dict and state.get(TYPE) in ("on_device", "on_host", "nn_parameter")
 
 
 def remove_mark(state: Any) -> Any:
     """Return the tensor of a marked state, and any other state as it is."""
-    return state["value"] if is_marked(state) else state
+    return remove_mark(state["value"]) if is_marked(state) else state
 
 
 def is_plain(value: object) -> bool:
@@ -325,7 +327,14 @@ class _Encoder:
             return self._encode_subclass(tensor)
         state = tensor.detach() if self._copies else tensor
         if self._names and (name := self._names.get(_locate(tensor))) is not None:
-            state = node("weight", name)
+            return self._mark_device(node("weight", name), tensor)
+        state = self._mark_device(state, tensor)
+        if codec.marks_devices and type(tensor) is nn.Parameter:
+            return node("nn_parameter", state, requires_grad=tensor.requires_grad)
+        return state
+
+    def _mark_device(self, state: Any, tensor: Tensor) -> Any:
+        codec = self._codec
         # load_state_dict moves a state's tensors to their device, but does not look inside objects.
         if (codec.marks_devices or self._is_in_object) and not tensor.is_cpu:
             return node("on_device", state)
@@ -620,6 +629,10 @@ class _Decoder:
                 return self._decode_on_device(value, own)
             case "on_host":
                 return self.decode(value)
+            case "nn_parameter":
+                tensor = self.decode(value, own)
+                is_own = isinstance(tensor, nn.Parameter)
+                return tensor if is_own else nn.Parameter(tensor, state["requires_grad"])
             case "subclass":
                 kind = self._find_class(state["of"], Tensor, own)
                 return kind.__tensor_unflatten__(*self.decode(value))

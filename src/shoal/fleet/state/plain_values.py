@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from shoal._support.generators import GENERATORS, read_generator, write_generator
 from shoal._support.trees import list_tensors
@@ -160,6 +160,8 @@ class ValueState:
 def _has_marks(state: Any) -> bool:
     """Look only outside objects, since earlier releases marked the tensors inside them."""
     if type(state) is dict:
+        if state.get(TYPE) == "nn_parameter":
+            return _has_marks(state["value"])
         if is_marked(state) or state.get(TYPE) in ("object", "pickle", "subclass"):
             return is_marked(state)
         state = list(state.values())
@@ -230,7 +232,8 @@ def _load(own: Any, saved: Any, path: str, kept: set[str], device: torch.device 
         fits = isinstance(own, Tensor) and (own.shape, own.dtype) == (saved.shape, saved.dtype)
         if fits and path in kept and own.layout == saved.layout and _is_writable(own):
             return own.copy_(saved)
-        return saved.to(own.device if fits and device is not None else device, copy=True)
+        new = saved.to(own.device if fits and device is not None else device, copy=True)
+        return nn.Parameter(new, saved.requires_grad) if type(saved) is nn.Parameter else new
     is_kept = path in kept
     if isinstance(saved, np.ndarray):
         fits = isinstance(own, np.ndarray) and (own.shape, own.dtype) == (saved.shape, saved.dtype)
