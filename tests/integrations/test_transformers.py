@@ -300,8 +300,7 @@ def test_what_a_callback_adds_to_the_trainers_state_survives_a_resume_and_a_join
 
 def test_the_order_follows_the_seed_of_rank_zero():
     def run(fleet, seed):
-        trainer = build(fleet, train_sampling_strategy="random", max_steps=2)
-        trainer.args.data_seed = seed
+        trainer = build(fleet, data_seed=seed, train_sampling_strategy="random", max_steps=2)
         trainer.train()
         return trainer.model.weight
 

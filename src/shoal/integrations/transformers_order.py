@@ -41,7 +41,7 @@ class TrainerOrder:
         # A ported script sees its real rank, and has been told not to take a share.
         with self._as_rank(0, 1) if is_adapting() else nullcontext():
             self.loader = self._load_unprepared()
-        data_seed = trainer.args.data_seed
+        data_seed = trainer.accelerator.dataloader_config.data_seed
         self.seed: int = torch.initial_seed() if data_seed is None else data_seed
 
     @property
