@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-NOT_FAST = {"slow", "processes", "release_check", "nightly", "gpu", "cuda", "install", "frameworks"}
+NOT_FAST = {"slow", "processes", "release_check", "nightly", "gpu", "cuda", "install", "frameworks", "tools"}
 # The tests marked `release_check` are divided by directory, so that each part takes under an hour.
 LONG_PARTS = {
     "long-launcher": ("launcher", "cli"),
@@ -18,7 +18,7 @@ LONG_PARTS = {
 # The slow tests in these directories are left to the release check too, because CI has no time for them.
 RELEASE_GROUPS = ("tests/recipes/", "tests/reproduce/")
 SUITES = (
-    *("fast", "slow", "install", "frameworks", "versions", "gpu", "cuda", "nightly"),
+    *("fast", "slow", "install", "frameworks", "tools", "versions", "gpu", "cuda", "nightly"),
     *(*LONG_PARTS, "long-training"),
 )
 LONG_TIMEOUT_SECONDS = 3600
@@ -45,7 +45,7 @@ def pytest_configure(config):
 
 def find_suite(file, marks):
     """Return the suite of a test with these marks. ``file`` is relative to the repository."""
-    for suite in ("nightly", "cuda", "gpu", "frameworks", "versions"):
+    for suite in ("nightly", "cuda", "gpu", "frameworks", "tools", "versions"):
         if suite in marks:
             return suite
     is_slow = bool(marks & {"slow", "processes"})

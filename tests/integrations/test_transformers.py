@@ -311,6 +311,29 @@ def test_the_order_follows_the_seed_of_rank_zero():
     assert_close(survivors(2, worker, ThreadScript()), [run(None, 1)] * 2)
 
 
+def test_a_shuffled_run_has_the_order_of_trainer():
+    options = {"train_sampling_strategy": "random"}
+    assert_close(outcome(train({}, **options)), outcome(train(**options)))
+
+
+def test_a_run_that_began_in_shoals_order_keeps_it():
+    """A seed gives that order, which every run had up to 0.6."""
+    options = {"train_sampling_strategy": "random"}
+
+    class Stop(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            if state.global_step == 7:
+                raise KeyboardInterrupt
+
+    first = build({"seed": 42, "run_dir": "run", "checkpoint_seconds": 1e-9}, **options)
+    first.add_callback(Stop)
+    with pytest.raises(KeyboardInterrupt):
+        first.train()
+    resumed = train({"run_dir": "run", "resume": True}, **options)
+    assert_close(resumed.model.weight, train({"seed": 42}, **options).model.weight)
+    assert not torch.allclose(resumed.model.weight, train({}, **options).model.weight)
+
+
 def test_the_survey_of_shoal_check_shifts_the_seed():
     def run(seed):
         trainer = build({}, seed=seed, train_sampling_strategy="random", max_steps=2)

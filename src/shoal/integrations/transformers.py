@@ -23,6 +23,7 @@ import copy
 import logging
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
@@ -731,8 +732,7 @@ def _drop_rows(inputs: Any) -> dict[str, Tensor]:
 
 
 def _check_trainer(trainer: Any) -> None:
-    for names in private_names.TRL_TRAINERS:
-        names.check_if_imported()
+    _check_trl()
     version = Version(transformers.__version__).release[:2]
     if version > _NEWEST_TESTED_VERSION:
         _log.warning(
@@ -746,6 +746,14 @@ def _check_trainer(trainer: Any) -> None:
     check_arguments(trainer.args)
     check_unwrapped(trainer.model)
     _check_loop(trainer)
+
+
+def _check_trl() -> None:
+    """An earlier release of TRL may lack a name because it does not keep that state yet."""
+    installed = getattr(sys.modules.get("trl"), "__version__", None)
+    if installed and Version(installed) >= Version(private_names.TESTED_VERSIONS["trl"]):
+        for names in private_names.TRL_TRAINERS:
+            names.check_if_imported()
 
 
 def _check_loop(trainer: Any) -> None:

@@ -184,7 +184,7 @@ class KeptFiles:
         except OSError as error:
             self._failures.append(f"Could not remove the invalid {_shorten(path)} ({error}).")
 
-    def take_message(self, cause: str = "Set-up ran again") -> str:
+    def take_message(self, cause: str = "Set-up ran again", *, only_failures: bool = False) -> str:
         """Describe what was done since the last call. Files that set-up wrote unchanged are omitted."""
         sentences = []
         if self._restored:
@@ -197,7 +197,7 @@ class KeptFiles:
             sentences.append(f"{cause}. Removed what it wrote: {_list_names(self._withdrawn)}.")
         if self._has_other_versions:
             sentences.append(f"The other versions are in {_shorten(self._other_versions)}.")
-        sentences += self._failures
+        sentences = self._failures if only_failures else sentences + self._failures
         self._restored = []
         self._superseded = []
         self._withdrawn = []

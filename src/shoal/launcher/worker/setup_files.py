@@ -29,6 +29,7 @@ from shoal._support.fs import atomic_path
 from shoal._support.heap import list_instances
 from shoal._support.setup_end import end_setup, on_setup_end
 from shoal.launcher.forking.server import RUN_FILES_VARIABLE
+from shoal.integrations.adapt import is_adapting
 from shoal.launcher.worker.kept_files import KeptFiles, is_text
 
 _FORK_SERVER = "imports"
@@ -101,7 +102,8 @@ class SetupGuard:
             _log.warning("%s", message)
 
     def _describe(self) -> str:
-        return self._kept.take_message()
+        # Tools replace their logs at every start, and their user can do nothing about that.
+        return self._kept.take_message(only_failures=is_adapting())
 
     def _put_back(self) -> None:
         self._note_finished_changes()

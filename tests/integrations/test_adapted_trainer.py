@@ -1,0 +1,103 @@
+"""Under ``--adapt transformers``, an unedited script has DDP's result at every size."""
+
+import contextlib
+import json
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from shoal.launcher.forking.client import ChildProcess, ForkServer
+from tests.integrations.support import assert_close
+from tests.launcher.supervised import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+SCRIPT = str(Path(__file__).with_name("unedited_trainer.py"))
+PRELOADED = str(Path(__file__).parents[1] / "frameworks" / "preloaded.py")
+LIBRARIES = ["transformers.trainer", "transformers.models.llama.modeling_llama"]
+ADAPT = ("--adapt", "transformers", "--workers", "2")
+
+
+@pytest.fixture(scope="module")
+def server():
+    with contextlib.closing(ForkServer()) as server:
+        yield server
+
+
+@pytest.fixture
+def run(tmp_path, server):
+    """Run ``shoal run`` in a folder, and return its output. Without --adapt, the script uses torch's DDP."""
+
+    def run(folder, *arguments, stop=None, exit_code=0):
+        directory = tmp_path / folder
+        directory.mkdir(exist_ok=True)
+        (directory / "stop").unlink(missing_ok=True)
+        if stop is not None:
+            (directory / "stop").write_text(str(stop))
+        words = ["run", "--no-report", *arguments]
+        environment = os.environ | {"PYTHONHASHSEED": "0", "SHOAL_TEST_ARGUMENTS": json.dumps(words)}
+        environment.pop("PYTEST_CURRENT_TEST")  # A change would restart the server.
+        command = [sys.executable, PRELOADED, *LIBRARIES]
+        with contextlib.chdir(directory), open("output.txt", "wb") as log:
+            process = ChildProcess(command, environment, subprocess.DEVNULL, log.fileno())
+            server.start(process)
+        try:
+            until(lambda: process.poll() is not None, "the run's end", 200)
+        finally:
+            process.kill()
+        output = (directory / "output.txt").read_text()
+        assert process.poll() == exit_code, output
+        assert "shoal warning" not in output
+        return output
+
+    return run
+
+
+def read_result(directory):
+    """Exactly one worker has been the main process."""
+    (line,) = (directory / "results.jsonl").read_text().splitlines()
+    return json.loads(line)
+
+
+@pytest.mark.parametrize("case", ["rank_tokens", "own_loader"])
+def test_resumes_at_other_sizes_have_the_result_of_ddp(run, tmp_path, case):
+    assert "Restart mode" in run("ddp", "--workers", "2", SCRIPT, case)
+    run("shoal", *ADAPT, "--run-dir", "run", SCRIPT, case, stop=2, exit_code=75)
+    resume = ["--resume", "--run-dir", "run", "--workers"]
+    run("shoal", *resume, "3", SCRIPT, case, stop=7, exit_code=75)
+    run("shoal", *resume, "1", SCRIPT, case)
+    assert_close(read_result(tmp_path / "shoal"), read_result(tmp_path / "ddp"))
+    summary = json.loads((tmp_path / "shoal/run/summary.json").read_text())
+    assert (summary["steps"], summary["samples_missed"]) == (13, 0)
+
+
+def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_path):
+    (tmp_path / "shoal").mkdir()
+    (tmp_path / "shoal/kill").touch()
+    options = ["--run-dir", "run", "--workers", "2:2"]
+    output = run("shoal", *options, "--adapt", "transformers", SCRIPT, "dated", stop=7, exit_code=75)
+    assert "makes 2 workers" in output
+    run("shoal", *options, "--resume", SCRIPT, "dated")
+    checkpoints = list(tmp_path.glob("shoal/out/*/checkpoint-*"))
+    assert len(checkpoints) == 7 and len({path.parent for path in checkpoints}) == 1
+    assert len(list(tmp_path.glob("shoal/out/*"))) == 5
+
+
+def test_a_refusal_gives_a_command_in_restart_mode_that_works(run, tmp_path):
+    output = run("shoal", *ADAPT, SCRIPT, "regrouping", exit_code=2)
+    assert "RegroupingTrainer, which regroups its batches" in output
+    assert not list(tmp_path.glob("shoal/out/checkpoint-*"))
+    command = next(line for line in output.splitlines() if "--resume-args" in line)
+    (tmp_path / "shoal/kill").touch()
+    words = shlex.split(command[command.index("shoal run") :])[2:]
+    assert "out/checkpoint-2" in run("shoal", *words)
+    assert len(read_result(tmp_path / "shoal")[0]) == 13
+
+
+def test_deepspeed_is_refused_before_it_starts(run):
+    output = run("shoal", *ADAPT, SCRIPT, "deepspeed", exit_code=2)
+    assert "shoal does not support deepspeed" in output
+    assert "--resume-from 'out/checkpoint-*/trainer_state.json'" in output

@@ -1,0 +1,122 @@
+"""``unedited_trainer.py CASE`` stands for a tool: it does not call shoal, and runs under torchrun."""
+
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from accelerate import PartialState
+from torch.utils.data import DataLoader
+from transformers import (
+    LlamaConfig,
+    LlamaForCausalLM,
+    Trainer,
+    TrainerCallback,
+    TrainingArguments,
+)
+
+
+class RankSampler:
+    """Reads its rank at each use, as ms-swift's does, and leaves out the samples that do not divide."""
+
+    batch_size = 2
+
+    def __init__(self, samples):
+        self.length = samples // dist.get_world_size()
+        self.seed = 0
+
+    def set_epoch(self, epoch):
+        self.seed = epoch
+
+    def __len__(self):
+        return -(-self.length // self.batch_size)
+
+    def __iter__(self):
+        size = dist.get_world_size()
+        order = torch.randperm(self.length * size, generator=torch.Generator().manual_seed(self.seed))
+        return (batch.tolist() for batch in order[dist.get_rank() :: size].split(self.batch_size))
+
+
+class RankLoader(DataLoader):
+    def set_epoch(self, epoch):
+        self.batch_sampler.set_epoch(epoch)
+
+
+class OwnLoaderTrainer(Trainer):
+    def get_train_dataloader(self):
+        sampler = RankSampler(len(self.train_dataset))
+        return RankLoader(self.train_dataset, batch_sampler=sampler, collate_fn=self.data_collator)
+
+
+class RegroupingTrainer(Trainer):
+    """Like GRPO's, it shows what it is only after the base class's constructor."""
+
+    def __init__(self, *args, **kwargs):
+        super().__init__(*args, **kwargs)
+        self._buffered_inputs = None
+
+
+class Kill(TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step == 3 and args.process_index == 0 and os.path.exists("kill"):
+            os.remove("kill")
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def plan_stop():
+    """The test's file ``stop`` preempts the launch after a step, through the means of `shoal check`."""
+    if os.path.exists("stop"):
+        overrides = json.loads(os.environ["SHOAL_OVERRIDES"])
+        overrides["stop_step"] = int(Path("stop").read_text())
+        os.environ["SHOAL_OVERRIDES"] = json.dumps(overrides)
+
+
+def make_data():
+    """The texts differ in length, and fill neither an epoch's last step nor its last batch."""
+    tokens = torch.randint(1, 16, (35, 8), generator=torch.Generator().manual_seed(0))
+    labels = tokens.masked_fill(torch.arange(8) > 1 + torch.arange(35)[:, None] % 6, -100)
+    return [{"input_ids": x, "labels": y} for x, y in zip(tokens, labels, strict=True)]
+
+
+def main(case, *options):
+    plan_stop()
+    args = TrainingArguments(
+        f"out/{time.time_ns()}" if case == "dated" else "out",
+        use_cpu=True,
+        ddp_backend="gloo",
+        deepspeed={"zero_optimization": {"stage": 1}} if case == "deepspeed" else None,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        average_tokens_across_devices=case != "rank_tokens",
+        num_train_epochs=2.5,
+        learning_rate=0.01,
+        logging_steps=1,
+        save_steps=2,
+        disable_tqdm=True,
+    )
+    args.warmup_steps = 2 * args.world_size  # Tools derive their settings from the world size.
+    state = PartialState()
+    ranks = {args.process_index, state.process_index, dist.get_rank()}
+    assert len(ranks) == 1 and args.world_size == state.num_processes == dist.get_world_size() == 2
+    if case == "dated":
+        os.makedirs(args.output_dir)
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1}
+    config = LlamaConfig(vocab_size=16, num_attention_heads=1, initializer_range=0.3, **sizes)
+    kind = {"own_loader": OwnLoaderTrainer, "regrouping": RegroupingTrainer}.get(case, Trainer)
+    trainer = kind(LlamaForCausalLM(config), args, train_dataset=make_data(), callbacks=[Kill])
+    trainer.train(resume_from_checkpoint=options[1] if options else None)
+    if PartialState().is_main_process:
+        losses = [row["loss"] for row in trainer.state.log_history if "loss" in row]
+        weights = torch.nn.utils.parameters_to_vector(trainer.model.parameters())
+        with Path("results.jsonl").open("a") as file:
+            print(json.dumps([losses, weights.tolist()]), file=file)
+    dist.barrier()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

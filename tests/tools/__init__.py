@@ -1,0 +1,1 @@
+"""Released tools, unedited, under ``shoal run --adapt`` and under torchrun."""

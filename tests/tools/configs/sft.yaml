@@ -1,0 +1,15 @@
+model_name_or_path: model
+dataset_name: data/sft
+output_dir: out
+use_cpu: true
+bf16: false
+num_train_epochs: 4
+per_device_train_batch_size: 2
+gradient_accumulation_steps: 2
+learning_rate: 0.001
+warmup_steps: 4
+save_steps: 8
+save_total_limit: 2
+eval_strategy: steps
+eval_steps: 8
+logging_steps: 4

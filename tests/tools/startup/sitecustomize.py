@@ -1,0 +1,34 @@
+"""Let a test pace an unedited tool's steps, through files in the folder ``control``."""
+
+import os
+import runpy
+import time
+from pathlib import Path
+
+from shoal._support.import_watch import after_import
+
+runpy.run_path(str(Path(__file__).parents[2] / "startup" / "sitecustomize.py"), run_name=__name__)
+CONTROL = Path("control").resolve()
+
+
+def wait_at_each_step(module):
+    def on_step_begin(_callback, args, state, control, **_):
+        (CONTROL / f"step-{state.global_step}-rank-{args.process_index}").write_text(str(os.getpid()))
+        while (CONTROL / f"hold-{state.global_step}").exists():
+            time.sleep(0.02)
+
+    module.DefaultFlowCallback.on_step_begin = on_step_begin
+
+
+def report_readiness(module):
+    join = module.TrainerRun.join
+
+    def report_and_join(*args, **kwargs):
+        (CONTROL / f"ready-{os.getpid()}").touch()
+        return join(*args, **kwargs)
+
+    module.TrainerRun.join = report_and_join
+
+
+after_import("transformers.trainer_callback", wait_at_each_step)
+after_import("shoal.integrations.base", report_readiness)
