@@ -32,11 +32,11 @@ def pytest_configure():
 
     kill = Child.kill
 
-    def kill_unless_ending(child):
-        if child._outcome is not None:
+    def kill_unless_ending(self):
+        if self._outcome is not None:
             with contextlib.suppress(AssertionError):
-                child.wait(30)
-        kill(child)
+                self.wait(30)
+        kill(self)
 
     Child.kill = kill_unless_ending
 
