@@ -14,7 +14,7 @@ export OMP_NUM_THREADS ?= 1
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: install demo demo-leader study bench docs lint clean mutation coverage ci nightly release-check
-.PHONY: test test-slow test-install test-frameworks test-frameworks-core test-oldest test-versions
+.PHONY: test test-slow test-install test-frameworks test-frameworks-core test-tools test-oldest test-versions
 .PHONY: test-newest-python test-gpu test-slurm test-kubernetes
 
 install: $(STAMP)
@@ -60,6 +60,18 @@ test-frameworks-core: install $(VENV)/trl/site-packages
 	$(BIN)/python -m pytest $(CORE_CELLS:%='tests/frameworks/test_scenarios.py::test_cell[%]')
 	PYTHONPATH=$(VENV)/trl/site-packages $(BIN)/python -m pytest tests/_support/test_private_names.py -k trl
 
+# Each tool pins its own libraries. pip has the CPU build of the torch that Axolotl needs.
+$(VENV)/tool-%/.installed: tests/tools/requirements-%.txt pyproject.toml | $(STAMP)
+	$(BIN)/python -m venv --without-pip $(@D)
+	$(BIN)/python -m pip --python $(@D)/bin/python install --quiet --no-compile --no-deps $$(grep '^torch==' $<)
+	$(BIN)/uv pip install --quiet --python $(@D) --requirement $< --editable '.[transformers]'
+	touch $@
+
+# TOOLS selects tools by name, as `pytest -k` does. The tests need unshare and nsenter.
+TOOL_VENVS := $(patsubst tests/tools/requirements-%.txt,$(VENV)/tool-%/.installed,$(wildcard tests/tools/requirements-*.txt))
+test-tools: install $(VENV)/trl/site-packages $(TOOL_VENVS)
+	$(BIN)/python -m pytest --suite tools tests/tools -k "$(TOOLS)"
+
 test-install: install
 	$(BIN)/python -m pytest --suite install tests/install
 
@@ -72,7 +84,8 @@ test-versions: install
 
 # Streams are left out, because this Trainer takes no step for their last, incomplete accumulation.
 test-oldest: install
-	$(BIN)/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/oldest transformers==5.20.0
+	$(BIN)/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/oldest \
+		transformers==5.6.0 accelerate==1.11.0 tokenizers==0.22.2 huggingface_hub==1.33.0
 	PYTHONPATH=$(VENV)/oldest $(BIN)/python -m pytest tests/integrations/test_transformers.py \
 		-m "not processes" -k "not stream and not all_workers and not survives"
 
@@ -123,8 +136,13 @@ $(CUDA_VENV)/.installed: pyproject.toml constraints.txt | $(STAMP)
 		pytest pytest-timeout pytest-xdist hypothesis
 	touch $@
 
+$(CUDA_VENV)/trl/site-packages: tests/frameworks/requirements-trl.txt | $(CUDA_VENV)/.installed
+	$(INSTALL) --python $(CUDA_VENV) --target $@ datasets
+	$(INSTALL) --python $(CUDA_VENV) --target $@ --no-deps --requirement $<
+	touch $@
+
 # SCENARIOS selects tests by name, as `pytest -k` does.
-test-cuda: $(CUDA_VENV)/.installed
+test-cuda: $(CUDA_VENV)/.installed $(CUDA_VENV)/trl/site-packages
 	$(CUDA_PYTEST) -n 2 --dist worksteal -m "cuda or gpu" tests/cuda tests/gpu -k "$(SCENARIOS)"
 
 test-cuda-core: $(CUDA_VENV)/.installed
@@ -151,7 +169,7 @@ ci:
 
 # Each part takes under an hour on two cores. PARTS names those to run, by default all.
 LONG_PARTS := long-launcher long-checks long-recipes long-adapters long-studies long-training
-RELEASE_PARTS := $(LONG_PARTS) campaign frameworks-torch frameworks-hugging-face \
+RELEASE_PARTS := $(LONG_PARTS) campaign frameworks-torch frameworks-hugging-face tools \
 	cuda-2.14.1 cuda-2.16.0 torch-oldest torch-newest libraries slurm kubernetes
 PARTS ?= $(RELEASE_PARTS)
 HUGGING_FACE_CELLS := trainer_peft or trl_sft or accelerate
@@ -180,6 +198,7 @@ release-torch-oldest release-torch-newest: release-torch-%:
 	$(MAKE) test-versions TORCH_VERSIONS=$(call read_torch_version,$*)
 
 release-libraries: test-newest-python test-oldest test-schemas
+release-tools: test-tools
 release-slurm: test-slurm
 release-kubernetes: test-kubernetes
 

@@ -47,6 +47,7 @@ nav:
       - concepts.md
       - failure.md
       - gpu.md
+      - tools.md
       - restart.md
       - Frameworks: frameworks.md
       - torchrun.md

@@ -326,10 +326,12 @@ def describe_frameworks() -> str:
         for framework in frameworks
     ]
     ported = [frameworks[0].format_command(mode) for mode in (modes.PORTED, modes.SHARDED)]
+    adapted = [one.format_command(modes.ADAPTED) for one in frameworks if one.adapt]
     template = string.Template((here / "frameworks.template").read_text().strip())
     return template.substitute(
         table="\n".join(f"| {' | '.join(row)} |" for row in rows),
         unedited="\n\n".join(unedited),
+        adapted="\n".join(["```sh", *dict.fromkeys(adapted), "```"]),
         ported="\n".join(["```sh", *ported, "```"]),
     )
 

@@ -45,6 +45,7 @@ jobs:
           - campaign
           - frameworks-torch
           - frameworks-hugging-face
+          - tools
           - cuda-2.14.1
           - cuda-2.16.0
           - torch-oldest

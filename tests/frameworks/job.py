@@ -70,9 +70,7 @@ class Job:
 
     def start_torchrun(self):
         assert self.mode is Mode.UNEDITED
-        arguments = self.framework.arguments.replace("{workers}", "2").replace(
-            "{accumulation}", "2"
-        )
+        arguments = self.framework.torchrun_arguments
         options = ["--nproc-per-node=2", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
         self.start_module("torch.distributed.run", *options, "train.py", *shlex.split(arguments))
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 class Mode(Enum):
     UNEDITED = "unedited"
+    ADAPTED = "adapted"
     PORTED = "ported"
     SHARDED = "sharded"
 
@@ -27,7 +28,9 @@ class Framework:
         resume: The options that tell shoal how the unedited script resumes.
         arguments: Those of the unedited script.
         port: The replacements of text that port it.
-        is_plain_loop: The port uses no adapter, and keeps the unedited script's order of samples.
+        adapt: The value of `--adapt` that fits it.
+        is_plain_loop: The port uses no adapter.
+        keeps_order: The port has the unedited script's order of samples.
         package: What `make test-frameworks` installs for it alone, because other libraries would import it.
         can_resize: Its checkpoints load at another size.
     """
@@ -38,18 +41,27 @@ class Framework:
     arguments: str
     port: tuple[tuple[str, str], ...] = ()
     modes: tuple[Mode, ...] = tuple(Mode)
+    adapt: str = ""
     is_plain_loop: bool = False
+    keeps_order: bool = True
     package: str = ""
     can_resize: bool = True
 
     def read_script(self, mode):
         text = (Path(__file__).parent / "scripts" / f"{self.script}.py").read_text()
-        for old, new in () if mode is Mode.UNEDITED else self.port:
+        for old, new in () if mode in (Mode.UNEDITED, Mode.ADAPTED) else self.port:
             assert text.count(old) == 1, old
             text = text.replace(old, new)
         return text
 
+    @property
+    def torchrun_arguments(self):
+        return self.arguments.replace("{workers}", "2").replace("{accumulation}", "2")
+
     def format_command(self, mode, workers=2):
+        if mode is Mode.ADAPTED:
+            options = f"--workers {workers} --adapt {self.adapt}"
+            return f"shoal run {options} train.py {self.torchrun_arguments}"
         start = f"shoal run --workers {workers} --global-batch 16"
         if mode is Mode.UNEDITED:
             lines = [f"{start} --local-batch 4", self.resume, f"train.py {self.arguments}"]
@@ -110,6 +122,7 @@ FRAMEWORKS = (
             ("import steps\n", f"{TRAINER_ADAPTER}import steps\n"),
             ("trainer.train(", "elastic(trainer)\ntrainer.train("),
         ),
+        adapt="transformers",
     ),
     Framework(
         "TRL",
@@ -120,6 +133,7 @@ FRAMEWORKS = (
             ("def main():\n", f"def main():\n    {TRAINER_ADAPTER}"),
             ("trainer.train(", "elastic(trainer)\n    trainer.train("),
         ),
+        adapt="transformers",
         package="trl",
     ),
     Framework(
@@ -134,6 +148,7 @@ FRAMEWORKS = (
             ),
             ('strategy="ddp"', "strategy=ShoalStrategy()"),
         ),
+        adapt="lightning",
     ),
     Framework(
         "Accelerate",
@@ -145,6 +160,8 @@ FRAMEWORKS = (
             ("from accelerate import", "from shoal.integrations.accelerate import"),
             ("range(scheduler.last_epoch // 4, ", "accelerator.epochs("),
         ),
+        modes=(Mode.UNEDITED, Mode.PORTED, Mode.SHARDED),
+        keeps_order=False,
     ),
     Framework(
         "DeepSpeed ZeRO-2",

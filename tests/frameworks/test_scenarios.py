@@ -23,6 +23,7 @@ AFTER_SAVE = 8
 MID_EPOCH = 10
 LAST_STEP = 23
 LATER_SAVE = 20
+REPLICATED = (Mode.ADAPTED, Mode.PORTED)
 RESUME = ("--resume", "--run-dir", "runs/train-1")
 WARNING = re.compile(r"shoal (warning|error)|Each worker runs|(src/shoal/\S+|\btrain)\.py:\d+: ")
 
@@ -35,7 +36,7 @@ def server():
 
 @pytest.fixture(scope="module")
 def run_undisturbed(tmp_path_factory, server):
-    """The reference is torchrun, or the unsharded port if an adapter has another order of samples."""
+    """The reference is torchrun, or the unsharded port if that has another order of samples."""
 
     @functools.cache
     def run(framework, mode):
@@ -53,7 +54,7 @@ def run_undisturbed(tmp_path_factory, server):
         return directory
 
     def choose(framework, mode):
-        is_comparable = mode is Mode.UNEDITED or framework.is_plain_loop
+        is_comparable = mode is Mode.UNEDITED or framework.keeps_order
         return run(framework, Mode.UNEDITED if is_comparable else Mode.PORTED)
 
     return choose
@@ -79,13 +80,13 @@ def kill_rank_zero(job):
     with start_and_hold(job, MID_EPOCH):
         pids = job.list_pids(MID_EPOCH)
         os.kill(pids[0], signal.SIGKILL)
-        if job.mode is Mode.PORTED:  # The survivor could finish before the replacement has started.
+        if job.mode in REPLICATED:  # The survivor could finish before the replacement has started.
             (job.control / "slow").touch()
-    if job.mode is Mode.PORTED:
+    if job.mode in REPLICATED:
         job.wait_until(lambda: "makes 2 workers" in job.output, "the replacement's join")
         (job.control / "slow").unlink()
     job.wait()
-    if job.mode is Mode.PORTED:
+    if job.mode in REPLICATED:
         assert pids[1] in job.list_pids(LAST_STEP), "The survivor has restarted."
     if job.mode is Mode.UNEDITED:
         assert "with 1 restart" in (job.run_dir / "report.html").read_text()
@@ -147,6 +148,8 @@ def shrink(job):
 
 
 def grow(job):
+    if job.mode is Mode.ADAPTED:  # The starting size decides the global batch.
+        return resize(job, 2, 3)
     # A run that keeps its size needs the reference's, because its checkpoints have a file per rank.
     resize(job, *((1, 2) if job.mode is not Mode.SHARDED and job.framework.can_resize else (2, 4)))
 

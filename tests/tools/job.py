@@ -21,7 +21,7 @@ ISOLATE = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up
 class Job:
     """Under shoal, all workers wait before :attr:`step`, until :meth:`advance` lets them take it."""
 
-    def __init__(self, directory, tool, *options):
+    def __init__(self, directory, tool, *options, environment=os.environ):
         self.directory = directory
         self.run_dir = directory / "run"
         self.control = directory / "control"
@@ -37,7 +37,7 @@ class Job:
         else:
             self._python = Path(sys.prefix, f"tool-{tool.environment}", "bin", "python")
         assert self._python.exists() and paths[-1].exists(), "`make test-tools` installs this tool."
-        self.environment = os.environ | dict.fromkeys(PRIVATE, "1")
+        self.environment = {**environment, **dict.fromkeys(PRIVATE, "1")}
         if tool.name == "axolotl":  # It has no option for this.
             self.environment["ACCELERATE_USE_CPU"] = "true"
         self.environment["PYTHONPATH"] = os.pathsep.join(map(str, paths))
@@ -53,8 +53,9 @@ class Job:
         self.wait()
 
     def start(self, *options):
-        arguments = ["run", "--run-dir", "run", "--no-report", *options, *self.program]
-        self._start("shoal", *arguments)
+        # A held step lasts as long as a new worker's set-up.
+        common = ["--run-dir", "run", "--no-report", "--hang-seconds", str(SECONDS)]
+        self._start("shoal", "run", *common, *options, *self.program)
 
     def _start(self, module, *arguments):
         with self._log.open("ab") as log:

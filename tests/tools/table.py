@@ -23,7 +23,7 @@ SWIFT_ARGUMENTS = (
     "--model_type llama --template default --torch_dtype float32 --use_cpu true --ddp_backend gloo "
     "--lora_dropout 0 --split_dataset_ratio 0.08 --num_train_epochs 4 --learning_rate 0.001 "
     "--per_device_train_batch_size 2 --gradient_accumulation_steps 2 --save_steps 8 "
-    "--save_total_limit 2 --logging_steps 4 --dataloader_num_workers 0"
+    "--save_total_limit 2 --logging_steps 4 --dataloader_num_workers 0 --check_model false"
 )
 TOOLS = (
     Tool("trl_sft", "trl", "-m trl.scripts.sft --config sft.yaml"),

@@ -78,9 +78,7 @@ def disturb(job):
     assert min(trained) >= stopped_at, "The resume has repeated steps."
 
 
-@pytest.mark.parametrize("tool", TOOLS, ids=lambda tool: tool.name)
-def test_a_disturbed_run_ends_like_torchrun(tmp_path, tool):
-    reference, job = Job(tmp_path / "torchrun", tool), Job(tmp_path / "shoal", tool)
+def compare_with_torchrun(job, reference):
     with contextlib.ExitStack() as stack:
         stack.callback(reference.kill)
         stack.callback(job.kill)
@@ -88,3 +86,8 @@ def test_a_disturbed_run_ends_like_torchrun(tmp_path, tool):
         disturb(job)
     assert_same_output(job, reference)
     assert [line for line in job.output.splitlines() if WARNING.search(line)] == []
+
+
+@pytest.mark.parametrize("tool", TOOLS, ids=lambda tool: tool.name)
+def test_a_disturbed_run_ends_like_torchrun(tmp_path, tool):
+    compare_with_torchrun(Job(tmp_path / "shoal", tool), Job(tmp_path / "torchrun", tool))

@@ -41,6 +41,7 @@ from shoal.fleet.evaluation.trackers import to_scalars
 from shoal.fleet.fleet import Fleet
 from shoal.fleet.init import init
 from shoal.fleet.overrides.scheduler_length import ScheduleLengthCheck
+from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Origin, Stateful, save_parts
 from shoal.fleet.step.batch_policy import Constant, Growing, batch_policy, find_imposed_policy
@@ -796,8 +797,9 @@ class TrainerRun:
                     self._saves_as_primary = False
                     _log.warning(
                         "A save hook raised %r when this worker ran it in place of rank 0. What the "
-                        "hooks save only on rank 0 is lost with that worker. Create it on every worker.",
+                        "hooks save only on rank 0 is lost with that worker.%s",
                         error,
+                        advise("Create it on every worker."),
                     )
             return self._trainer.save_checkpoint()
 

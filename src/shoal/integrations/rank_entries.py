@@ -25,6 +25,7 @@ from torch import Tensor
 from shoal._support.trees import read_bytes
 from shoal.distributed.transfer.serialization import copy_to_host, flatten_state
 from shoal.fleet.recovery.rank_state import UNKNOWN
+from shoal.fleet.script.advice import advise
 from shoal.fleet.session import WorkerSession
 from shoal.fleet.state.packing import pack, unpack
 from shoal.fleet.state.parts import Ownership, Part, Stateful
@@ -36,6 +37,7 @@ _HOOK_CHECKSUM = "checksum of the save hooks"
 _HOOK_STATE = "result of the save hooks"
 _UNCOPIED_HOOKS = "save hooks that are not copied"
 _SAMPLE = "sample of "
+_PER_RANK_ADVICE = "Update it on every rank, or pass it to fleet.register() with per_rank=True."
 
 _MAX_ENTRY_BYTES = 2**18
 _MAX_HOOK_BYTES = 2**20
@@ -177,8 +179,8 @@ class RankEntries:
         if is_different and is_small:
             _log.warning(
                 "The save hooks give another result on rank 0 than on other ranks. So that it survives "
-                "that worker, rank 0 now runs them after every step. To avoid that cost, update their "
-                "state on every rank.",
+                "that worker, rank 0 now runs them after every step.%s",
+                advise("To avoid that cost, update their state on every rank.", ""),
             )
         elif is_different:
             self._are_hooks_large = True
@@ -228,16 +230,15 @@ class RankEntries:
     def _warn_about_size(self, subject: str) -> None:
         _log.warning(
             f"{subject} differs between ranks, and is too large to be copied at every step. A worker "
-            "that replaces a lost one gets another rank's. Update it on every rank, or pass it to "
-            "fleet.register() with per_rank=True.",
+            f"that replaces a lost one gets another rank's.{advise(_PER_RANK_ADVICE)}",
         )
 
     def _warn_about_lost_hooks(self, entries: Mapping[str, Any]) -> None:
         if _UNCOPIED_HOOKS in entries:
             _log.warning(
                 "This worker is the new rank 0, and has the state that another rank's save hooks gave. "
-                "If only rank 0 updates some of it, that part is lost. Update it on every rank, or pass "
-                "it to fleet.register() with per_rank=True.",
+                "If only rank 0 updates some of it, that part is lost.%s",
+                advise(_PER_RANK_ADVICE),
             )
         elif _HOOK_CHECKSUM in entries and _HOOK_STATE not in entries:
             self._warn_about_size("The result of the save hooks")

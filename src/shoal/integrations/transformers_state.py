@@ -24,6 +24,7 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from shoal._support.bucket import URL_VARIABLE
+from shoal.fleet.script.advice import advise
 from shoal.fleet.state.packing import capture_files, extracted, read_files
 from shoal.fleet.state.parts import Stateful
 from shoal.integrations.base import keeping_weights, patching
@@ -53,7 +54,7 @@ _TOTALS = (
 )
 _TRAINER_FILES = (TRAINER_STATE_NAME, TRAINING_ARGS_NAME)
 # These packages load only the model and the optimizer, which the fleet carries.
-_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.")
+_KNOWN_PACKAGES = ("transformers.", "trl.", "sentence_transformers.", "swift.trainers.mixin")
 
 
 class AddedAttributes:
@@ -69,10 +70,10 @@ class AddedAttributes:
         plain = {name: value for name, value in added.items() if _is_plain(value)}
         for name in sorted(added.keys() - plain.keys()):
             _log.warning(
-                "trainer.state.%s is a %s, which a joining or resumed worker would not get. If training "
-                "changes it, keep its values in an ExportableState callback.",
+                "trainer.state.%s is a %s, which a joining or resumed worker would not get.%s",
                 name,
                 type(added[name]).__name__,
+                advise("If training changes it, keep its values in an ExportableState callback."),
             )
         return plain
 

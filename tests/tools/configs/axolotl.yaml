@@ -27,3 +27,6 @@ logging_steps: 4
 # Without this, Axolotl puts each of several ranks on a GPU, also where there is none.
 max_memory:
   cpu: 4GB
+lora_mlp_kernel: false
+lora_qkv_kernel: false
+lora_o_kernel: false
