@@ -6,7 +6,17 @@ from pathlib import Path
 
 import pytest
 
-NOT_FAST = {"slow", "processes", "release_check", "nightly", "gpu", "cuda", "install", "frameworks", "tools"}
+NOT_FAST = {
+    "slow",
+    "processes",
+    "release_check",
+    "nightly",
+    "gpu",
+    "cuda",
+    "install",
+    "frameworks",
+    "tools",
+}
 # The tests marked `release_check` are divided by directory, so that each part takes under an hour.
 LONG_PARTS = {
     "long-launcher": ("launcher", "cli"),

@@ -19,4 +19,8 @@ def test_trl_ends_like_torchrun(tmp_path):
         for name in ("shoal", "torchrun")
     )
     compare_with_torchrun(job, reference)
-    assert {path.read_text() for path in job.control.glob("device-*")} == {"cuda:0", "cuda:1", "cuda:2"}
+    assert {path.read_text() for path in job.control.glob("device-*")} == {
+        "cuda:0",
+        "cuda:1",
+        "cuda:2",
+    }

@@ -38,7 +38,10 @@ def run(tmp_path, server):
         if stop is not None:
             (directory / "stop").write_text(str(stop))
         words = ["run", "--no-report", *arguments]
-        environment = os.environ | {"PYTHONHASHSEED": "0", "SHOAL_TEST_ARGUMENTS": json.dumps(words)}
+        environment = os.environ | {
+            "PYTHONHASHSEED": "0",
+            "SHOAL_TEST_ARGUMENTS": json.dumps(words),
+        }
         environment.pop("PYTEST_CURRENT_TEST")  # A change would restart the server.
         command = [sys.executable, PRELOADED, *LIBRARIES]
         with contextlib.chdir(directory), open("output.txt", "wb") as log:
@@ -78,7 +81,9 @@ def test_a_replacement_and_a_resume_write_to_the_first_dated_directory(run, tmp_
     (tmp_path / "shoal").mkdir()
     (tmp_path / "shoal/kill").touch()
     options = ["--run-dir", "run", "--workers", "2:2"]
-    output = run("shoal", *options, "--adapt", "transformers", SCRIPT, "dated", stop=7, exit_code=75)
+    output = run(
+        "shoal", *options, "--adapt", "transformers", SCRIPT, "dated", stop=7, exit_code=75
+    )
     assert "makes 2 workers" in output
     run("shoal", *options, "--resume", SCRIPT, "dated")
     checkpoints = list(tmp_path.glob("shoal/out/*/checkpoint-*"))

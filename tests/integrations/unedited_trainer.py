@@ -37,7 +37,9 @@ class RankSampler:
 
     def __iter__(self):
         size = dist.get_world_size()
-        order = torch.randperm(self.length * size, generator=torch.Generator().manual_seed(self.seed))
+        order = torch.randperm(
+            self.length * size, generator=torch.Generator().manual_seed(self.seed)
+        )
         return (batch.tolist() for batch in order[dist.get_rank() :: size].split(self.batch_size))
 
 

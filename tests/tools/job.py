@@ -119,7 +119,13 @@ class Job:
         return [event["workers_after"] for event in events if "workers_after" in event][-1]
 
     def resize(self, workers):
-        enter = ["nsenter", f"--target={self.process.pid}", "--user", "--net", "--preserve-credentials"]
+        enter = [
+            "nsenter",
+            f"--target={self.process.pid}",
+            "--user",
+            "--net",
+            "--preserve-credentials",
+        ]
         command = [self._python, "-m", "shoal", "resize", self.run_dir, str(workers)]
         subprocess.run([*enter, *command], check=True)
 

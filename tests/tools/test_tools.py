@@ -16,8 +16,8 @@ from tests.tools.table import TOOLS
 pytestmark = [pytest.mark.tools, pytest.mark.timeout(3000)]
 
 WARNING = re.compile(r"shoal (warning|error)|src/shoal/\S+\.py:\d+: ")
-# The first is written per rank. The others have the time or the machine in their names.
-NOT_COMPARED = re.compile(r"rng_state.*\.pth|events\.out\..*")
+# These are written per rank, per primary, and by ms-swift from one primary's TensorBoard file.
+NOT_COMPARED = re.compile(r".*/(rng_state.*\.pth|events\.out\..*|images/.*\.png)")
 DATED_DIRECTORY = re.compile(r"v\d+-\d{8}-\d{6}|[A-Z][a-z]{2}\d\d_\d\d-\d\d-\d\d_[^/]*")
 
 
@@ -27,7 +27,7 @@ def list_files(job):
     return {
         DATED_DIRECTORY.sub("DATE", str(path.relative_to(job.directory))): path
         for path in paths
-        if not NOT_COMPARED.fullmatch(path.name)
+        if not NOT_COMPARED.fullmatch(str(path))
     }
 
 
@@ -42,7 +42,9 @@ def assert_same_output(job, reference):
     weights = [name for name in theirs if name.endswith(".safetensors")]
     assert len(weights) >= 2
     for name in weights:
-        torch.testing.assert_close(load_file(ours[name]), load_file(theirs[name]), atol=1e-5, rtol=0)
+        torch.testing.assert_close(
+            load_file(ours[name]), load_file(theirs[name]), atol=1e-5, rtol=0
+        )
     # Losing the first directory's checkpoints would leave the same names in another one.
     assert len({path.parent for path in (job.directory / "out").rglob("checkpoint-*")}) == 1
     for name in (name for name in theirs if name.endswith("trainer_state.json")):

@@ -81,8 +81,15 @@ class Collectives:
     def _is_in_whole_pass(self) -> bool:
         return self.has_read_whole and self.is_in_pass and self.workers is None
 
-    def gather_values(self, value: Any, call: str = "gather()") -> list[Any]:
-        """Return every worker's value, in rank order."""
+    def gather_values(
+        self, value: Any, call: str = "gather()", *, is_per_sample: bool = False
+    ) -> list[Any]:
+        """Return every worker's value, in rank order.
+
+        Args:
+            is_per_sample: the caller wants each sample's result once, as this worker has them after
+                reading a whole loader.
+        """
         if self.workers is not None:
             with releasing_turn():
                 return self.workers.gather_shares(value)
@@ -95,10 +102,11 @@ class Collectives:
             are_whole, values = zip(*map(from_bytes, parts), strict=True)
             if not all(are_whole):
                 return list(values)
-        _log.warning(
-            "Before and after training every worker reads the whole of a prepared loader. A gather or a "
-            "sum in or after that loop therefore returns this worker's own value."
-        )
+        if not is_per_sample:
+            _log.warning(
+                "Before and after training every worker reads the whole of a prepared loader. A gather "
+                "or a sum in or after that loop therefore returns this worker's own value."
+            )
         return [value]
 
     def wait_for_everyone(self) -> None:
@@ -217,7 +225,7 @@ class FleetAccelerator(Collectives, accelerate.Accelerator):  # pyright: ignore[
     def gather_for_metrics(self, input_data: Any, use_gather_object: bool = False) -> Any:
         if not self.has_peers:
             return super().gather_for_metrics(input_data, use_gather_object)
-        gather = (lambda value: [value]) if self._is_in_whole_pass else self.gather_values
+        gather = partial(self.gather_values, is_per_sample=True)
         return self._concatenate(input_data, gather, as_objects=use_gather_object)
 
     @contextmanager
@@ -262,7 +270,7 @@ _current = threading.local()
 
 def _receive(peers: Collectives, value: Any, source: int) -> Any:
     """Return the value of the rank ``source``, or of the first one if that is idle or lost."""
-    values = dict(peers.gather_values((peers.rank, value), "broadcast()"))
+    values = dict(peers.gather_values((peers.rank, value), f"broadcast(src={source})"))
     return values.get(source, next(iter(values.values()), value))
 
 

@@ -14,7 +14,9 @@ CONTROL = Path("control").resolve()
 def wait_at_each_step(module):
     def on_step_begin(_callback, args, state, control, model, **_):
         (CONTROL / f"device-{os.getpid()}").write_text(str(next(model.parameters()).device))
-        (CONTROL / f"step-{state.global_step}-rank-{args.process_index}").write_text(str(os.getpid()))
+        (CONTROL / f"step-{state.global_step}-rank-{args.process_index}").write_text(
+            str(os.getpid())
+        )
         while (CONTROL / f"hold-{state.global_step}").exists():
             time.sleep(0.02)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
@@ -22,6 +23,7 @@ from shoal.fleet.evaluation.evaluator import gather_in_step, run_rounds
 from shoal.fleet.loop import TrainingLoop
 from shoal.fleet.script.advice import advise
 from shoal.fleet.script.caller import find_script_line
+from shoal.fleet.session.partial_results import report_between_steps
 from shoal.fleet.state.progress import GatherMessage, MessageKind
 from shoal.fleet.step.collectives import StepCollectives, mismatch_error
 from shoal.fleet.training_step import StepState, TrainingStep
@@ -65,6 +67,12 @@ def _label(call: str, payload: bytes) -> bytes:
     return call.encode() + b"\0" + payload
 
 
+def _has_source(call: str, parts: Sequence[bytes | None]) -> bool:
+    """Whether the call is a broadcast whose sender is present, so that its result is whole."""
+    source = re.fullmatch(r"broadcast\w*\(.*src=(\d+)\)", call)
+    return source is not None and parts[int(source[1])] is not None
+
+
 def _remove_labels(parts: Sequence[bytes], names: Sequence[str]) -> list[bytes]:
     split = [part.partition(b"\0") for part in parts]
     calls = [call.decode() or "no collective" for call, _, _ in split]
@@ -94,7 +102,7 @@ class SetupPeers:
         present = {f"rank {rank}": part for rank, part in enumerate(parts) if part is not None}
         found = _remove_labels([*present.values(), own], [*present, "this worker"])[:-1]
         payloads = iter(found)
-        if len(found) < size:
+        if len(found) < size and not _has_source(call, parts):
             warn_about_missing(call, len(found), size)
         return [found[0] if part is None else next(payloads) for part in parts]
 
@@ -114,9 +122,11 @@ def average(peers: Peers, tensor: Tensor) -> Tensor:
     return (total[:-1] / total[-1]).view(tensor.shape).to(tensor)
 
 
-def warn_about_missing(call: str, present: int, expected: int) -> None:
+def warn_about_missing(
+    call: str, present: int, expected: int, log: Callable[..., None] = _log.warning
+) -> None:
     if not call.startswith("barrier"):
-        _log.warning(
+        log(
             "Only %d of %d workers took part in %s at %s, because the others have just joined, left "
             "or failed. The result lacks their values.",
             present,
@@ -279,7 +289,7 @@ class FleetPeers:
         parts = self._run_round(call, payload, lambda: None) or [payload]
         self._check_required(is_complete=len(parts) >= expected)
         if len(parts) < expected:
-            warn_about_missing(call, len(parts), expected)
+            warn_about_missing(call, len(parts), expected, log=report_between_steps)
         else:
             self._warn_if_partial(call, len(parts))
         # Keep sum / get_world_size() a mean.

@@ -7,11 +7,19 @@ import logging
 from shoal._support.warning_log import caveats
 from shoal.distributed.base import Membership
 from shoal.fleet.recovery.worker_state import WorkerState
-from shoal.fleet.script.advice import advise
+from shoal.fleet.script.advice import advise, is_adapted
 from shoal.fleet.script.caller import find_script_line
 from shoal.fleet.session.steps import StepTracker
 
 _log = logging.getLogger(__name__)
+
+
+def report_between_steps(message: str, *values: object) -> None:
+    """Report a collective outside a step that has lacked a worker.
+
+    A trainer's loop makes its updates inside steps, so there this affects a row of the tool's log.
+    """
+    (caveats.info if is_adapted() else _log.warning)(message, *values)
 
 
 class PartialResults:
@@ -48,7 +56,7 @@ class PartialResults:
         if present >= expected or len(self._steps.plan.membership.ranks) == len(names):
             return
         is_committed = self._steps.last is not None and self._steps.last.plan is self._steps.plan
-        _log.warning(
+        report_between_steps(
             "Only %d of %d workers took part in %s at %s, because the others have left or failed. %s",
             present,
             expected,

@@ -28,8 +28,8 @@ from shoal._support.file_events import Action, Change
 from shoal._support.fs import atomic_path
 from shoal._support.heap import list_instances
 from shoal._support.setup_end import end_setup, on_setup_end
-from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.integrations.adapt import is_adapting
+from shoal.launcher.forking.server import RUN_FILES_VARIABLE
 from shoal.launcher.worker.kept_files import KeptFiles, is_text
 
 _FORK_SERVER = "imports"
